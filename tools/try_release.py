@@ -4,6 +4,7 @@
     .venv/bin/python tools/try_release.py 0.5.21             install the release into .venv-try-0.5.21
     ... --into FOLDER                                          or into this folder
     ... --python /opt/sglang/bin/python                        or use an installed SGLang, with its patches
+    ... --router-mode relay                                    or token; default: auto
     ... --model-path MODEL [-- flags of SGLang's server]       default: the small built-in model
 
 Both servers run on this host, on a GPU if there is one. Exit status 0: each greedy response matched its baseline. 1:
@@ -91,8 +92,8 @@ class Running:
             self.process.wait()
 
 
-def ask(url: str, number: int, started: list[int]) -> tuple[list[int], bool, float]:
-    """Return a greedy response's tokens, whether it migrated, and its longest stall in seconds."""
+def ask(url: str, number: int, started: list[int]) -> tuple[list[int], float]:
+    """Return a greedy response's tokens, and its longest stall in seconds."""
     body = {"text": f"{number}. Once upon a time", "stream": True}
     body["sampling_params"] = {"temperature": 0, "max_new_tokens": TOKENS, "ignore_eos": True}
     request = urllib.request.Request(
@@ -111,10 +112,10 @@ def ask(url: str, number: int, started: list[int]) -> tuple[list[int], bool, flo
                 pause = max(pause, now - last)
             last = now
             started[number] = event["meta_info"]["completion_tokens"]
-    return event["output_ids"], "kevlar" in event["meta_info"], pause
+    return event["output_ids"], pause
 
 
-def responses(url: str, kill: Running | None = None) -> list[tuple[list[int], bool, float]]:
+def responses(url: str, kill: Running | None = None) -> list[tuple[list[int], float]]:
     """Send all requests at once, and kill a server when each has a quarter of its tokens."""
     started = [0] * REQUESTS
     with ThreadPoolExecutor(REQUESTS) as pool:
@@ -126,7 +127,12 @@ def responses(url: str, kill: Running | None = None) -> list[tuple[list[int], bo
         return [each.result() for each in asked]
 
 
-def try_release(python: str, model: str, flags: list[str], ended: ExitStack, folder: str) -> bool:
+def get(url: str) -> Any:
+    with urllib.request.urlopen(url, timeout=RESPONSE_TIMEOUT_S) as response:
+        return json.load(response)
+
+
+def try_release(python: str, model: str, flags: list[str], mode: str, ended: ExitStack, folder: str) -> bool:
     module = "sglang.launch_server" if host.device() == "cuda" else "sglang_kevlar.runtime.stock"
     command = [python, "-m", module, "--model-path", model, *flags]
     servers = []
@@ -136,14 +142,14 @@ def try_release(python: str, model: str, flags: list[str], ended: ExitStack, fol
         server.wait()
         servers.append(server)
     router = [sys.executable, "-m", "sglang_kevlar.launch_router", "--worker-urls", *(one.url for one in servers)]
-    front = Running("router", router, folder)
+    front = Running("router", [*router, "--router-mode", mode], folder)
     ended.callback(front.end, signal.SIGTERM)
     front.wait()
-    with urllib.request.urlopen(f"{servers[0].url}/server_info", timeout=RESPONSE_TIMEOUT_S) as info:
-        version = json.load(info)["version"]
+    version = get(f"{servers[0].url}/server_info")["version"]
     baseline, got = responses(servers[0].url), responses(front.url, kill=servers[1])
     same = sum(one[0] == other[0] for one, other in zip(baseline, got, strict=True))
-    migrated, pause = sum(each[1] for each in got), max(each[2] for each in got)
+    migrated = sum(failover["redirected"] for failover in get(f"{front.url}/kevlar/status")["failovers"])
+    pause = max(each[1] for each in got)
     print(f"SGLang {version}: {same} of {REQUESTS} responses exact, {migrated} migrated, longest stall {pause:.2f} s")
     if not migrated:
         raise TrialError("the server that was killed had no request")
@@ -151,6 +157,7 @@ def try_release(python: str, model: str, flags: list[str], ended: ExitStack, fol
     requests = list(differential.catalogue(servers[0].url))
     found = differential.compare(servers[0].url, front.url, requests)
     print(*found, f"{len(found)} of {len(requests)} responses of the router differ from the server's own", sep="\n")
+    print(f"requests by mode: {get(f'{front.url}/kevlar/status')['mode']['requests']}")
     return same == REQUESTS
 
 
@@ -160,6 +167,7 @@ def main() -> int:
     parser.add_argument("--into", type=Path, metavar="FOLDER")
     parser.add_argument("--python", metavar="FILE", help="the Python of an environment with SGLang")
     parser.add_argument("--model-path", default=str(BUILT_IN), metavar="MODEL")
+    parser.add_argument("--router-mode", choices=("auto", "relay", "token"), default="auto")
     own = list(itertools.takewhile("--".__ne__, sys.argv[1:]))
     args, flags = parser.parse_args(own), sys.argv[len(own) + 2 :]
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the servers end
@@ -170,7 +178,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder, ExitStack() as ended:
         try:
             python = args.python or install(args.version, args.into or ROOT / f".venv-try-{args.version}")
-            return int(not try_release(python, args.model_path, flags, ended, folder))
+            return int(not try_release(python, args.model_path, flags, args.router_mode, ended, folder))
         except TrialError as problem:
             print(f"error: {problem}", file=sys.stderr)
             return 2

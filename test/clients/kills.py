@@ -34,6 +34,12 @@ class Watched:
     def busiest(self) -> dict[str, Any]:
         return max(self.status()["groups"], key=lambda group: group["running"])
 
+    def kill(self, group: dict[str, Any]) -> bool:
+        """SIGKILL a group of the status. Returns whether it had a process."""
+        if ranks := group["pids"]["ranks"]:
+            os.kill(ranks[0], signal.SIGKILL)
+        return bool(ranks)
+
     def whole(self) -> bool:
         return all(group["state"] == "ready" for group in self.status()["groups"])
 
@@ -57,15 +63,12 @@ class Killer(threading.Thread):
         super().__init__(daemon=True)
         self._watched, self._delay = watched, delay
         self._end = threading.Event()
-        self.killed: int | None = None
 
     def run(self) -> None:
         self._end.wait(self._delay)
         while not self._end.is_set():
             group = self._watched.busiest()
-            if group["running"] and group["pids"]["ranks"]:
-                self.killed = group["pids"]["ranks"][0]
-                os.kill(self.killed, signal.SIGKILL)
+            if group["running"] and self._watched.kill(group):
                 return
             self._end.wait(0.002)
 
@@ -87,8 +90,7 @@ class Kills(threading.Thread):
         while not self._end.wait(self._pause * self._random.uniform(0.5, 1.5)):
             group = self._watched.busiest()
             if group["running"] and self._watched.whole():
-                os.kill(group["pids"]["ranks"][0], signal.SIGKILL)
-                self.count += 1
+                self.count += self._watched.kill(group)
 
     def __enter__(self) -> Kills:
         self.start()

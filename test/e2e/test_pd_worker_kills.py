@@ -60,11 +60,14 @@ def cases() -> list[Case]:
     "kills",
     [pytest.param(2, id="each role once"), *short_and_soak("KEVLAR_DEATHS", short=4, soak=20, timeout_each_s=120)],
 )
-def test_responses_survive_prefill_and_decode_worker_crashes(models: Path, tmp_path: Path, kills: int) -> None:
+@pytest.mark.parametrize("mode", ["token", pytest.param("relay", marks=pytest.mark.slow)])
+def test_responses_survive_prefill_and_decode_worker_crashes(
+    models: Path, tmp_path: Path, mode: str, kills: int
+) -> None:
     halves = {kind: [half(kind, models, tmp_path / f"{kind}{i}") for i in range(2)] for kind in OF_HALF}
     servers = [*halves["prefill"], *halves["decode"]]
     named = [word for kind in halves for server in halves[kind] for word in (f"--{kind}", server.url)]
-    router = Server(None, tmp_path / "log", "--pd-disaggregation", *named)
+    router = Server(None, tmp_path / "log", "--router-mode", mode, "--pd-disaggregation", *named)
     chance = random.Random(1)
 
     def all_serve(status: dict[str, Any]) -> bool:
@@ -85,14 +88,17 @@ def test_responses_survive_prefill_and_decode_worker_crashes(models: Path, tmp_p
             victim.start()
         time.sleep(PATIENCE)
         clients.end()
+        status = router.status()
     finally:
         router.stop()
         for server in servers:
             server.stop()
     prompts = (tmp_path / "log").read_text(errors="replace").count("Retrying the prefill of request")
-    print(f"{kills} deaths, {clients.moved} moves, and {prompts} prompts were computed anew")
+    migrations = sum(failover["redirected"] for failover in status["failovers"])
+    print(f"{kills} kills, {migrations} migrations, and {prompts} prompts were recomputed")
     print(f"silent for {clients.silence:.1f} s at most: {dict(clients.results)}")
     print("\n".join(clients.problems))
+    assert status["mode"]["requests"][mode] >= clients.results["right"] > 0
     assert not clients.results["wrong"]
     assert clients.results["error"] <= clients.results.total() / 20
     assert clients.silence < PATIENCE

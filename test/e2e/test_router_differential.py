@@ -14,6 +14,7 @@ from plain_server import PlainServer
 from server import Server, free_port
 
 import differential
+from release_lines import only_on
 from waiting import eventually
 
 ADMIN = {"Authorization": "Bearer k"}
@@ -30,11 +31,13 @@ PARSERS = ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")
 
 
 @contextlib.contextmanager
-def routed(models: Path, logs: Path, *flags: str, env: Mapping[str, str] = {}) -> Iterator[tuple[PlainServer, Server]]:
+def routed(
+    models: Path, logs: Path, *flags: str, env: Mapping[str, str] = {}, mode: str = "auto"
+) -> Iterator[tuple[PlainServer, Server]]:
     worker = PlainServer(models / "llama-f32", free_port(), logs / "worker", *flags, env=env)
     try:
         worker.wait_ready()
-        with Server(None, logs / "router", "--hang-timeout", "8", behind=[worker.url]) as router:
+        with Server(None, logs / "router", "--router-mode", mode, "--hang-timeout", "8", behind=[worker.url]) as router:
             yield worker, router
     finally:
         worker.stop()
@@ -75,6 +78,16 @@ def test_relayed_responses_equal_those_of_the_worker(tricky, tmp_path: Path, eve
     worker, _ = tricky
     with Server(None, tmp_path / "router", "--router-mode", "relay", behind=[worker.url]) as router:
         assert_same(worker, router, every, "relay")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@only_on("v1_0", "SGLang 0.5 has no Rust server")
+def test_relayed_responses_equal_those_of_the_rust_server(models: Path, tmp_path: Path) -> None:
+    with routed(models, tmp_path, *PARSERS, env={"SGLANG_RUST_SERVER": "1"}, mode="relay") as (worker, router):
+        assert httpx.get(f"{worker.url}/openapi.json").status_code == 404, "the Python server has started"
+        found = differential.compare(worker.url, router.url, differential.catalogue(worker.url))
+    assert not found, "\n".join(found)
 
 
 def test_an_adapter_that_the_worker_loads_at_run_time_is_served_with_failover(tricky, models: Path) -> None:

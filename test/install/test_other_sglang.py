@@ -1,7 +1,10 @@
-"""A real server on the other supported SGLang release survives group crashes under load."""
+"""A real server on the other supported SGLang release survives group crashes under load, and so does the router."""
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,15 +19,30 @@ VERSION = PROGRAMS / "print_tested_version.py"
 TEST = "test/e2e/test_failover.py::test_failover_is_exact_in_every_phase_of_a_request[0.3]"
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("version", [version for version in pins.versions() if version != INSTALLED])
-def test_responses_survive_kills(version: str, wheel: Path, models: Path, tmp_path: Path) -> None:
-    environment = Environment(tmp_path / "venv", "--without-pip")
+@pytest.fixture(scope="module", params=[version for version in pins.versions() if version != INSTALLED])
+def environment(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Environment:
+    version = request.param
+    environment = Environment(tmp_path_factory.mktemp("other") / "venv", "--without-pip")
     there, other = pins.cpu_pins(INSTALLED), pins.cpu_pins(version)
     install_wheel(environment, wheel)
     # These few differ; the rest is that of the tests' own environment.
     install_alone(environment, *{*other.with_dependencies, *other.alone} - {*there.with_dependencies, *there.alone})
     lend_everything(environment)
     assert environment.run("python", str(VERSION)).stdout == f"{version}\n"
+    return environment
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.usefixtures("models")
+def test_responses_survive_kills(environment: Environment) -> None:
     done = environment.run("python", "-m", "pytest", "-p", "no:cacheprovider", str(REPOSITORY / TEST), timeout=900)
     assert done.returncode == 0 and " 1 passed" in done.stdout, done.stdout[-5000:]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_relay_mode_survives_a_kill_and_changes_no_response(environment: Environment) -> None:
+    python = environment.bin / "python"
+    command = [sys.executable, REPOSITORY / "tools/try_release.py", "--python", python, "--router-mode", "relay"]
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert done.returncode == 0 and re.search(r"^0 of \d+ responses", done.stdout, re.MULTILINE), done.stdout[-5000:]
