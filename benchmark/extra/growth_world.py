@@ -49,7 +49,7 @@ from sglang_kevlar.features.frontend import request_hooks  # noqa: E402
 from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.kv.replication.protocol import ShadowCounters  # noqa: E402
 from sglang_kevlar.kv.server_plugin import KvPlugin  # noqa: E402
-from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect  # noqa: E402
+from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect, StallRecord  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter  # noqa: E402
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader  # noqa: E402
@@ -58,6 +58,7 @@ from sglang_kevlar.server.failover import SglangFailover  # noqa: E402
 from sglang_kevlar.server.outcome import RequestOutcome  # noqa: E402
 from sglang_kevlar.server.output_processor import SKIPPED_RID  # noqa: E402
 from sglang_kevlar.server.response_sink import ResponseSink  # noqa: E402
+from sglang_kevlar.server.group_admin import GroupAdmin  # noqa: E402
 from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager  # noqa: E402
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput, register_wire_types  # noqa: E402
@@ -527,13 +528,12 @@ class Watcher:
         failover = SimpleNamespace(
             dispatcher=known,
             groups=SimpleNamespace(channels=channels, router=RequestRouter(KevlarArgs())),
-            events=events,
+            worker_groups=groups,
             outages=Outages(),
-            outputs=SimpleNamespace(stalls=SimpleNamespace(record=SimpleNamespace(status=dict))),
         )
         manager = SimpleNamespace(
             paths=Paths("/tmp"),
-            groups=groups, failover=failover, plan=plan, started_at=0.0, config_value=lambda name: "default",
+            admin=GroupAdmin(failover, events, StallRecord()), plan=plan, config_value=lambda name: "default",
             load_snapshot_reader=GroupLoadReader(channels), plugins=(),
             rolling=SimpleNamespace(version_of=lambda weights: None),
         )  # fmt: skip

@@ -114,10 +114,10 @@ class ChatStream(RelayedStream):
                 # No task may write once the relay has moved on to another worker.
                 await asyncio.gather(*tasks, return_exceptions=True)
         events = [
-            choice.delivered.head | {"choices": [choice.finish]}
+            choice.history.head | {"choices": [choice.finish]}
             for attempt in attempts
             for choice in attempt.choices
-            if not choice.delivered.is_finished
+            if not choice.history.is_finished
         ]
         marked, head = events[:], history.choices[0].head
         if attempts:

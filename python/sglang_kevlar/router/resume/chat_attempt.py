@@ -34,7 +34,7 @@ class ResumedChoice:
     """One choice, of which the first ``kept`` pieces are in the prompt. The later pieces must be generated again."""
 
     def __init__(self, delivered: DeliveredChoice, kept: int) -> None:
-        self.delivered = delivered
+        self.history = delivered
         #: the choice of the event with the finish reason, once the worker has sent it
         self.finish: Event | None = None
         self._in_calls = False
@@ -57,10 +57,10 @@ class ResumedChoice:
 
     def _new_text(self, piece: Piece) -> str:
         if self._is_separator(piece):
-            return piece.text if self.has_caught_up and not self.delivered.is_finished else ""
+            return piece.text if self.has_caught_up and not self.history.is_finished else ""
         known = self._filters.get((piece.kind, piece.call))
         text = known.new_part(piece.text) if known else piece.text
-        if text and (self.delivered.is_finished or not self.has_caught_up):
+        if text and (self.history.is_finished or not self.has_caught_up):
             raise ReplayDivergedError
         return text
 
@@ -95,17 +95,17 @@ class ResumedChoice:
                 delta[kind] = self._new_text(Piece(kind, delta[kind])) or None
         if delta.get("tool_calls"):
             delta["tool_calls"] = list(filter(None, map(self._new_call, delta["tool_calls"]))) or None
-        if self.delivered.has_started and delta.get("role"):
+        if self.history.has_started and delta.get("role"):
             delta["role"] = None
         has_text = any(pieces_of(delta))
         is_new = has_text or (self.has_caught_up and (not had_text or not self._logprob_tokens))
-        logprobs = self._new_logprobs(logprobs_of(choice), is_new and not self.delivered.is_finished)
-        choice = choice | {"index": self.delivered.index}
+        logprobs = self._new_logprobs(logprobs_of(choice), is_new and not self.history.is_finished)
+        choice = choice | {"index": self.history.index}
         if choice.get("finish_reason") is not None:
             self._finish(choice)
             choice = choice | {"finish_reason": None} | ({"matched_stop": None} if "matched_stop" in choice else {})
         elif not had_text and has_unknown_fields(choice):
-            if self.delivered.has_unknown_fields:
+            if self.history.has_unknown_fields:
                 raise CannotResumeError("its events have fields that this router cannot compare")
             has_text = True
         if not (has_text or logprobs or delta.get("role")):
@@ -170,7 +170,7 @@ class ChatAttempt:
             self.extra_events.append(event)
         for choice in event.get("choices") or ():
             resumed = self.choices[choice["index"]]
-            head = resumed.delivered.head
+            head = resumed.history.head
             if resumed.finish and has_unknown_fields(choice):  # such as hidden states
                 self.extra_events.append(event | head)
                 continue
