@@ -55,10 +55,10 @@ from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter  # noqa: E40
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader  # noqa: E402
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups  # noqa: E402
 from sglang_kevlar.server.failover import SglangFailover  # noqa: E402
+from sglang_kevlar.server.group_admin import GroupAdmin  # noqa: E402
 from sglang_kevlar.server.outcome import RequestOutcome  # noqa: E402
 from sglang_kevlar.server.output_processor import SKIPPED_RID  # noqa: E402
 from sglang_kevlar.server.response_sink import ResponseSink  # noqa: E402
-from sglang_kevlar.server.group_admin import GroupAdmin  # noqa: E402
 from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager  # noqa: E402
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput, register_wire_types  # noqa: E402

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 import socket
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -20,6 +21,7 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
+from sglang_kevlar.core.ticks import until_next
 
 logger = logging.getLogger(__name__)
 
@@ -56,9 +58,20 @@ class AdminGate:
 class _Server(uvicorn.Server):
     """A server that does not handle signals, because the process does."""
 
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.closing = asyncio.Event()
+
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         yield
+
+    async def main_loop(self) -> None:
+        """Renew the ``date`` header every second. Uvicorn's loop wakes up ten times as often, to poll for its exit."""
+        while not await self.on_tick(0):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(until_next(time.monotonic(), 1.0)):
+                    await self.closing.wait()
 
 
 class ExtraPort:
@@ -85,6 +98,7 @@ class ExtraPort:
     async def close(self) -> None:
         """Stop serving. Responses in progress have one second to complete."""
         self._server.should_exit = True
+        self._server.closing.set()
         if self._task is not None:
             await asyncio.wait([self._task], timeout=1.0)
             self._task.cancel()

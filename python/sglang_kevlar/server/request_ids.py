@@ -6,7 +6,7 @@ to an external worker.
 
 from __future__ import annotations
 
-import uuid
+import os
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -36,7 +36,9 @@ class RequestIds:
             await self.app(scope, receive, send)
             return
         sent = dict(scope["headers"])
-        request_id = next((sent[name] for name in self._headers if sent.get(name)), None) or uuid.uuid4().hex.encode()
+        request_id = (
+            next((sent[name] for name in self._headers if sent.get(name)), None) or os.urandom(16).hex().encode()
+        )
         scope["headers"] = _with_id(scope["headers"], request_id)
 
         async def send_with_id(message: Message) -> None:

@@ -50,18 +50,24 @@ class ClientResponse:
 
     def write(self, chunk: bytes, now: float) -> None:
         """``chunk`` is not empty. ``now``: monotonic time."""
-        if self._cycle is None or not self.write_chunks(b"%x\r\n%b\r\n" % (len(chunk), chunk), now):
+        if self._cycle is not None and self.write_chunks(b"%x\r\n%b\r\n" % (len(chunk), chunk)):
+            self.note_written(now)
+        else:
             self._queue({"type": "http.response.body", "body": chunk, "more_body": True}, len(chunk))
 
-    def write_chunks(self, chunks: bytes, now: float) -> bool:
+    def write_chunks(self, chunks: bytes) -> bool:
         """Write HTTP chunks, with their framing, straight to the connection. Returns False if that is not possible."""
         cycle = self._cycle
         if cycle is None or cycle.flow.write_paused or cycle.disconnected:
             return False
         cycle.transport.write(chunks)
         self._last_direct = chunks
-        self._connection.keep_alive.written_at = now  # type: ignore[union-attr]
         return True
+
+    def note_written(self, at: float) -> None:
+        """Postpone the next keep-alive after `write_chunks`. ``at``: monotonic time."""
+        assert self._connection is not None
+        self._connection.keep_alive.written_at = at
 
     def finish(self, chunk: bytes = b"") -> None:
         self._queue({"type": "http.response.body", "body": chunk, "more_body": False})

@@ -24,6 +24,7 @@ def open_ports(app: ASGIApp, settings: Settings) -> tuple[str, list[Service]]:
     options: dict[str, Any] = {"timeout_keep_alive": KEEP_ALIVE_TIMEOUT_S, "log_config": None, "ws": "none"}
     # A log line for each request would cost as much as the request.
     options |= {"log_level": http.log_level_http or "warning", "access_log": http.log_level_http in ("info", "debug")}
+    options["proxy_headers"] = options["access_log"]  # nothing else reads a client's address
     for_clients = {"http": connections.PacedConnection, "root_path": http.fastapi_root_path, **admin_port.tls_of(http)}
     try:
         servers: list[Service] = [admin_port.ExtraPort(app, [], [listener], **for_clients, **options)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
 from typing import Any
 
@@ -12,6 +13,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import Event
+from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.history import History
 from sglang_kevlar.observability.latency import RollingLatency
@@ -25,8 +27,8 @@ from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.server.group_admin import GroupAdmin
 
-#: how often the gauges of the workers are updated
-METRICS_INTERVAL_S = 1.0
+#: how often the workers' gauges and the dashboard's timeline are updated; a change of membership shows at once
+OBSERVE_INTERVAL_S = 1.0
 
 
 class _RelayFailover(Failover[RelayedRequest]):
@@ -77,20 +79,20 @@ class StandaloneRouter:
     async def run(self) -> None:
         """Monitor the workers and fail over, until cancelled."""
         self.workers.start()
-        self.failover.spawn(self._history.watch())
-        self.failover.spawn(self._update_metrics())
+        self.failover.spawn(self._observe())
         try:
             await self.failover.run()
         finally:
             self.failover.close()
             self.workers.close()
 
-    async def _update_metrics(self) -> None:
+    async def _observe(self) -> None:
         while True:
+            self._history.look()
             workers = self.workers.table.groups
             self._metrics.keep(workers)
             self._metrics.requests({group: self.relay.load(worker) for group, worker in workers.items()})
-            await asyncio.sleep(METRICS_INTERVAL_S)
+            await asyncio.sleep(until_next(time.monotonic(), OBSERVE_INTERVAL_S))
 
     # ---- `AdminApi` ----------------------------------------------------------------------------------------------
 
