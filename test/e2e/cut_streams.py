@@ -16,7 +16,7 @@ from typing import Any
 
 import httpx
 import pytest
-from plain_server import PlainServer
+from plain_server import USUAL, PlainServer
 from server import free_port
 
 from sglang_kevlar.router.external.server_info import facts_of
@@ -147,7 +147,9 @@ def cut_and_resume(
 @contextlib.contextmanager
 def started_worker(models: Path, log: Path, *flags: str, env: Mapping[str, str] = {}) -> Iterator[LiveWorker]:
     """An unmodified SGLang server with the tiny Llama, a reasoning parser and a tool call parser."""
-    server = PlainServer(models / "llama-f32", free_port(), log, *FLAGS, *flags, env=env)
+    # With deterministic inference every request has a seed, so none would need the router's, or resume approximately.
+    usual = [flag for flag in USUAL if flag != "--enable-deterministic-inference"]
+    server = PlainServer(models / "llama-f32", free_port(), log, *FLAGS, *flags, env=env, usual=usual)
     try:
         server.wait_ready()
         yield LiveWorker(server.url)

@@ -228,7 +228,7 @@ def test_kv_is_exported_after_the_forward_pass_completes_and_not_if_the_epoch_en
     exporter = SimpleNamespace(before_result=lambda _: order.append("copied"), after_result=lambda _: None)
     auditor = SimpleNamespace(before_result=lambda _: order.append("audited"))
     connector: Any = ReplicationConnector.__new__(ReplicationConnector)
-    connector.exporter, connector.promoter = exporter, SimpleNamespace(auditor=auditor)
+    connector.shadow, connector.promoter = SimpleNamespace(exporter=exporter), SimpleNamespace(auditor=auditor)
     scheduler.set_features([connector])
     scheduler._forced = SimpleNamespace(check=lambda _: None)
     monkeypatch.setattr(Scheduler, "process_batch_result", lambda *_: order.append("processed"))
