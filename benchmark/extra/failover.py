@@ -199,7 +199,7 @@ class Bench:
 
 def _stall(stream: Stream, killed: float) -> dict[str, Any]:
     gaps = list(zip(stream.times, stream.times[1:], strict=False))
-    undisturbed = [end - begin for begin, end in gaps if end <= killed]
+    baseline = [end - begin for begin, end in gaps if end <= killed]
     before = [end - begin for begin, end in gaps if killed - WINDOW < end <= killed]
     # Includes a gap that was open at the time of the fault.
     around = [end - begin for begin, end in gaps if end > killed and begin < killed + WINDOW]
@@ -208,7 +208,7 @@ def _stall(stream: Stream, killed: float) -> dict[str, Any]:
         "redirected": kevlar.get("redirects", 0),
         "recomputed": kevlar.get("recomputed_tokens", 0),
         "context": stream.meta_info.get("prompt_tokens", 0) + sum(at <= killed for at in stream.times),
-        "usual": statistics.median(undisturbed),
+        "usual": statistics.median(baseline),
         "longest_before": max(before, default=WINDOW),
         "longest": max(around, default=None),
         "gaps": [(begin - killed, end - killed) for begin, end in gaps if end > killed],

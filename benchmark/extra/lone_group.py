@@ -125,12 +125,12 @@ def main() -> None:
         flags = [*FLAGS, *(() if args.every else NO_BACKOFF), *args.flags]
         with Server(args.model or make_model(), args.port, log, *flags, groups=1) as server:
             server.wait_ready()
-            undisturbed = [StreamThread(args.port, number) for number in range(args.streams)]
-            for stream in undisturbed:
+            baseline = [StreamThread(args.port, number) for number in range(args.streams)]
+            for stream in baseline:
                 stream.join()
-            longest = max(gap for stream in undisturbed for _, gap in [(0.0, 0.0), *stream.gaps])
+            longest = max(gap for stream in baseline for _, gap in [(0.0, 0.0), *stream.gaps])
             print(f"the longest ITL without a kill: {1e3 * longest:.0f} ms")
-            streams = [StreamThread(args.port, number, each.answers) for number, each in enumerate(undisturbed)]
+            streams = [StreamThread(args.port, number, each.answers) for number, each in enumerate(baseline)]
             for _ in range(args.kills):
                 results.append({"killed": kill_when_ready(server, streams, needs_standby=not args.every)})
                 time.sleep(args.every or 0.5)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import Mapping
 from functools import partial
@@ -37,8 +36,6 @@ from sglang_kevlar.router.resume.transcript import TranscriptBudget
 from sglang_kevlar.server import fast_path, request_ids
 from sglang_kevlar.server.midstream_errors import RelayedResponses, StartedResponse
 from sglang_kevlar.server.routing_hints import routing_key
-
-logger = logging.getLogger(__name__)
 
 #: each worker's timeout for a request that is broadcast to all
 BROADCAST_TIMEOUT_S = 30.0
