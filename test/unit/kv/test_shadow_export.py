@@ -295,7 +295,9 @@ def test_who_has_fallen_behind_goes_on_as_soon_as_there_is_room(world: World) ->
     world.decode(1, req)
     world.assert_holds(req, 32)
     world.decode(7, req)
-    assert world.exporter._decode_steps == 7, "with nothing missing the next copy is in its time"
+    assert world.exporter._decode_steps - req.kevlar_sequence.exported_at_step == 7, (
+        "with nothing missing the next copy is in its time"
+    )
 
 
 def test_what_waits_for_room_is_bounded_by_what_is_remembered(world: World) -> None:
@@ -409,3 +411,14 @@ def test_a_prefill_does_not_make_it_forget_what_others_miss(world: World) -> Non
     world.sender.blocks = 100
     world.decode(1, behind)
     world.assert_holds(behind, 32)
+
+
+def test_alternating_microbatches_of_a_pipeline_are_all_exported():
+    world = World()
+    reqs = [world.request(name, list(range(first, first + 64)), row) for name, first, row in CASES]
+    for req in reqs:
+        world.prefill(req)
+    for _ in range(4 * BLOCK + DECODE_INTERVAL_STEPS):
+        for req in reqs:
+            world.decode(1, req)
+    assert [req.kevlar_sequence.sent for req in reqs] == [8, 8]

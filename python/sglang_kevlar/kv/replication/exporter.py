@@ -62,7 +62,7 @@ class Exporter:
         self._counters = counters
         #: the name of the weights; empty while they change
         self.content = ""
-        #: decode steps since the running requests were last exported
+        #: counts all decode steps
         self._decode_steps = 0
         #: whether the last export left KV of a running request unsent
         self._has_backlog = False
@@ -106,8 +106,7 @@ class Exporter:
             if batch.forward_mode.is_decode():
                 self._decode_steps += 1
                 behind = self._has_backlog and self._free_blocks() >= self._sender.min_free_blocks
-                if behind or self._decode_steps >= DECODE_INTERVAL_STEPS:
-                    self._decode_steps = 0
+                if behind or self._is_due(batch):
                     self._has_backlog = self._export(batch, link)
                     self._catch_up(link)
             elif batch.forward_mode.is_extend():
@@ -131,6 +130,14 @@ class Exporter:
 
     # -- running requests
 
+    def _is_due(self, batch: ScheduleBatch) -> bool:
+        """Each batch has its own interval, which its oldest request keeps. With one interval for all, a pipeline would
+        export the same microbatch each time."""
+        sequences = (req.kevlar_sequence for req in batch.reqs if "kevlar_sequence" in req.__dict__)
+        if (oldest := next(sequences, None)) is None:
+            return self._decode_steps % DECODE_INTERVAL_STEPS == 0  # finished requests may have unsent KV
+        return self._decode_steps - oldest.exported_at_step >= DECODE_INTERVAL_STEPS
+
     def _with_kv(self, batch: ScheduleBatch) -> list[tuple[Req, int]]:
         """The requests that keep running, each with the number of its tokens that have KV."""
         if batch.forward_mode.is_decode():
@@ -147,6 +154,9 @@ class Exporter:
         #: Blocks that an earlier request of this batch exports already.
         queued: set[bytes] = set()
         free, wanted = self._free_blocks(), 0
+        for req in batch.reqs:
+            if (sequence := req.__dict__.get("kevlar_sequence")) is not None:
+                sequence.exported_at_step = self._decode_steps
         # Longest first: they would cost most to recompute.
         for req, tokens in sorted(self._with_kv(batch), key=lambda each: each[1], reverse=True):
             sequence = req.__dict__.get("kevlar_sequence")

@@ -112,6 +112,8 @@ class SentSequence:
         self.sent = 0
         #: how often blocks were resent because the target had dropped them
         self.sent_again = 0
+        #: the exporter's count of decode steps when it last exported this request's batch
+        self.exported_at_step = 0
 
     def follow(self, link: ShadowLink) -> None:
         if self.link is not link:
