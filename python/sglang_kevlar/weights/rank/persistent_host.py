@@ -3,6 +3,9 @@
 The first rank loads the model as usual, including packing or quantization, and moves the weights into that memory.
 Later ranks build the model without weights, check that its layout matches, and map them. The mapping is copy-on-write:
 a rank that updates its weights gets private copies of the changed pages, which no other rank sees.
+
+Each rank verifies the checksums before it maps the weights. If they are corrupt, it loads the model and overwrites
+them, which also repairs the ranks that have mapped them already.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from typing import Any
 
 import msgspec
 import torch
+import xxhash
 
 from sglang_kevlar.weights.layout import difference
 from sglang_kevlar.weights.protocol import WeightLayout
@@ -37,6 +41,8 @@ class _Head(msgspec.Struct, frozen=True):
     #: identifies the model files; empty if the weights are incomplete, and the memory must not be written again
     owner: str
     layout: WeightLayout
+    #: the size and the checksum of each storage
+    checksums: list[tuple[int, int]] = []
 
 
 class SharedWeights:
@@ -66,10 +72,13 @@ class SharedWeights:
             elif owner and head.owner != owner:
                 problem = "the model's files have changed since the others loaded them"
             else:
-                loaded = without_weights()
+                corrupt = _corrupt_storages(file, head)
+                loaded = load() if corrupt else without_weights()
                 try:
+                    if corrupt:
+                        _repair(file, head, corrupt, loaded.model)
                     _map(file, head.layout, loaded.model)
-                    return loaded, True
+                    return loaded, not corrupt
                 except (ValueError, OSError) as error:
                     problem = str(error)
                 del loaded
@@ -110,7 +119,8 @@ def _put(file: int, owner: str, model: torch.nn.Module) -> None:
     began = time.monotonic()
     try:
         memory = WeightMemory({"": model}, just_loaded=True)
-        text = msgspec.msgpack.encode(_Head(owner, memory.layout))
+        checksums = [(storage.nbytes(), _checksum(storage)) for storage in memory.storages]
+        text = msgspec.msgpack.encode(_Head(owner, memory.layout, checksums))
         if len(text) > _HEAD_BYTES - _LENGTH_BYTES:
             raise ValueError("it has too many tensors")
         offsets = _Offsets([storage.nbytes() for storage in memory.storages])
@@ -154,6 +164,34 @@ def _map(file: int, there: WeightLayout, model: torch.nn.Module) -> None:
     )
 
 
+def _corrupt_storages(file: int, head: _Head) -> list[int]:
+    """The numbers of the storages in the file that do not match their checksums."""
+    offsets = _Offsets([size for size, _ in head.checksums])
+    whole = mmap.mmap(file, offsets.end, access=mmap.ACCESS_COPY)
+    return [n for n, (_, checksum) in enumerate(head.checksums) if _checksum(offsets.storage(whole, n)) != checksum]
+
+
+def _repair(file: int, head: _Head, corrupt: list[int], model: torch.nn.Module) -> None:
+    """Overwrite these storages in the file with those of a freshly loaded model. Raises ValueError."""
+    logger.error("The shared weights do not match their checksums, and are loaded again. Check this host's memory")
+    storages = WeightMemory({"": model}, just_loaded=True).storages
+    if len(storages) != len(head.checksums) or any(
+        (storages[number].nbytes(), _checksum(storages[number])) != head.checksums[number] for number in corrupt
+    ):
+        raise ValueError("the shared weights are corrupt, and the model's files do not have the original ones")
+    offsets = _Offsets([size for size, _ in head.checksums])
+    for number in corrupt:
+        _write(file, offsets.begins[number], storages[number])
+
+
+def _checksum(storage: torch.UntypedStorage) -> int:
+    return xxhash.xxh3_64_intdigest(_bytes_of(storage))
+
+
+def _bytes_of(storage: torch.UntypedStorage) -> memoryview:
+    return memoryview(torch.empty(0, dtype=torch.uint8).set_(storage).numpy())
+
+
 class _Offsets:
     """The offset of each storage in the file."""
 
@@ -195,7 +233,7 @@ def _by_storage(model: torch.nn.Module, memory: WeightMemory) -> list[list[torch
 def _write(file: int, begin: int, storage: torch.UntypedStorage) -> None:
     if not storage.nbytes():
         return
-    data = memoryview(torch.empty(0, dtype=torch.uint8).set_(storage).numpy())
+    data = _bytes_of(storage)
     for at in range(0, len(data), PIECE_BYTES):
         piece = data[at : at + PIECE_BYTES]
         if os.pwrite(file, piece, begin + at) < len(piece):
