@@ -46,6 +46,7 @@ nav:
       - Secure a deployment: guides/security.md
       - Test failover: guides/test-failover.md
       - Monitor a server: guides/monitoring.md
+      - Detect silent corruption: guides/silent-corruption.md
       - Troubleshoot: guides/troubleshooting.md
       - Drain and roll out updates: guides/rolling-updates.md
       - Upgrade SGLang: guides/upgrade-sglang.md
@@ -69,3 +70,4 @@ nav:
       - Architecture: design/architecture.md
       - Recovery: design/recovery.md
       - KV cache: design/kv-cache.md
+      - Audits: design/audits.md

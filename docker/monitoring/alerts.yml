@@ -78,3 +78,10 @@ groups:
         annotations:
           summary: "The audit found corrupt replicated KV in the store of worker group {{ $labels.group }}"
           description: Audited requests were recomputed and are correct; other responses may be wrong. Restart with --shadow-memory 0, and report the bug.
+
+      - alert: KevlarSilentCorruption
+        expr: sum by (instance, kind) (increase(sglang_kevlar_audits_total{result="corrupt"}[15m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "An audit ({{ $labels.kind }}) found a worker of {{ $labels.instance }} that responds with wrong output"
+          description: ctl status names the group and shows whether it is repaired. The log lists the affected requests (event affected_requests).

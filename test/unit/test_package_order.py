@@ -19,7 +19,7 @@ import sglang_kevlar
 
 ROOT = Path(sglang_kevlar.__file__).parent
 BASE = ["version", "core", "upstream", "config", "observability", "runtime", "worker", "server"]
-FEATURES = ["kv", "weights", "cluster", "streams", "router", "reform"]
+FEATURES = ["kv", "weights", "cluster", "streams", "integrity", "router", "reform"]
 #: Each package imports only those before it. Commands, tools and public aliases come last, in any order.
 ORDER = [*BASE, *FEATURES]
 

@@ -1,7 +1,7 @@
 """Injects faults into a rank, for tests with ``--allow-chaos``. Without that flag, this module is not imported.
 
 The program `sglang_kevlar.chaos` sends commands. They make the scheduler's loop raise an error or hang, corrupt the
-rank's KV, or damage the frames that the rank sends to the shadow.
+rank's KV or weights, or damage the frames that the rank sends to the shadow.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from sglang_kevlar.chaos.protocol import (
     CommandReply,
     CorruptFramesCommand,
     CorruptKVCommand,
+    CorruptWeightsCommand,
     HangCommand,
     RaiseCommand,
     ReportCommand,
@@ -47,8 +48,8 @@ class InjectedError(Exception):
     """The scheduler's loop raises this on command."""
 
 
-def _corrupt(allocator: Any) -> None:
-    """Fill the allocated pages with bytes that are NaN in every floating-point format."""
+def _corrupt_kv(allocator: Any, fill: str) -> None:
+    """Overwrite the allocated pages. The byte 0xFF is NaN in every floating-point format."""
     import torch
 
     from sglang_kevlar.kv.persistent.allocation import buffers_of
@@ -61,7 +62,20 @@ def _corrupt(allocator: Any) -> None:
     allocated = torch.ones(pages, dtype=torch.bool, device=allocator.device)
     allocated[0] = allocated[allocator.free_pages] = False
     for buffer in buffers_of(pool):
-        buffer[: len(buffer) // pages * pages].view(torch.uint8).view(pages, -1)[allocated] = 0xFF
+        by_page = buffer[: len(buffer) // pages * pages].view(pages, -1)
+        if fill == "nan":
+            by_page.view(torch.uint8)[allocated] = 0xFF
+        else:
+            values = by_page[allocated].float()
+            by_page[allocated] = (torch.randn_like(values) * values.std()).to(buffer.dtype)
+
+
+def _corrupt_weights(model: Any) -> None:
+    matrices = [each for name, each in model.named_parameters() if name.endswith(("down_proj.weight", "w2_weight"))]
+    if not matrices:
+        logger.warning("CHAOS: the weights of a %s cannot be corrupted", type(model).__name__)
+        return
+    matrices[len(matrices) // 3].data.zero_()
 
 
 class FaultInjectionServer:
@@ -71,7 +85,7 @@ class FaultInjectionServer:
         self.frames = FrameFaults()
         self._decoder = msgspec.json.Decoder(Command)
         #: The newest command for the scheduler's loop. It replaces an earlier one that was not executed yet.
-        self._waiting: RaiseCommand | HangCommand | CorruptKVCommand | None = None
+        self._waiting: RaiseCommand | HangCommand | CorruptKVCommand | CorruptWeightsCommand | None = None
         self._socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.setsockopt(zmq.MAXMSGSIZE, MAX_ORDER_BYTES)
@@ -84,15 +98,17 @@ class FaultInjectionServer:
         self._stopping = True
         self._thread.join()
 
-    def obey(self, allocator: Any = None) -> None:
-        """Execute the pending command. The scheduler's loop calls this in each iteration, with its KV allocator."""
+    def obey(self, scheduler: Any = None) -> None:
+        """Execute the pending command. The scheduler's loop calls this in each iteration."""
         order, self._waiting = self._waiting, None
         if isinstance(order, RaiseCommand):
             raise InjectedError("the scheduler's loop was ordered to raise (--allow-chaos)")
         if isinstance(order, HangCommand):
             time.sleep(order.seconds)
         if isinstance(order, CorruptKVCommand):
-            _corrupt(allocator)
+            _corrupt_kv(scheduler.token_to_kv_pool_allocator, order.fill)
+        if isinstance(order, CorruptWeightsCommand):
+            _corrupt_weights(scheduler.tp_worker.model_runner.model)
 
     def _run(self) -> None:
         while not self._stopping:
@@ -129,7 +145,7 @@ class FaultInjectionPlugin(RankPlugin):
         return True
 
     def before_step(self) -> None:
-        self._server.obey(self._scheduler.token_to_kv_pool_allocator)
+        self._server.obey(self._scheduler)
 
     def close(self) -> None:
         self._server.stop()

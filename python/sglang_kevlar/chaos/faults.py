@@ -18,6 +18,7 @@ from sglang_kevlar.chaos.processes import InjectionError, NotLocalError, Process
 from sglang_kevlar.chaos.protocol import (
     CorruptFramesCommand,
     CorruptKVCommand,
+    CorruptWeightsCommand,
     HangCommand,
     RaiseCommand,
     ReportCommand,
@@ -288,7 +289,8 @@ class Faults:
             if isinstance(fault, Error):
                 await asyncio.to_thread(send_command, endpoint, RaiseCommand())
             elif isinstance(fault, Corrupt):
-                await asyncio.to_thread(send_command, endpoint, CorruptKVCommand())
+                command = CorruptWeightsCommand() if fault.damage == "weights" else CorruptKVCommand(fault.damage)
+                await asyncio.to_thread(send_command, endpoint, command)
             elif isinstance(fault, Hang):
                 await asyncio.to_thread(send_command, endpoint, HangCommand(seconds=fault.seconds))
             else:

@@ -30,14 +30,20 @@ class CorruptFramesCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=Tr
 
 
 class CorruptKVCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="corrupt"):
-    """Overwrite the rank's whole KV cache with NaN, as a faulty kernel might."""
+    """Overwrite the rank's whole KV cache, as a faulty kernel might. Noise is silent: it makes no logit NaN."""
+
+    fill: Literal["nan", "noise"] = "nan"
+
+
+class CorruptWeightsCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="weights"):
+    """Overwrite the output projection of an MLP in the middle of the model with zeros."""
 
 
 class ReportCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="report"):
     """Report the counters without changing anything."""
 
 
-Command = RaiseCommand | HangCommand | CorruptFramesCommand | CorruptKVCommand | ReportCommand
+Command = RaiseCommand | HangCommand | CorruptFramesCommand | CorruptKVCommand | CorruptWeightsCommand | ReportCommand
 
 
 class CommandReply(msgspec.Struct, frozen=True):

@@ -133,7 +133,7 @@ class Run:
             faults.lost_with_frontend,
             self._tally.add,
         )
-        began = time.monotonic()
+        began, earlier_repairs = time.monotonic(), watch.status.repairs()
         until = None if seconds is None else began + seconds
         progress = asyncio.create_task(self._progress(watch, processes, faults))
         if self._stopping.is_set():
@@ -164,6 +164,7 @@ class Run:
             stale=self._stale(processes, watch.status) if since is not None else None,
             stuck=faults.stuck,
             stopped=self._stopping.is_set(),
+            repairs=len(watch.status.repairs() - earlier_repairs),
         )
         findings = verdict.judge(scenario.checks, self._tally, evidence)
         outcome = verdict.outcome(findings)

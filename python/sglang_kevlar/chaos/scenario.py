@@ -149,7 +149,9 @@ class Frames(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="frames"):
 
 
 class Corrupt(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="corrupt"):
-    """Overwrite the rank's whole KV cache with NaN."""
+    """Overwrite the rank's whole KV cache with NaN or noise, or a matrix of its weights with zeros."""
+
+    damage: Literal["nan", "noise", "weights"] = "nan"
 
 
 Fault: TypeAlias = Kill | Stop | Slow | Starve | Memory | Error | Hang | Frames | Corrupt
@@ -182,6 +184,8 @@ class Checks(_Strict, frozen=True, kw_only=True):
     stale_shm: Count | None = None
     failovers_at_least: Count | None = None
     failovers_at_most: Count | None = None
+    #: minimum number of silent corruptions that the server's audits find and repair during the run
+    repairs_at_least: Count | None = None
 
 
 class Scenario(_Strict, frozen=True, kw_only=True):

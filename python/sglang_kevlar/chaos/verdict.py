@@ -171,6 +171,8 @@ class Evidence(msgspec.Struct, kw_only=True):
     stuck: str
     #: whether the run was interrupted, so that a missing event might still have happened
     stopped: bool = False
+    #: silent corruptions that the server's audits have found and repaired
+    repairs: int = 0
 
 
 def judge(checks: Checks, tally: Tally, evidence: Evidence) -> list[Finding]:
@@ -180,6 +182,12 @@ def judge(checks: Checks, tally: Tally, evidence: Evidence) -> list[Finding]:
     def at_most(check: str, bound: float | None, found: float, unit: str = "") -> None:
         if bound is not None:
             findings.append(Finding(check, f"at most {bound:g}{unit}", f"{found:g}{unit}", found <= bound))
+
+    def at_least(check: str, bound: int | None, found: int) -> None:
+        if bound is not None and found < bound:
+            findings.append(_missing(check, f"at least {bound}", str(found), evidence))
+        elif bound is not None:
+            findings.append(Finding(check, f"at least {bound}", str(found), True))
 
     at_most("refused", checks.refused, tally.ends["refused"])
     at_most("stall_ms", checks.stall_ms, round(tally.longest_stall * 1e3, 1), " ms")
@@ -205,12 +213,8 @@ def judge(checks: Checks, tally: Tally, evidence: Evidence) -> list[Finding]:
             held = len(evidence.stale) <= checks.stale_shm
             note = " ".join(evidence.stale[:8])
             findings.append(Finding("stale_shm", f"at most {checks.stale_shm}", str(len(evidence.stale)), held, note))
-    if checks.failovers_at_least is not None:
-        demanded, count = f"at least {checks.failovers_at_least}", str(evidence.failovers)
-        if evidence.failovers < checks.failovers_at_least:
-            findings.append(_missing("failovers_at_least", demanded, count, evidence))
-        else:
-            findings.append(Finding("failovers_at_least", demanded, count, True))
+    at_least("failovers_at_least", checks.failovers_at_least, evidence.failovers)
+    at_least("repairs_at_least", checks.repairs_at_least, evidence.repairs)
     at_most("failovers_at_most", checks.failovers_at_most, evidence.failovers)
     if evidence.stuck:
         findings.append(Finding("faults", "until the end", "they stopped", False, evidence.stuck))

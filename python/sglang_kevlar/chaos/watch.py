@@ -61,10 +61,25 @@ class Failover(msgspec.Struct):
     restored_tokens: int
 
 
+class Corruption(msgspec.Struct):
+    at: str
+    state: str
+
+
+class Integrity(msgspec.Struct):
+    findings: list[Corruption]
+
+
 class Status(msgspec.Struct):
     uptime_s: float
     groups: list[Group]
     failovers: list[Failover]
+    integrity: Integrity | None = None
+
+    def repairs(self) -> set[str]:
+        """When audits found the corruptions that are repaired."""
+        findings = [] if self.integrity is None else self.integrity.findings
+        return {finding.at for finding in findings if finding.state == "repaired"}
 
     def ready(self) -> list[int]:
         return [group.id for group in self.groups if group.state == "ready"]

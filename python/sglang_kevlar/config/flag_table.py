@@ -366,6 +366,29 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             remote="inherited",
         ),
     ] = 0.0
+    audit_share: Annotated[
+        float,
+        Flag(
+            "Audits look for corrupt KV cache and weights in running worker groups. They use at most this fraction (0 "
+            "to 1) of the tokens that a group computes for clients. 0 turns them off.",
+            _fraction,
+            metavar="SHARE",
+        ),
+    ] = 0.01
+    on_corruption: Annotated[
+        Literal["report", "discard", "restart"],
+        Flag(
+            "What to do when an audit finds corruption. report: only log it and count it. discard: also discard "
+            "corrupt KV cache. restart: also restart a worker group whose weights or hardware give wrong results."
+        ),
+    ] = "discard"
+    audit_workers: Annotated[
+        bool,
+        Flag(
+            "Send the same short prompt to all external workers every minute, and report a worker whose logprobs "
+            "differ from the majority's. Needs at least three workers."
+        ),
+    ] = False
     stream_keep_alive: Annotated[
         float,
         Flag(
@@ -410,8 +433,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     allow_chaos: Annotated[
         bool,
         Flag(
-            "For staging servers: let python -m sglang_kevlar.chaos inject faults into the ranks (exceptions, hangs "
-            "and corrupted KV replication frames).",
+            "For staging servers: let python -m sglang_kevlar.chaos inject faults into the ranks (exceptions, hangs, "
+            "and corruption of KV cache, weights and KV replication frames).",
             remote="inherited",
         ),
     ] = False

@@ -95,8 +95,8 @@ class Failover(ABC, Generic[RequestT]):
             settings, journal, self.groups, clients, events, self.hooks, make_abort, self.spawn
         )
         self.drainer = Drainer(groups, self.groups, self.dispatcher, self.lock, settings.hang_timeout)
-        discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
-        self.retries = Retries(groups, self.groups.router, self.dispatcher, discards)
+        self.discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
+        self.retries = Retries(groups, self.groups.router, self.dispatcher, self.discards)
 
     # ---- the engine's part ---------------------------------------------------------------------------------------
 
@@ -274,6 +274,11 @@ class Failover(ABC, Generic[RequestT]):
                     self.dispatcher.abort_attempt(request)
                 named = dataclasses.replace(failure, message=f"request {request.entry.rid}: {failure.message}")
                 self.dispatcher.refuse(request, named)
+
+    async def before_control(self, request: object) -> None:
+        """See `RequestHooks.before_control`."""
+        for hook in self.hooks:
+            await hook.before_control(request)
 
     async def first_group(self) -> None:
         """Wait until a first group serves, but only briefly: the frontend may have just started."""

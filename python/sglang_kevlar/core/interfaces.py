@@ -33,12 +33,21 @@ class RequestHooks:
     def on_outputs(self, batch: Any, rows: Mapping[int, InFlight]) -> None:
         """These rows of an output batch are in the journal, and are about to be delivered."""
 
+    def on_unjournaled_output(self, wire_rid: str, message: Any, row: int | None) -> None:
+        """An output of no live attempt: of a fenced one, or of a request that a feature has sent by itself.
+
+        ``row``: its place in the output batch ``message``. None if ``message`` is an abort.
+        """
+
     def on_first_output(self, request: InFlight) -> None:
         """The current attempt has delivered its first output."""
 
     def on_message(self, channel: Channel, message: object) -> bool:
         """A group has sent a message that is no output. Returns True if the message was this hook's."""
         return False
+
+    async def before_control(self, request: object) -> None:
+        """A control request is about to go to the groups. End the feature's own requests, which clients cannot see."""
 
     def replica_holder(self, group: int) -> int | None:
         """Placement hint: the group that has a replica of this group's KV, and so should get its requests."""

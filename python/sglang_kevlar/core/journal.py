@@ -105,6 +105,8 @@ class Entry:
     recomputed_tokens: int = 0
     #: why the response may differ from a failure-free one; empty if it is exact
     approximate: str = ""
+    #: why tokens of the response may be wrong, according to an audit; empty if nothing suggests that
+    corruption: str = ""
     cached_tokens: int = 0
     input_logprobs_sent: bool = False
     #: see `ResumeState`
@@ -160,6 +162,8 @@ class Journal:
         self._by_wire: dict[str, Entry] = {}
         #: for each group the epoch that was lost last, and the requests that may have been the cause
         self.blamed: dict[int, tuple[int, list[Entry]]] = {}
+        #: ids of the entries that have `Entry.corruption`
+        self.corrupt: set[str] = set()
         #: name of the weights with which requests begin
         self.weights = CHANGING
         #: name of the other weights that groups serve during a rolling update (`weights.rolling_plan`); None at other
@@ -266,6 +270,10 @@ class Journal:
     def mark_approximate(self, entry: Entry, why: str) -> None:
         entry.approximate = why
 
+    def mark_corrupt(self, entry: Entry, why: str) -> None:
+        entry.corruption = why
+        self.corrupt.add(entry.rid)
+
     def change_weights(self, entry: Entry, weights: WeightsName) -> None:
         """Let a request that has not begun run on other weights."""
         assert entry.attempt is None and not entry.delivered, f"request {entry.rid} has begun"
@@ -289,6 +297,7 @@ class Journal:
         entry = self._entries.pop(rid, None)
         if entry is not None:
             self._end_attempt(entry)
+            self.corrupt.discard(rid)
         return entry
 
     def running_on(self, group: int, epoch: int) -> list[Entry]:

@@ -36,7 +36,11 @@ class KvDiscards:
         self._spawn = spawn
         self._metrics = metrics
         self._backoff = Backoff(FIRST_BACKOFF_S, RECURS_WITHIN_S)
-        self._is_pending = False
+        #: clear while a requested discard waits or runs
+        self._is_idle = asyncio.Event()
+        self._is_idle.set()
+        #: why the last discard failed, or None
+        self._problem: str | None = None
         #: failures seen until this monotonic time were caused by KV that the last discard covered
         self._covered_until = float("-inf")
 
@@ -46,11 +50,16 @@ class KvDiscards:
 
     def request(self, failed_at: float, evidence: str) -> None:
         """Discard the KV behind a failure at ``failed_at``, unless another discard covers it."""
-        if self._is_pending or failed_at <= self._covered_until:
+        if not self._is_idle.is_set() or failed_at <= self._covered_until:
             return
-        self._is_pending = True
+        self._is_idle.clear()
         backoff_s = self._backoff.failed(failed_at - self._covered_until)
         self._spawn(self._run(backoff_s if self.recurs(failed_at) else 0.0, evidence))
+
+    async def result(self) -> str | None:
+        """Wait for the requested discard. Returns why it failed, or None."""
+        await self._is_idle.wait()
+        return self._problem
 
     async def _run(self, delay_s: float, evidence: str) -> None:
         if delay_s:
@@ -60,8 +69,13 @@ class KvDiscards:
                 delay_s,
             )
             await asyncio.sleep(delay_s)
-        problem = await self._discard()
-        self._is_pending, self._covered_until = False, time.monotonic() + IN_TRANSIT_S
+        await self.now(evidence)
+        self._is_idle.set()
+
+    async def now(self, evidence: str) -> None:
+        """Discard without backoff. The caller has to bound how often it does so."""
+        self._problem = problem = await self._discard()
+        self._covered_until = time.monotonic() + IN_TRANSIT_S
         self._metrics.kv_discard("failed" if problem else "done")
         if problem:
             logger.error("Corrupt KV could not be discarded (%s); POST /flush_cache when idle. %s", problem, evidence)

@@ -15,7 +15,7 @@ from sglang_kevlar.config.flag_table import url
 from sglang_kevlar.config.plan import DRAIN_GRACE_S, WEIGHTS_GRACE_S
 from sglang_kevlar.ctl import tables
 from sglang_kevlar.ctl.maintenance import Maintenance
-from sglang_kevlar.ctl.server import CommandError, Server
+from sglang_kevlar.ctl.server import CommandError, CorruptionFoundError, Server
 
 API_KEY, ADMIN_API_KEY = "SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"
 _EXIT_STATUS = """exit status:
@@ -24,6 +24,7 @@ _EXIT_STATUS = """exit status:
   2  invalid command line
   3  --url is unreachable, or is not an SGLang-Kevlar server
   4  the API key is missing or wrong
+  5  an audit has found corruption
 """
 
 
@@ -53,6 +54,10 @@ def _parser() -> argparse.ArgumentParser:
         parents=[common],
         help="List failovers and drains: requests migrated, tokens recomputed and reused, stall.",
     )
+    audit = commands.add_parser(
+        "audit", parents=[common], help="Test all groups now for silent corruption of their KV cache and weights."
+    )
+    audit.add_argument("--timeout", type=seconds, default=600.0, metavar="S", help="In seconds. Default: 600.")
     drain = commands.add_parser(
         "drain", parents=[common, timeouts], help="Stop routing requests to a group, and wait until it is empty."
     )
@@ -153,6 +158,9 @@ def run(args: argparse.Namespace) -> None:
         failovers = server.status().get("failovers", [])
         _show(args.json, failovers, tables.format_failovers(failovers))
         return
+    if args.command == "audit":
+        _audit(server, args.timeout, args.json)
+        return
     timeouts = (args.grace, args.timeout, args.force) if args.command != "undrain" else (0.0, 0.0)
     maintenance = Maintenance(server, lambda text: print(text, file=sys.stderr, flush=True), *timeouts)
     result: Any
@@ -169,6 +177,16 @@ def run(args: argparse.Namespace) -> None:
         maintenance.undrain(args.group)
         result, text = {"group": args.group, "action": "undrain"}, f"group {args.group} accepts requests again"
     _show(args.json, result, text)
+
+
+def _audit(server: Server, timeout: float, as_json: bool) -> None:
+    audits = server.audit(timeout)
+    _show(as_json, audits, tables.format_audits(audits))
+    results = {audit["result"] for audit in audits}
+    if "corrupt" in results:
+        raise CorruptionFoundError("an audit has found corruption; `ctl status` shows whether it is repaired")
+    if "healthy" not in results:
+        raise CommandError("no audit came to a result")
 
 
 def _show(as_json: bool, value: Any, text: str) -> None:

@@ -30,6 +30,10 @@ class AuthenticationError(CommandError):
     exit_status = 4
 
 
+class CorruptionFoundError(CommandError):
+    exit_status = 5
+
+
 class Server:
     def __init__(self, url: str, api_key: str | None, admin_api_key: str | None, timeout: float = 10.0) -> None:
         self.url = url.rstrip("/")
@@ -54,14 +58,23 @@ class Server:
         """Raises CommandError."""
         self._request("POST", "/kevlar/weights", self._admin_key, json.dumps(fields).encode())
 
-    def _request(self, method: str, path: str, key: str | None, body: bytes | None = None) -> Any:
+    def audit(self, timeout: float) -> list[dict[str, Any]]:
+        """Raises CommandError."""
+        audits: list[dict[str, Any]] = self._request("POST", "/kevlar/audit", self._admin_key, timeout=timeout)[
+            "audits"
+        ]
+        return audits
+
+    def _request(
+        self, method: str, path: str, key: str | None, body: bytes | None = None, timeout: float | None = None
+    ) -> Any:
         try:
             request = urllib.request.Request(self.url + path, body, method=method)
             if body is not None:
                 request.add_header("Content-Type", "application/json")
             if key:
                 request.add_header("Authorization", f"Bearer {key}")
-            with open_url(request, timeout=self._timeout) as response:
+            with open_url(request, timeout=timeout or self._timeout) as response:
                 return json.loads(response.read(_MAX_BYTES))
         except urllib.error.HTTPError as error:
             with error:

@@ -7,6 +7,8 @@ from typing import Any
 
 Json = dict[str, Any]
 _MAX_CELL_CHARS = 60
+_FINDINGS_SHOWN = 5
+_AUDIT_KINDS = {"kv": "KV cache", "known_answer": "known answer"}
 
 
 def format_groups(status: Json) -> str:
@@ -23,12 +25,19 @@ def format_groups(status: Json) -> str:
         lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
     if (update := status.get("weights")) is not None:
         lines += ["", _update(update)]
+    lines += map(_finding, (status.get("integrity") or {}).get("findings", [])[-_FINDINGS_SHOWN:])
     lines += [
         f"group {_cell(group.get('id'))}: {_cell(group['cause'], 400)}"
         for group in status["groups"]
         if group.get("cause")
     ]
     return "\n".join(lines)
+
+
+def _finding(finding: Json) -> str:
+    audit = f"{_cell(_AUDIT_KINDS.get(finding['kind']))} audit at {_cell(finding['at'])}"
+    result = f"{_cell(finding['state'])}; {_cell(finding['requests'])} requests affected"
+    return f"group {_cell(finding['group'])}: silent corruption ({audit}): {result}"
 
 
 def _update(update: Json) -> str:
@@ -97,6 +106,18 @@ def format_failovers(failovers: Sequence[Json]) -> str:
             ]
         )
     return _table(head, rows)
+
+
+def format_audits(audits: Sequence[Json]) -> str:
+    rows = [
+        [
+            _cell(audit.get("group")),
+            _cell(_AUDIT_KINDS.get(audit["kind"])),
+            *(_cell(audit.get(name), 120) for name in ("result", "difference", "threshold", "reason")),
+        ]
+        for audit in audits
+    ]
+    return _table(["GROUP", "AUDIT", "RESULT", "DIFFERENCE", "THRESHOLD", "REASON"], rows)
 
 
 def _table(head: list[str], rows: list[list[str]]) -> str:

@@ -23,7 +23,7 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
     register_wire_types(*wire_types())
     args = plan.kevlar
     found: list[ServerPlugin] = []
-    weights = cluster = None
+    weights = cluster = integrity = None
     if is_installed("kv"):
         from sglang_kevlar.kv.server_plugin import KvPlugin
 
@@ -49,12 +49,17 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
             found.append(SharedPortPlugin(plan, paths, weights))
         if plan.frontends > 1 or (cluster is not None and args.frontend_name is not None):
             found.append(PeersPlugin(plan, paths, runs, cluster))
+    if is_installed("integrity"):
+        from sglang_kevlar.integrity.server_plugin import IntegrityPlugin
+
+        found.append(integrity := IntegrityPlugin(plan, paths))
     if is_installed("router"):
         from sglang_kevlar.router.server_plugin import ExternalHooksPlugin, RouterPlugin
 
         found.append(ExternalHooksPlugin())
         if args.worker_urls or args.only_routes:
-            found.append(RouterPlugin(plan, paths))
+            assert integrity is not None, "the router compares its workers through the integrity package"
+            found.append(RouterPlugin(plan, paths, integrity))
     return found
 
 

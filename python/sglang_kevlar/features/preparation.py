@@ -28,6 +28,7 @@ _FLAGS = {
     "weights": ("published_weights", "trainer_members", "keep_kv", "next_epoch"),
     "cluster": ("listen", "advertise"),
     "streams": ("peers", "stream_retention", "stream_memory"),
+    "integrity": ("audit_share", "on_corruption", "audit_workers"),
     "router": ("worker_urls", "service_discovery", "ca_cert_paths", "client_cert_path"),
     "reform": ("reform", "spare_ranks"),
     "chaos": ("allow_chaos",),
@@ -38,6 +39,7 @@ _COUNT_FLAGS = {"cluster": "--nnodes", "streams": "--tokenizer-worker-num"}
 _OFF: dict[str, dict[str, Any]] = {
     "kv": {"keep_kv": "off", "shadow_memory": 0.0},
     "weights": {"trainer_members": "off"},
+    "integrity": {"audit_share": 0.0},
 }
 #: A warm standby shares the weights of the serving epoch, and sizes its KV pool like that epoch's.
 _WARM_STANDBY_NEEDS = ("kv", "weights")

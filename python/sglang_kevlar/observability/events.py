@@ -158,7 +158,7 @@ class FailoverEvents:
         record.redirected += 1
         self._sent_to[rid] = (group, epoch)
         self._metrics.redirect(record.group)
-        _log(
+        log_event(
             logging.INFO,
             event="redirect",
             rid=rid,
@@ -173,7 +173,7 @@ class FailoverEvents:
         """A request has resumed, but not exactly. ``first``: its response was exact until now."""
         if first:
             self._metrics.approximate()
-        _log(logging.WARNING, event="approximate", rid=rid, why=why)
+        log_event(logging.WARNING, event="approximate", rid=rid, why=why)
 
     def resumed(self, rid: str, recomputed_tokens: int, restored_tokens: int, late: float = 0.0) -> Redirect | None:
         """A request got a token. Returns its migration if this is the first token after one, and else None.
@@ -212,7 +212,7 @@ class FailoverEvents:
         """The request ends with an error of ours. ``reason`` must not contain text of the request."""
         self._released(rid)
         self._metrics.refused(kind)
-        _log(logging.WARNING, event="refused", rid=rid, kind=kind, reason=reason)
+        log_event(logging.WARNING, event="refused", rid=rid, kind=kind, reason=reason)
         record = self._record(rid)
         if record is not None:
             record.refused.append(rid)
@@ -259,7 +259,7 @@ class FailoverEvents:
 
     def _write(self, record: _Failover) -> None:
         record.settled()
-        _log(
+        log_event(
             logging.WARNING,
             event="failover",
             **record.counts(),
@@ -269,7 +269,7 @@ class FailoverEvents:
         )
 
 
-def _log(level: int, **values: Any) -> None:
+def log_event(level: int, **values: Any) -> None:
     if logger.isEnabledFor(level):
         if "rid" in values:
             values["rid"] = values["rid"][:RID_CHARS]
@@ -328,7 +328,9 @@ class StallRecord:
             "meanwhile": one.meanwhile(requests),
         }
         self._last.append(told)
-        _log(logging.WARNING, event="standstill", **told, rids=[rid[:RID_CHARS] for rid in one.rids[:REFUSED_LISTED]])
+        log_event(
+            logging.WARNING, event="standstill", **told, rids=[rid[:RID_CHARS] for rid in one.rids[:REFUSED_LISTED]]
+        )
 
     def status(self) -> list[dict[str, Any]]:
         """``standstills`` of /kevlar/status, the oldest first."""

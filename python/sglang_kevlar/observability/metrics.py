@@ -16,6 +16,7 @@ import os
 import re
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
+from itertools import product
 from types import SimpleNamespace
 from typing import Any, Literal, get_args
 
@@ -40,6 +41,9 @@ RelayReason = Literal[Unprotected, "release", "standalone"]
 TRANSFER_BUCKETS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
 #: "changed": the weights were changed during the transfer, so it does not count
 TransferOutcome = Literal["done", "changed", "failed"]
+
+AuditKind = Literal["kv", "known_answer"]
+AuditResult = Literal["healthy", "corrupt", "inconclusive"]
 
 #: gauges about KV that a group did not compute, or keeps for others; they start from zero with each epoch of the group
 KV_GAUGES = {
@@ -102,6 +106,11 @@ class NoMetrics:
 
     def kv_discard(self, outcome: DiscardOutcome) -> None:
         """All cached KV was to be discarded, because some of it was corrupt."""
+
+    def audit(self, kind: AuditKind, result: AuditResult) -> None: ...
+
+    def audit_tokens(self, tokens: int) -> None:
+        """A worker group has computed so many tokens for an audit."""
 
     def unprotected(self, why: Unprotected) -> None:
         """A request was relayed to an external worker without mid-stream failover."""
@@ -179,6 +188,8 @@ class PrometheusMetrics(NoMetrics):
         )
         self._refused = counter("refused_requests_total", "Requests ended with an error by the failover.", ("kind",))
         self._discards = counter("kv_discards_total", "Times that corrupt KV was discarded everywhere.", ("outcome",))
+        self._audits = counter("audits_total", "Audits for silent corruption.", ("kind", "result"))
+        self._audit_tokens = counter("audit_tokens_total", "Tokens that worker groups computed for audits.")
         self._unprotected = counter(
             "unprotected_requests_total",
             "Requests relayed to an external worker without mid-stream failover, by reason.",
@@ -234,6 +245,8 @@ class PrometheusMetrics(NoMetrics):
             self._refused.labels(kind)
         for result in get_args(DiscardOutcome):
             self._discards.labels(result)
+        for labels in product(get_args(AuditKind), get_args(AuditResult)):
+            self._audits.labels(*labels)
         for why in get_args(Unprotected):
             self._unprotected.labels(why)
         self._by_relay_reason: dict[RelayReason | None, Any] = {
@@ -361,6 +374,12 @@ class PrometheusMetrics(NoMetrics):
 
     def kv_discard(self, outcome: DiscardOutcome) -> None:
         self._discards.labels(outcome).inc()
+
+    def audit(self, kind: AuditKind, result: AuditResult) -> None:
+        self._audits.labels(kind, result).inc()
+
+    def audit_tokens(self, tokens: int) -> None:
+        self._audit_tokens.inc(tokens)
 
     def formed(self, group: int, how: str, seconds: float) -> None:
         self._formed.labels(group, how).inc()

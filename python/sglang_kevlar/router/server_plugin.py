@@ -13,6 +13,7 @@ from sglang.srt.server_args import ServerArgs
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_source import GroupSource
 from sglang_kevlar.core.membership import Event
+from sglang_kevlar.integrity.server_plugin import IntegrityPlugin
 from sglang_kevlar.router.discovery import routes
 from sglang_kevlar.router.discovery.failover_registry import FailoverWorkerRegistry
 from sglang_kevlar.router.discovery.pod_watch import pod_watches
@@ -20,6 +21,7 @@ from sglang_kevlar.router.external import tls
 from sglang_kevlar.router.external.channel import TokenModeChannels
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.hooks import ExternalWorkerHooks
+from sglang_kevlar.router.external.known_answers import compare_workers
 from sglang_kevlar.router.external.messages import REFUSED_AT_ONCE
 from sglang_kevlar.router.external.model import Model
 from sglang_kevlar.router.external.probe import FirstWorkerProbe, init_info
@@ -42,7 +44,9 @@ class ExternalHooksPlugin(ServerPlugin):
 
 
 class RouterPlugin(ServerPlugin):
-    def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
+    def __init__(self, plan: LaunchPlan, paths: Paths, integrity: IntegrityPlugin) -> None:
+        """``integrity`` must come before this plugin in the list."""
+        self._integrity = integrity
         self._plan = plan
         self._paths = paths
         #: None until the HTTP application is built, and in an Engine
@@ -75,6 +79,8 @@ class RouterPlugin(ServerPlugin):
         self._relay = Relay(
             self._plan.kevlar, failover, workers, failover.events, failover.outputs.stalls, frontend.metrics
         )
+        if self._plan.kevlar.audit_workers:
+            compare_workers(self._integrity.service, failover.groups)
 
     def add_routes(self, app: FastAPI) -> None:
         plan, manager, workers = self._plan, self._manager, self._workers

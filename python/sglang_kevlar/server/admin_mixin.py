@@ -12,6 +12,7 @@ from sglang.srt.managers.io_struct import (
     ConfigureLoggingReq,
     EmbeddingReqInput,
     GenerateReqInput,
+    PauseGenerationReqInput,
 )
 
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -88,6 +89,10 @@ class AdminMixin(frontend_api.TokenizerManager):
 
     async def end_for_operator(self, group: int, epoch: int) -> None:
         self.admin.restart(group, epoch)
+
+    async def pause_generation(self, obj: PauseGenerationReqInput) -> None:
+        await self.failover.before_control(obj)  # a pause has no reply, and so no `GroupCommunicator`
+        await super().pause_generation(obj)
 
     async def probe_groups(self, timeout: float) -> dict[int, bool]:
         """Whether each serving group generates. An idle group gets a one-token request; a busy group's output is

@@ -118,6 +118,11 @@ class ControlRequests:
         """Whether an operator has paused generation."""
         return self._is_paused
 
+    def is_idle(self) -> bool:
+        """Whether the groups may generate, and no control request is on its way to them."""
+        requests = (communicator.in_progress for communicator in self._communicators.values())
+        return not self.paused and all(each is None or isinstance(each, GetInternalStateReq) for each in requests)
+
     def communicator(self, name: str, answer: type) -> GroupCommunicator:
         created = self._communicators[answer] = GroupCommunicator(name, self)
         return created
@@ -125,6 +130,7 @@ class ControlRequests:
     async def ready(self, name: str, request: Any) -> None:
         """Wait until the request can be sent. Raises HTTPException if the groups would not survive it."""
         await self._failover.first_group()
+        await self._failover.before_control(request)
 
     def turns(self, request: Any) -> list[Collection[GroupEpoch]]:
         """The waves of groups that get the request, in order. Most requests go to the least busy group first.

@@ -49,6 +49,7 @@ class GroupAdmin:
             "mode": None,
             "unprotected": None,
             "hand_overs": None,
+            "integrity": None,
         }
 
     def drain(self, group: int, grace: float | None) -> None:

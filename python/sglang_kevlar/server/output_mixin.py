@@ -82,7 +82,9 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
 
     async def deliver(self, batch: BatchOutput) -> None:
         """An exception at one row of the batch ends that request alone."""
-        marked = self.failover.dispatcher.redirected or self.rolling.in_progress or self.has_worker_meta
+        failover = self.failover
+        marked = failover.dispatcher.redirected or failover.journal.corrupt or self.rolling.in_progress
+        marked = marked or self.has_worker_meta
         if marked and not isinstance(batch, BatchEmbeddingOutput) and batch.customized_info is None:
             # SGLang calls `update_request_meta_info`, where we add our metadata, only if this field is set.
             batch.customized_info = {}
@@ -194,7 +196,9 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         request = self.failover.dispatcher.in_flight.get(meta_info["id"])
         if request is not None and request.worker_meta is not None:
             request.worker_meta.add_to(meta_info)
-        if entry is not None and entry.redirects:
+        if entry is not None and (entry.redirects or entry.corruption):
             meta_info["kevlar"] = {"redirects": entry.redirects, "recomputed_tokens": entry.recomputed_tokens}
-            if approximate := entry.approximate or self._unrestored_state:
+            if entry.redirects and (approximate := entry.approximate or self._unrestored_state):
                 meta_info["kevlar"]["approximate"] = approximate
+            if entry.corruption:
+                meta_info["kevlar"]["corruption"] = entry.corruption

@@ -65,6 +65,8 @@ class OutputProcessor:
         elif isinstance(message, AbortReq):
             if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
                 self._on_aborted(channel, request, message)
+            else:
+                self._on_unjournaled(message.rid or "", message, None)
         elif isinstance(message, StartedReqOutput):
             if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
                 request.recomputed_now, request.begun_at = message.recomputed_tokens, time.monotonic()
@@ -85,6 +87,7 @@ class OutputProcessor:
         for i, wire_rid in enumerate(batch.rids):
             batch.rids[i] = SKIPPED_RID
             if (entry := accept(wire_rid, channel.group, channel.epoch)) is None:
+                self._on_unjournaled(wire_rid, batch, i)
                 continue
             request = in_flight[entry.rid]
             try:
@@ -123,6 +126,10 @@ class OutputProcessor:
         for request in begun:
             for hook in self._hooks:
                 hook.on_first_output(request)
+
+    def _on_unjournaled(self, wire_rid: str, message: Any, row: int | None) -> None:
+        for hook in self._hooks:
+            hook.on_unjournaled_output(wire_rid, message, row)
 
     def _retry_if_failed(self, request: SglangRequest, batch: BatchOutput, i: int) -> bool:
         reason = batch.finished_reasons[i]

@@ -45,6 +45,7 @@ class Frontend:
     #: the source of this host's groups
     local_groups: GroupSource
     calls: ActiveCalls
+    control: ControlRequests
     #: returns the call that the current task serves
     current_call: Callable[[], Call | None]
     #: returns the number of ranks in all worker groups, including lost ones; external workers have none

@@ -154,6 +154,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             groups=self.groups,
             local_groups=self._local_groups,
             calls=self.calls,
+            control=self._control,
             current_call=_current_call.get,
             count_ranks=self.count_ranks,
             metrics=self.metrics,

@@ -47,6 +47,7 @@ OPTIONAL = {
     "schema-cache": "The schemas of tools are validated again for every request",
     "large-batches": "Very large batch requests are prepared in one step, and stall other streams meanwhile",
     "settings-reload": "After a rollout, the router needs a restart to pick up the workers' new settings",
+    "audits": "KV cache and weights are not audited for silent corruption",
     "cookbook": "A model that is served without flags gets default flags instead of the cookbook's",
 }
 

@@ -88,6 +88,10 @@ class ReplayingControlRequests(ControlRequests):
     def paused(self) -> bool:
         return self._changes.paused
 
+    def is_idle(self) -> bool:
+        changes = self._changes
+        return super().is_idle() and self.rolling is None and not changes.update_open and not changes.released
+
     async def ready(self, name: str, request: Any) -> None:
         """Wait until the request can be sent. Raises HTTPException 400 if the groups would not survive it."""
         await super().ready(name, request)
@@ -233,6 +237,7 @@ class ReplayingControlRequests(ControlRequests):
 
         The group must be drained and marked as not up to date. It must owe no reply (`GroupCommunicator.awaits`).
         """
+        await self._failover.before_control(self._changes.weights)
         wanted = self._changes.replay()
         had = [change for change in self._changes.replay(old=True) if any(change is other for other in wanted)]
         return await self._bring_up_to_date(channel, had, new=True)

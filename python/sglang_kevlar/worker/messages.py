@@ -26,6 +26,9 @@ MEMORY_REQUESTS = (io_struct.ReleaseMemoryOccupationReqInput, io_struct.ResumeMe
 #: SGLang's requests that may write to the weights; `CheckWeightsReqInput` does with some actions
 WEIGHT_WRITERS = (*WEIGHT_UPDATES, *MEMORY_REQUESTS, io_struct.CheckWeightsReqInput)
 
+#: The ``custom_params`` of an audit's probe. Its KV is neither persisted nor replicated, and none is copied for it.
+PROBE_PARAMS = {"kevlar_shadow": False, "kevlar_probe": True}
+
 _FIELDS = TokenizedGenerateReqInput.__struct_fields__
 #: reads all fields in one call, because this runs for every request of a failed group
 _values = attrgetter(*_FIELDS)
@@ -70,6 +73,10 @@ def register_wire_types(*feature_types: type) -> None:
 def resume_of(message: object) -> ResumeState | None:
     """What was already delivered of this request's response; None for a new request."""
     return message.resume if isinstance(message, ResumedGenerateReqInput) else None
+
+
+def is_probe(message: TokenizedGenerateReqInput) -> bool:
+    return bool(message.sampling_params.custom_params == PROBE_PARAMS)
 
 
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:

@@ -1,4 +1,4 @@
-// Draws the tables of groups, failovers, stalls and other frontends.
+// Draws the tables of groups, failovers, stalls, audit findings and other frontends.
 
 import { byId, clock, count, duration, h, keyed, ms, setText } from "./dom.js";
 import { backAfter, failoverKey } from "./timeline.js";
@@ -52,6 +52,26 @@ const STALLS = [
   ["what the group was doing", text((s) => s.meanwhile), "wide"],
 ];
 
+const FINDINGS = [
+  ["time", text((f) => clock(Date.parse(f.at)))],
+  ["group", text((f) => String(f.group))],
+  ["found", text((f) => (f.kind === "kv" ? "corrupt KV cache" : "wrong answer (weights or hardware)")), "wide"],
+  ["difference", text((f) => `${f.difference} nats`), "number"],
+  ["threshold", text((f) => `${f.threshold} nats`), "number"],
+  ["requests affected", text((f) => count(f.requests)), "number"],
+  ["state", text((f) => f.state)],
+];
+
+function drawIntegrity(integrity) {
+  byId("integrity-part").hidden = !integrity;
+  if (!integrity) return;
+  const { audits, last_audit_s, findings } = integrity;
+  const counts = `${count(audits.healthy)} healthy, ${count(audits.corrupt)} corrupt, ${count(audits.inconclusive)} inconclusive`;
+  setText(byId("audits"), last_audit_s === null ? "No audit yet." : `Audits: ${counts}. The last was ${duration(last_audit_s)} ago.`);
+  table("findings", "Findings of audits, newest first", FINDINGS, [...findings].reverse(), (f) => `${f.at} ${f.group}`);
+  byId("findings").hidden = findings.length === 0;
+}
+
 function when(choose) {
   return (cell, failover) => {
     if (cell.firstElementChild === null) {
@@ -90,6 +110,7 @@ export function drawTables(server, choose) {
     (standstill) => `${standstill.at} ${standstill.group}`);
   byId("standstills").hidden = standstills.length === 0;
   byId("no-standstills").hidden = standstills.length > 0;
+  drawIntegrity(server.status.integrity);
   byId("frontends-part").hidden = frontends.length === 0;
   table("frontends", "Frontends", [["name", text((f) => f.name)], ["state", text((f) => f.state)], ["address", text((f) => f.url)]],
     frontends, (frontend) => frontend.name);

@@ -58,6 +58,7 @@ def _own_routes(router: StandaloneRouter, metrics: NoMetrics) -> FastAPI:
     app = FastAPI(openapi_url=None)
     admin_routes.install(app, router, lambda: not router.is_draining, _add_admin_route)
     routes.install(app, router.registry, _add_admin_route)
+    router.integrity.add_routes(app, _add_admin_route)
     if isinstance(metrics, PrometheusMetrics):
 
         async def exposition() -> Response:

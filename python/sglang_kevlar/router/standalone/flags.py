@@ -34,8 +34,9 @@ _WITHOUT_EFFECT: dict[str, str | int] = {
 }
 #: The fields of `KevlarArgs` that this router reads. The others concern worker groups or token mode.
 _EFFECTIVE = """
-    admin_host admin_port balance_abs_threshold balance_rel_threshold ca_cert_paths cache_threshold client_cert_path
-    client_key_path cors_allowed_origins decode_policy decode_selector dp_aware drain_timeout error_budget error_window
+    admin_host admin_port audit_workers balance_abs_threshold balance_rel_threshold ca_cert_paths cache_threshold
+    client_cert_path client_key_path
+    cors_allowed_origins decode_policy decode_selector dp_aware drain_timeout error_budget error_window
     hang_per_ktoken hang_timeout hold_queue hold_timeout hold_tool_calls lease log_dir max_concurrent_requests
     max_payload_size max_redirects model_id moved_answers poison_deaths policy prefill_policy prefill_selector
     prometheus_host prometheus_port queue_size queue_timeout_secs relay_memory request_id_headers request_timeout_secs

@@ -12,7 +12,7 @@ from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
 #: Kubernetes' probes and Prometheus send no key.
 _OPEN_PATHS = frozenset({"/health_generate", "/ready", FRONTEND_READY, "/metrics", "/metrics/"})
-_OWN_ADMIN_PREFIXES = ("/workers", "/kevlar/groups/")
+_OWN_ADMIN_PREFIXES = ("/workers", "/kevlar/groups/", "/kevlar/audit")
 
 
 def required_key(method: str, path: str, api_key: str | None, admin_api_key: str | None) -> str | None:

@@ -78,6 +78,7 @@ async def _serve(settings: Settings, why_relayed: str) -> None:
         url, services = open_ports(application(router, settings, metrics), settings)
     except OSError as error:
         raise StartError(str(error)) from error
+    services.append(router.integrity)
     if args.service_discovery:
         from sglang_kevlar.router.discovery.pod_watch import pod_watches  # aiohttp takes 0.2 s and 10 MiB
 

@@ -14,12 +14,14 @@ from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.core.ticks import until_next
+from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.history import History
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stall_reports import StallReports
 from sglang_kevlar.router.discovery.failover_registry import FailoverWorkerRegistry
+from sglang_kevlar.router.external.known_answers import compare_workers
 from sglang_kevlar.router.external.source import ExternalWorkers
 from sglang_kevlar.router.external.table import addresses_from_flags
 from sglang_kevlar.router.external.worker_channel import AbortTask, WorkerChannel
@@ -70,6 +72,9 @@ class StandaloneRouter:
         self.registry = FailoverWorkerRegistry(failover, self.workers, None, api_key)
         self._admin = GroupAdmin(failover, events, stalls.record)
         self._history = History(stalls.latency, groups.states)
+        self.integrity = IntegrityService(metrics)
+        if args.audit_workers:
+            compare_workers(self.integrity, failover.groups)
         self.is_draining = False
 
     def _on_membership(self, event: Event) -> None:
@@ -105,7 +110,7 @@ class StandaloneRouter:
             if isinstance(channel := self.failover.groups.channels.get(group["id"]), WorkerChannel):
                 group["queued"] = sum(load.num_waiting_reqs for load in channel.loads)
                 group["weight_version"] = channel.server.info.get("weight_version")
-        return status | self.relay.modes.status("relay", {"all": self._why_relayed})
+        return status | self.integrity.status() | self.relay.modes.status("relay", {"all": self._why_relayed})
 
     def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:
         return self._history.json(instance, after)

@@ -10,6 +10,8 @@ if TYPE_CHECKING:
     import torch
 
 EVICTIONS = ("evict", "evict_for_alloc")
+#: In 0.5.21, a chunked prefill that skips insertion does not advance.
+CAN_SKIP_INSERTION = not IS_0_5_21
 
 
 def cached_prefix(req: Any) -> int:
@@ -42,6 +44,17 @@ def tokens_asked_for(amount: Any) -> int:
 
 def is_keyed_by_tokens(req: Any) -> bool:
     return True
+
+
+def has_only_tokens(request: Any) -> bool:
+    others = (request.input_embeds, request.mm_inputs, request.positional_embed_overrides, request.session_params)
+    return all(each is None for each in (*others, request.multi_item_delimiter_indices))
+
+
+def fields_to_skip_insertion() -> dict[str, Any]:
+    from sglang.srt.disaggregation.utils import FAKE_BOOTSTRAP_HOST
+
+    return {"bootstrap_host": FAKE_BOOTSTRAP_HOST}
 
 
 def weight_cache_loader() -> Any:

@@ -9,6 +9,8 @@ if TYPE_CHECKING:
 
 #: the methods of the tree that evict; the first argument of each says how much
 EVICTIONS = ("evict", "evict_for_alloc", "evict_pool_shortfalls", "evict_until", "reclaim_jointly")
+#: whether `fields_to_skip_insertion` works, also for a chunked prefill
+CAN_SKIP_INSERTION = True
 
 
 def cached_prefix(req: Any) -> int:
@@ -52,6 +54,22 @@ def is_keyed_by_tokens(req: Any) -> bool:
     A bidirectional prefix is computed whole, so its KV is never taken from a cache.
     """
     return req.mm_cache_proof is None and not req.media_prefix_identity.boundaries and req.bidir_prefix_len < 0
+
+
+def has_only_tokens(request: Any) -> bool:
+    """Whether a tokenized request has no input but its token ids, and computes their KV in the ordinary way."""
+    others = (request.input_embeds, request.mm_inputs, request.positional_embed_overrides, request.session_params)
+    return (
+        all(each is None for each in (*others, request.multi_item_delimiter_indices)) and request.bidir_prefix_len < 0
+    )
+
+
+def fields_to_skip_insertion() -> dict[str, Any]:
+    """The fields of a tokenized request that may use the radix tree's KV, but adds none. SGLang marks the warm-up
+    requests of PD disaggregation this way."""
+    from sglang.srt.disaggregation.mode import FAKE_BOOTSTRAP_HOST
+
+    return {"bootstrap_host": FAKE_BOOTSTRAP_HOST}
 
 
 def weight_cache_loader() -> Any:

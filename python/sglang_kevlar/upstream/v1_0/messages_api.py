@@ -55,6 +55,11 @@ def has_customized_info(message: Any) -> bool:
 # ---- control requests
 
 
+def may_flush_cache(request: Any) -> bool:
+    """Whether the request is an update whose sender chooses if the cache is flushed."""
+    return getattr(request, "flush_cache", None) is not None
+
+
 def flushes_cache(request: Any) -> bool:
     return bool(getattr(request, "flush_cache", False))
 

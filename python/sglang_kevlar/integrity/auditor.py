@@ -1,0 +1,270 @@
+"""Audits the worker groups of a frontend: decides when a probe may run, runs the audits, and passes findings on."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from array import array
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from functools import partial
+
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+from sglang_kevlar.integrity import known_answer
+from sglang_kevlar.integrity.budget import Account
+from sglang_kevlar.integrity.candidates import Audit, Context, SharedPrefix
+from sglang_kevlar.integrity.known_answer import KnownAnswer
+from sglang_kevlar.integrity.kv_audit import KvAudit, Verdict
+from sglang_kevlar.integrity.probe import Ask, InconclusiveError, Probe
+from sglang_kevlar.integrity.repair import Repairs, WrongAnswer
+from sglang_kevlar.integrity.report import IntegrityReport, Json
+from sglang_kevlar.integrity.scores import HealthyLevel, Scores, difference
+from sglang_kevlar.integrity.sglang_probes import SglangProbes
+from sglang_kevlar.integrity.traffic import Traffic
+from sglang_kevlar.server.failover import SglangFailover
+
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 0.5
+#: the least time between two rounds of audits of a group
+ROUND_INTERVAL_S = 10.0
+#: After a takeover, resumed requests have the group to themselves for this long.
+TAKEOVER_DELAY_S = 5.0
+#: the least time between two known-answer probes of a group that has done nothing suspect
+KNOWN_ANSWER_INTERVAL_S = 60.0
+#: how many sets of weights have a known answer; a rolling update has two at a time
+MAX_KNOWN_ANSWERS = 4
+#: how long an operator's audit waits for an admin call to end
+OBSTACLE_TIMEOUT_S = 5.0
+
+
+@dataclass
+class _Schedule:
+    """Of one epoch of a group with one set of weights. All times are monotonic."""
+
+    channel: Channel
+    weights: WeightsName
+    next_round_at: float
+    #: when the group last gave the known answer; None makes the next round ask, whatever the budget
+    answered_at: float | None = None
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class Auditor:
+    def __init__(
+        self, failover: SglangFailover, report: IntegrityReport, repairs: Repairs, floor: float, prompt: array[int]
+    ) -> None:
+        """
+        Args:
+            failover: has the groups, and the hooks `Traffic` and `SglangProbes`.
+            report: counts the audits.
+            repairs: acts on findings.
+            floor: the lowest threshold (`scores.floor_for`).
+            prompt: the tokens of the known-answer probe.
+        """
+        self._failover, self._report, self._repairs, self._prompt = failover, report, repairs, prompt
+        self._traffic, self._probes = failover.hook(Traffic), failover.hook(SglangProbes)
+        self._kv_level, self._answer_level = HealthyLevel(floor), HealthyLevel(floor)
+        self._known: OrderedDict[WeightsName, KnownAnswer] = OrderedDict()
+        self._schedules: dict[int, _Schedule] = {}
+        #: when each group last gave the known answer, in any epoch
+        self._right_at: dict[int, float] = {}
+        #: held while all groups are asked because one has given a wrong answer
+        self._asking_all = asyncio.Lock()
+
+    # ---- when ----------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Start the rounds that are due, until cancelled."""
+        async with asyncio.TaskGroup() as rounds:
+            while True:
+                await asyncio.sleep(POLL_INTERVAL_S)
+                now = time.monotonic()
+                for schedule in self._current_schedules(now):
+                    if now >= schedule.next_round_at and not schedule.lock.locked() and self._is_spare(schedule):
+                        schedule.next_round_at = now + ROUND_INTERVAL_S
+                        rounds.create_task(self._round(schedule))
+
+    async def audit_now(self) -> list[Json]:
+        """Audit every group, whatever the budget and the load. Returns one row for each audit."""
+        deadline = time.monotonic() + OBSTACLE_TIMEOUT_S
+        while self._probes.obstacle() is not None and time.monotonic() < deadline:
+            await asyncio.sleep(POLL_INTERVAL_S / 10)
+        rounds = map(self._round_on_demand, self._current_schedules(time.monotonic()))
+        return [row for rows in await asyncio.gather(*rounds) for row in rows]
+
+    def _current_schedules(self, now: float) -> list[_Schedule]:
+        before, self._schedules = self._schedules, {}
+        for group, channel in self._failover.groups.channels.items():
+            lifecycle = channel.lifecycle
+            if lifecycle.known.exact and lifecycle.is_up_to_date and lifecycle.weights != CHANGING:
+                schedule = before.get(group)
+                if schedule is None or schedule.channel is not channel or schedule.weights != lifecycle.weights:
+                    delay_s = 0.0 if self._repairs.is_restarting(group) else TAKEOVER_DELAY_S
+                    schedule = _Schedule(channel, lifecycle.weights, now + delay_s)
+                self._schedules[group] = schedule
+        return list(self._schedules.values())
+
+    def _is_spare(self, schedule: _Schedule) -> bool:
+        """Whether a probe would overtake no client's request, in the frontend or in the group's queue."""
+        channel = schedule.channel
+        if self._probes.obstacle() is not None or channel.lifecycle.suspicions:
+            return False
+        if self._repairs.is_restarting(channel.group):
+            return True  # the held requests wait for this audit
+        load = channel.load()
+        return not len(self._failover.dispatcher.hold) and (load is None or not load.num_waiting_reqs)
+
+    def _fits(self, group: int, context: Context) -> bool:
+        """Whether the group can recompute a context without retracting a client's request."""
+        load = self._failover.groups.router.groups.get(group)
+        return load is None or load.takes(len(context.tokens))
+
+    # ---- one round on one group ----------------------------------------------------------------------------------
+
+    async def _round(self, schedule: _Schedule) -> None:
+        group, now = schedule.channel.group, time.monotonic()
+        traffic = self._traffic.of(group)
+        try:
+            async with schedule.lock:
+                if schedule.answered_at is None or self._repairs.is_wrong(group):
+                    await self._ask_known_answer(schedule, None)
+                elif now - schedule.answered_at >= KNOWN_ANSWER_INTERVAL_S:
+                    cost = self._failover.plan.attention_parts * (len(self._prompt) + known_answer.DECODE_STEPS)
+                    if traffic.budget.balance(Account.KNOWN_ANSWERS) >= cost:
+                        await self._ask_known_answer(schedule, Account.KNOWN_ANSWERS)
+                if self._may_audit_kv(schedule) and (prefix := traffic.candidates.next_recheck(traffic.budget, now)):
+                    await self._recheck(schedule, prefix)
+                if self._may_audit_kv(schedule) and self._is_spare(schedule):
+                    audit = traffic.candidates.next_audit(traffic.budget, now)
+                    if audit is not None and self._fits(group, audit.context):
+                        await self._audit_kv(schedule, audit)
+        except Exception:
+            logger.exception("An audit of worker group %d failed; requests are not affected", group)
+
+    async def _round_on_demand(self, schedule: _Schedule) -> list[Json]:
+        async with schedule.lock:
+            rows = [await self._ask_known_answer(schedule, None)]
+            for audit in self._traffic.of(schedule.channel.group).candidates.on_demand():
+                if self._may_audit_kv(schedule) and rows[-1]["result"] != "corrupt":
+                    rows.append(await self._audit_kv(schedule, audit))
+            return rows
+
+    def _may_audit_kv(self, schedule: _Schedule) -> bool:
+        group = schedule.channel.group
+        return not (self._traffic.of(group).has_stale_kv or self._repairs.is_wrong(group) or self._repairs.discards)
+
+    def _asker(self, schedule: _Schedule, account: Account | None) -> Ask:
+        """For the probes of one audit. ``account`` pays for them."""
+        channel, generation = schedule.channel, self._probes.generation
+        budget = self._traffic.of(channel.group).budget
+
+        async def ask(probe: Probe) -> Scores:
+            if channel.lifecycle.weights != schedule.weights or not channel.lifecycle.is_up_to_date:
+                raise InconclusiveError("the group is being updated or restarted")
+            scores = await self._probes.run(channel, generation, probe)
+            computed = len(probe.context.tokens) - scores.cached_tokens + probe.decode_steps
+            self._report.count_tokens(computed)
+            if account is not None:
+                budget.spend(account, computed)
+            return scores
+
+        return ask
+
+    # ---- KV ------------------------------------------------------------------------------------------------------
+
+    async def _recheck(self, schedule: _Schedule, prefix: SharedPrefix) -> None:
+        """Score a prefix on its cached KV only, and compare with the last time. That costs 33 tokens at any length."""
+        group, began = schedule.channel.group, time.monotonic()
+        audit = KvAudit(self._asker(schedule, Account.RECHECKS), prefix.context, self._kv_level)
+        try:
+            scores = await audit.on_cached_kv()
+            if prefix.baseline is None:
+                prefix.baseline, prefix.rechecked_at = scores, began
+                return
+            verdict = Verdict(difference(prefix.baseline, scores), self._kv_level.threshold)
+            if verdict.difference > verdict.threshold:
+                verdict = await self._confirm(schedule, audit)
+                prefix.baseline = None
+        except InconclusiveError as error:
+            self._traffic.of(group).candidates.forget(prefix)
+            self._report.inconclusive(group, "kv", str(error))
+            return
+        good_at, prefix.rechecked_at = prefix.rechecked_at, began
+        self._conclude_kv(group, verdict, prefix.context, good_at)
+
+    async def _audit_kv(self, schedule: _Schedule, due: Audit) -> Json:
+        group, began, prefix = schedule.channel.group, time.monotonic(), due.prefix
+        audit = KvAudit(self._asker(schedule, due.account), due.context, self._kv_level)
+        try:
+            verdict = await audit.compare() or await self._confirm(schedule, audit)
+        except InconclusiveError as error:
+            if prefix is not None:
+                self._traffic.of(group).candidates.forget(prefix)
+            return self._report.inconclusive(group, "kv", str(error))
+        # An audit of a shorter part says nothing about when the rest was last good.
+        good_at = prefix.verified_at if prefix and prefix.verified_tokens >= len(due.context.tokens) else 0.0
+        if prefix is not None and not verdict.is_corrupt:
+            prefix.verified_tokens, prefix.verified_at = len(due.context.tokens), began
+        return self._conclude_kv(group, verdict, due.context, good_at)
+
+    async def _confirm(self, schedule: _Schedule, audit: KvAudit) -> Verdict:
+        """KV differs from a recomputation also when the weights have gone bad since, so those are tested first."""
+        if (await self._ask_known_answer(schedule, None))["result"] == "corrupt":
+            raise InconclusiveError("the group gives a wrong answer even without cached KV")
+        return await audit.confirm()
+
+    def _conclude_kv(self, group: int, verdict: Verdict, context: Context, good_at: float) -> Json:
+        row = self._report.audited(group, "kv", verdict)
+        if verdict.is_corrupt:
+            since = max(good_at, self._traffic.of(group).flushed_at)
+            self._repairs.on_corrupt_kv(group, verdict, since, context.first_block)
+        return row
+
+    # ---- the known answer ----------------------------------------------------------------------------------------
+
+    async def _ask_known_answer(self, schedule: _Schedule, account: Account | None) -> Json:
+        group = schedule.channel.group
+        row, wrong = await self._answer_of(schedule, account)
+        if wrong is None:
+            return row
+        async with self._asking_all:
+            # Groups may share their weights. A repair would cure the others too, and hide that they were wrong.
+            others = [] if self._repairs.is_wrong(group) else [*self._schedules.values()]
+            answers = await asyncio.gather(*(self._answer_of(each, None) for each in others if each is not schedule))
+            for each in filter(None, (wrong, *(other for _, other in answers))):
+                self._repairs.on_wrong_answer(each)
+        return row
+
+    async def _answer_of(self, schedule: _Schedule, account: Account | None) -> tuple[Json, WrongAnswer | None]:
+        channel, group, began = schedule.channel, schedule.channel.group, time.monotonic()
+        try:
+            known, verdict = await self._compare_answers(schedule, self._asker(schedule, account))
+        except InconclusiveError as error:
+            return self._report.inconclusive(group, "known_answer", str(error)), None
+        schedule.answered_at = began
+        row = self._report.audited(group, "known_answer", verdict)
+        if verdict.is_corrupt:
+            return row, WrongAnswer(channel, verdict, self._right_at.get(group, 0.0), known.proves_wrong(group))
+        known.witnesses.add(group)
+        self._right_at[group] = began
+        self._repairs.on_right_answer(channel)
+        return row, None
+
+    async def _compare_answers(self, schedule: _Schedule, ask: Ask) -> tuple[KnownAnswer, Verdict]:
+        """The worst verdict of the group's attention DP ranks, each of which has its own copy of most weights."""
+        dp_size = self._failover.plan.attention_parts
+        contexts = [Context(self._prompt, dp_rank=rank if dp_size > 1 else None) for rank in range(dp_size)]
+        asks = [partial(ask, Probe(context, 0, known_answer.DECODE_STEPS)) for context in contexts]
+        if schedule.weights not in self._known:
+            if not (first := await asks[0]()).is_finite:
+                raise InconclusiveError("the weights give NaN logits")
+            self._known.setdefault(schedule.weights, KnownAnswer(first))
+        self._known.move_to_end(schedule.weights)
+        if len(self._known) > MAX_KNOWN_ANSWERS:
+            self._known.popitem(last=False)
+        known = self._known[schedule.weights]
+        verdicts = [await known_answer.check(each, known.scores, self._answer_level) for each in asks]
+        return known, max(verdicts, key=lambda verdict: (verdict.is_corrupt, verdict.difference))

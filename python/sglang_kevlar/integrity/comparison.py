@@ -1,0 +1,138 @@
+"""Compares the known answer among external workers, and reports a worker that the others contradict.
+
+The router cannot repair an external worker, and does not know when one has loaded other weights. So there is no
+recorded answer: each round compares the workers that report the same weights. Nothing here imports SGLang.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from sglang_kevlar.integrity import known_answer
+from sglang_kevlar.integrity.kv_audit import Verdict
+from sglang_kevlar.integrity.probe import InconclusiveError
+from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
+from sglang_kevlar.integrity.scores import HALF_FLOOR, HealthyLevel, Scores, difference, outliers
+
+logger = logging.getLogger(__name__)
+
+ROUND_INTERVAL_S = 60.0
+#: how many workers are asked at once
+CONCURRENT_PROBES = 32
+
+#: the probe as the body of SGLang's ``/generate``; logprobs from position 0 bypass the prefix cache
+REQUEST = {
+    "text": known_answer.PROMPT,
+    "sampling_params": {"max_new_tokens": known_answer.DECODE_STEPS, "temperature": 0.0, "ignore_eos": True},
+    "return_logprob": True,
+    "logprob_start_len": 0,
+    "log_metrics": False,
+}
+
+
+@dataclass(frozen=True)
+class ExternalAnswer:
+    scores: Scores
+    #: equal for workers that report the same model, weight version and quantization
+    weights: Hashable
+
+
+#: one function for each worker that serves, which raises InconclusiveError
+Workers = Callable[[], Mapping[int, Callable[[], Awaitable[ExternalAnswer]]]]
+
+
+def scores_in(response: Any) -> Scores:
+    """Parse the response to `REQUEST`. Raises InconclusiveError."""
+    try:
+        meta_info = response["meta_info"]
+        # SGLang writes NaN as null.
+        prompt = [float("nan" if each[0] is None else each[0]) for each in meta_info["input_token_logprobs"][1:]]
+        output = [
+            (int(each[1]), float("nan" if each[0] is None else each[0])) for each in meta_info["output_token_logprobs"]
+        ]
+    except (LookupError, TypeError, ValueError):
+        prompt, output = [], []
+    if not prompt:
+        raise InconclusiveError("the response has no logprobs")
+    return Scores(prompt, output)
+
+
+class WorkerComparison:
+    def __init__(self, workers: Workers, report: IntegrityReport) -> None:
+        self._workers, self._report = workers, report
+        self._level = HealthyLevel(HALF_FLOOR)
+        self._wrong: dict[int, Finding] = {}
+        self._lock, self._slots = asyncio.Lock(), asyncio.Semaphore(CONCURRENT_PROBES)
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(ROUND_INTERVAL_S)
+            await self.audit_now()
+
+    async def audit_now(self) -> list[Json]:
+        async with self._lock:
+            workers = self._workers()
+            self._wrong = {worker: finding for worker, finding in self._wrong.items() if worker in workers}
+            rows: dict[int, Json] = {}
+            by_weights: defaultdict[Hashable, dict[int, Scores]] = defaultdict(dict)
+            for worker, answer in zip(workers, await asyncio.gather(*map(self._ask, workers.values())), strict=True):
+                if isinstance(answer, str):
+                    rows[worker] = self._report.inconclusive(worker, "known_answer", answer)
+                else:
+                    by_weights[answer.weights][worker] = answer.scores
+            for weights, answers in by_weights.items():
+                wrong = outliers(answers, self._level.threshold)
+                for worker in answers:
+                    try:
+                        verdict = await self._judge(worker, answers, wrong, weights, workers[worker])
+                    except InconclusiveError as error:
+                        rows[worker] = self._report.inconclusive(worker, "known_answer", str(error))
+                    else:
+                        rows[worker] = self._conclude(worker, verdict)
+            return [row for _, row in sorted(rows.items())]
+
+    async def _ask(self, ask: Callable[[], Awaitable[ExternalAnswer]]) -> ExternalAnswer | str:
+        try:
+            async with self._slots:
+                return await ask()
+        except InconclusiveError as error:
+            return str(error)
+
+    async def _judge(
+        self,
+        worker: int,
+        answers: Mapping[int, Scores],
+        wrong: Mapping[int, float],
+        weights: Hashable,
+        ask: Callable[[], Awaitable[ExternalAnswer]],
+    ) -> Verdict:
+        """Raises InconclusiveError."""
+        others = (scores for other, scores in answers.items() if other != worker and other not in wrong)
+        if (reference := next(others, None)) is None:
+            raise InconclusiveError("no other worker has the same weights")
+        if worker not in wrong:
+            found, threshold = difference(reference, answers[worker]), self._level.threshold
+            if found > threshold:
+                raise InconclusiveError(f"its answer differs from another worker's by {found:.3g}, without a majority")
+            self._level.add(found)
+            return Verdict(found, threshold)
+
+        async def ask_again() -> Scores:
+            if (answer := await ask()).weights != weights:
+                raise InconclusiveError("its weights were updated during the audit")
+            return answer.scores
+
+        return await known_answer.check(ask_again, reference, self._level)
+
+    def _conclude(self, worker: int, verdict: Verdict) -> Json:
+        if verdict.is_corrupt and worker not in self._wrong:
+            self._wrong[worker] = Finding(worker, "known_answer", verdict)
+            self._report.found(self._wrong[worker], f"It still gets requests: `ctl drain {worker}`, and restart it")
+        elif not verdict.is_corrupt and worker in self._wrong:
+            self._report.settle(self._wrong.pop(worker), "repaired")
+        return self._report.audited(worker, "known_answer", verdict)

@@ -1,0 +1,78 @@
+"""Joins the audits to a frontend with SGLang. Of several frontends on one port, only the first sends probes."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from typing import Any
+
+from fastapi import FastAPI
+
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.integrity import known_answer
+from sglang_kevlar.integrity.auditor import Auditor
+from sglang_kevlar.integrity.repair import Repairs
+from sglang_kevlar.integrity.report import log_affected
+from sglang_kevlar.integrity.scores import floor_for
+from sglang_kevlar.integrity.service import IntegrityService
+from sglang_kevlar.integrity.sglang_probes import SglangProbes
+from sglang_kevlar.integrity.traffic import Traffic
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import http_api, kv_api
+
+#: the longest known-answer prompt; a tokenizer of bytes would make it four times as expensive
+MAX_PROMPT_TOKENS = 64
+
+
+class IntegrityPlugin(ServerPlugin):
+    #: exists from `attach` on
+    service: IntegrityService
+
+    def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
+        self._is_first = paths.frontend == 0
+        self._audits_groups = plan.kevlar.audit_share > 0 and not plan.kevlar.only_routes
+
+    def attach(self, frontend: Frontend) -> None:
+        self._manager, self._failover = manager, failover = frontend.manager, frontend.failover
+        self.service = IntegrityService(frontend.metrics)
+        if not self._audits_groups:
+            return
+        if not manager.is_generation or failover.model.is_diffusion or failover.model.has_encoder:
+            self.service.why_off = "audits need a decoder-only model that generates text"
+            return
+        if not kv_api.CAN_SKIP_INSERTION or not contract.holds_or_warn("audits"):
+            self.service.why_off = "this SGLang release does not support audits"
+            return
+        failover.hooks.append(Traffic(failover))
+        manager.name_affected_requests = self._name_affected_requests  # the first frontend calls it in the others
+        if self._is_first:
+            failover.hooks.append(SglangProbes(failover, frontend.control.is_idle))
+            repairs = Repairs(failover, manager, self.service.report, self._name_affected_requests)
+            floor = floor_for(manager.model_config.dtype)
+            self.service.audits.append(Auditor(failover, self.service.report, repairs, floor, self._prompt()))
+
+    def _prompt(self) -> array[int]:
+        tokenizer, config = self._manager.tokenizer, self._manager.model_config
+        # With --skip-tokenizer-init the bytes stand for tokens.
+        tokens = known_answer.PROMPT.encode() if tokenizer is None else tokenizer.encode(known_answer.PROMPT)
+        length = min(MAX_PROMPT_TOKENS, config.context_len // 2)
+        return array("q", (token % config.vocab_size for token in tokens[:length]))
+
+    async def _name_affected_requests(
+        self, group: int, since: float, first_block: int | None, warning: str
+    ) -> list[str]:
+        rids, is_complete = self._failover.hook(Traffic).affected(group, since, first_block, warning)
+        log_affected(group, rids, is_complete)
+        if self._manager.others is not None:
+            await self._manager.others.too("name_affected_requests", group, since, first_block, warning)
+        return rids
+
+    def add_routes(self, app: FastAPI) -> None:
+        self.service.add_routes(app, http_api.add_admin_route)
+
+    def services(self) -> Sequence[Service]:
+        return [self.service] if self._is_first else []
+
+    def status(self) -> dict[str, Any]:
+        return self.service.status() if self._is_first else {}

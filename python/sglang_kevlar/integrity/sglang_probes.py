@@ -1,0 +1,162 @@
+"""Sends probes to worker groups, as SGLang requests that bypass the tokenizer manager and the journal.
+
+So a probe has no usage, metrics, trace or request log, and never migrates. Control requests have priority: SGLang
+flushes its cache or releases memory only when no request runs, so probes are aborted first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from sglang.srt.managers.io_struct import AbortReq, GetInternalStateReq, TokenizedGenerateReqInput
+from sglang.srt.sampling.sampling_params import SamplingParams
+
+from sglang_kevlar.core.circuit_breaker import CircuitBreaker
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.finish_reasons import Reason, is_non_finite
+from sglang_kevlar.core.group_source import CannotSendError, Channel
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.integrity.probe import InconclusiveError, Probe
+from sglang_kevlar.integrity.scores import Scores
+from sglang_kevlar.upstream.adapter import kv_api, outputs_api
+from sglang_kevlar.worker.messages import PROBE_PARAMS
+
+#: includes the time in the scheduler's queue
+PROBE_TIMEOUT_S = 120.0
+#: how long a control request waits for aborted probes to end
+ABORT_TIMEOUT_S = 10.0
+#: No probe starts for this long after a control request, because the request may not have been sent yet.
+QUIET_S = 2.0
+#: after so many probes in a row have ended with the loss of their group, audits are suspended
+MAX_CRASHES = 3
+
+
+@dataclass
+class _Running:
+    channel: Channel
+    probe: Probe
+    #: gets the scores, or the reason why there are none
+    ended: asyncio.Future[Scores | str]
+
+
+class SglangProbes(RequestHooks):
+    def __init__(self, failover: Failover[Any], control_is_idle: Callable[[], bool]) -> None:
+        """``control_is_idle``: `ControlRequests.is_idle`."""
+        self._control_is_idle = control_is_idle
+        self._groups = failover.groups
+        # With the frontend's mark, outputs come back to this frontend, and its successor aborts what is left.
+        self._rid_prefix = f"{failover.journal.mark}kevlar-audit-{secrets.token_hex(8)}."
+        self._numbers = itertools.count()
+        self._running: dict[str, _Running] = {}
+        #: counts control requests; scores from before and after one are not comparable
+        self.generation = 0
+        self._quiet_until = 0.0
+        self._breaker = CircuitBreaker(MAX_CRASHES)
+
+    def obstacle(self) -> str | None:
+        """Why no probe may start now, or None."""
+        now = time.monotonic()
+        if self._breaker.is_open(now):
+            return "audits are suspended, because worker groups have crashed while they ran probes"
+        if now < self._quiet_until or not self._control_is_idle():
+            return "generation is paused, or an admin call is in progress"
+        return None
+
+    async def run(self, channel: Channel, generation: int, probe: Probe) -> Scores:
+        """``generation``: its value when the audit began. Raises InconclusiveError."""
+        if channel.closed or generation != self.generation:
+            raise InconclusiveError("the group was lost, or an admin call has interrupted the audit")
+        if (obstacle := self.obstacle()) is not None:
+            raise InconclusiveError(obstacle)
+        rid = f"{self._rid_prefix}{next(self._numbers)};"
+        running = self._running[rid] = _Running(channel, probe, asyncio.get_running_loop().create_future())
+        try:
+            self._groups.send(channel, _request(rid, probe))
+            await asyncio.wait([running.ended], timeout=PROBE_TIMEOUT_S)
+        except CannotSendError as error:
+            running.ended.set_result(str(error))
+        finally:
+            del self._running[rid]
+            if not running.ended.done():
+                self._groups.send(channel, AbortReq(rid=rid))
+        result = running.ended.result() if running.ended.done() else f"no response within {PROBE_TIMEOUT_S:g} s"
+        if isinstance(result, str):
+            raise InconclusiveError(result)
+        if generation != self.generation:
+            raise InconclusiveError("an admin call has interrupted the audit")
+        self._breaker.worked()
+        return result
+
+    async def before_control(self, request: object) -> None:
+        if isinstance(request, GetInternalStateReq):
+            return  # routers poll it, and it changes nothing
+        self.generation += 1
+        if self._running:
+            self._quiet_until = time.monotonic() + ABORT_TIMEOUT_S + QUIET_S
+            for rid, running in self._running.items():
+                self._groups.send(running.channel, AbortReq(rid=rid))
+            await asyncio.wait([running.ended for running in self._running.values()], timeout=ABORT_TIMEOUT_S)
+        self._quiet_until = time.monotonic() + QUIET_S
+
+    def on_unjournaled_output(self, wire_rid: str, message: Any, row: int | None) -> None:
+        if (running := self._running.get(wire_rid)) is None or running.ended.done():
+            return
+        reason: Reason = message.finished_reason or {"type": "abort"} if row is None else message.finished_reasons[row]
+        if reason is None:
+            return
+        if is_non_finite(reason):
+            running.ended.set_result(Scores([math.nan], cached_tokens=running.probe.scored_after))
+        elif row is None or reason["type"] == "abort":
+            running.ended.set_result(f"the probe was aborted: {str(reason.get('message', 'by an admin call'))[:200]}")
+        else:
+            running.ended.set_result(_scores_in(message, row, running.probe))
+
+    def on_group_lost(self, group: int, epoch: int) -> None:
+        for running in self._running.values():
+            if running.channel.group == group and not running.ended.done():
+                running.ended.set_result("the group was lost")
+                self._breaker.failed(time.monotonic())
+
+
+def _request(rid: str, probe: Probe) -> TokenizedGenerateReqInput:
+    context = probe.context
+    params = SamplingParams(
+        max_new_tokens=probe.decode_steps, temperature=0.0, ignore_eos=True, custom_params=dict(PROBE_PARAMS)
+    )
+    params.normalize(None)
+    return TokenizedGenerateReqInput(
+        rid=rid,
+        input_text=None,
+        input_ids=context.tokens,
+        input_embeds=None,
+        mm_inputs=None,
+        token_type_ids=None,
+        sampling_params=params,
+        return_logprob=True,
+        logprob_start_len=probe.scored_after,
+        top_logprobs_num=0,
+        token_ids_logprob=None,
+        stream=False,
+        lora_id=context.lora_id,
+        extra_key=context.extra_key,
+        cache_salt=context.cache_salt,
+        routed_dp_rank=context.dp_rank,
+        no_logs=True,
+        **({} if probe.is_cached_afterwards else kv_api.fields_to_skip_insertion()),
+    )
+
+
+def _scores_in(batch: Any, row: int, probe: Probe) -> Scores | str:
+    # The first position has no logprob: SGLang computes no logits for the token before it.
+    prompt = list(batch.input_token_logprobs_val[row] or ())[1:] if batch.input_token_logprobs_val else []
+    if len(prompt) != len(probe.context.tokens) - probe.scored_after - 1 or None in prompt:
+        return "the group does not return the logprobs of prompt tokens"
+    output = zip(outputs_api.tokens(batch, row), batch.output_token_logprobs_val[row] or (), strict=False)
+    return Scores(prompt, list(output)[: probe.decode_steps], outputs_api.cached_tokens(batch, row, 0))

@@ -1,0 +1,270 @@
+"""Audits find silent corruption of KV and weights in a running server, and repair it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+import pytest
+import torch
+from corruption import (
+    CachedKv,
+    Clients,
+    Response,
+    audit,
+    events,
+    findings,
+    generate,
+    inject,
+    wait_repaired,
+    zero_shared_weights,
+)
+from plain_server import PlainServer
+from safetensors.torch import load_file, save_file
+from server import Server, free_port
+from test_chaos import run_chaos
+from test_shadow import tokens, wait_linked
+
+from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
+
+PREFIX = tokens(400, 1)
+PROMPTS = [PREFIX + tokens(40, seed) for seed in range(2, 6)]
+NEW_TOKENS = 24
+
+
+def ask(server: Server, number: int, **fields) -> Response:
+    return generate(server.url, PROMPTS, number % len(PROMPTS), NEW_TOKENS, **fields)
+
+
+def baselines(server: Server) -> list[Response]:
+    return [ask(server, number) for number in range(len(PROMPTS))]
+
+
+def is_healthy(response: Response, expected: list[Response]) -> bool:
+    baseline = expected[response.prompt]
+    return response.output_ids == baseline.output_ids and response.logprobs == pytest.approx(
+        baseline.logprobs, abs=1e-3
+    )
+
+
+def ctl(server: Server, *arguments: str) -> subprocess.CompletedProcess:
+    command = [sys.executable, "-m", "sglang_kevlar.ctl", *arguments, "--url", server.url]
+    return subprocess.run(command, capture_output=True, text=True, timeout=300)
+
+
+def metric(server: Server, name: str, *labels: str) -> float:
+    lines = [line for line in server.get("/metrics").text.splitlines() if line.startswith((f"{name}{{", f"{name} "))]
+    return sum(float(line.split()[-1]) for line in lines if all(label in line for label in labels))
+
+
+def test_noise_in_a_shared_prefix_is_repaired_with_default_flags(models: Path, tmp_path: Path) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", "--enable-metrics", groups=1) as server:
+        expected = baselines(server)
+        with Clients(2, lambda number: ask(server, number)) as clients:
+            server.wait(lambda status: status["integrity"]["tokens"] > len(PREFIX), "an audit of the healthy prefix")
+            CachedKv(server, 0, PREFIX, torch.float32).fill_with_noise()
+            [finding] = wait_repaired(server)
+            after = clients.next_responses(8)
+
+        assert all(is_healthy(response, expected) for response in after)
+        wrong = {response.rid for response in clients.responses if not is_healthy(response, expected)}
+        assert wrong and wrong <= set(finding["rids"])
+        assert {rid for event in events(server, "affected_requests") for rid in event["rids"]} == set(finding["rids"])
+        assert not {response.rid for response in after} & set(finding["rids"])
+        assert metric(server, "sglang_kevlar_audits_total", 'kind="kv"', 'result="corrupt"') == 1
+        assert "silent corruption (KV cache audit" in ctl(server, "status").stdout
+
+        # Neither the next rank nor its persistent pool brings the noise back.
+        server.kill(0)
+        server.wait_ready()
+        assert all(is_healthy(response, expected) for response in baselines(server))
+
+
+@pytest.fixture(scope="module")
+def two_groups(models: Path, tmp_path_factory):
+    flags = ["--allow-chaos", "--enable-metrics", "--log-requests", "--chunked-prefill-size", "128"]
+    flags += ["--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16"]
+    with Server(models / "llama-f32", tmp_path_factory.mktemp("audits") / "log", *flags) as server:
+        yield server
+
+
+def flush(server: Server) -> None:
+    assert httpx.post(f"{server.url}/flush_cache", params={"timeout": 30}, timeout=60).status_code == 200
+
+
+def test_an_audit_leaves_no_trace_in_cache_metrics_or_request_log(two_groups: Server) -> None:
+    server = two_groups
+    flush(server)
+    for number in range(3):
+        ask(server, number, cache_salt="tenant", lora_path="adapter")
+    counters = ("sglang:prompt_tokens_total", "sglang:generation_tokens_total", "sglang:num_requests_total")
+    before, logged = [metric(server, name) for name in counters], server.log.read_text().count("Receive: obj=")
+
+    result = ctl(server, "audit", "--json")
+
+    assert result.returncode == 0, result.stderr
+    # A KV audit has a result only if its probe has found the KV of this salt and adapter.
+    assert {(row["kind"], row["result"]) for row in json.loads(result.stdout)} == {
+        ("known_answer", "healthy"),
+        ("kv", "healthy"),
+    }
+    assert [metric(server, name) for name in counters] == before and min(before) > 0
+    assert server.log.read_text().count("Receive: obj=") == logged > 0
+    assert ask(server, 0).meta_info["cached_tokens"] == 0
+    assert not any(group["kv"]["copied_tokens"] for group in server.status()["groups"])
+
+
+def test_a_running_request_is_marked_and_survives_the_discard(two_groups: Server) -> None:
+    server, earlier = two_groups, len(findings(two_groups))
+    flush(server)
+    expected = baselines(server)
+    body = {"rid": "long", "input_ids": PROMPTS[0], "stream": True}
+    body["sampling_params"] = {"max_new_tokens": 7000, "temperature": 0, "ignore_eos": True}
+    with httpx.stream("POST", f"{server.url}/generate", json=body, timeout=300) as stream:
+        lines = (json.loads(line[6:]) for line in stream.iter_lines() if line.startswith("data: {"))
+        assert "kevlar" not in next(lines)["meta_info"]
+        group = server.serving_group()
+        CachedKv(server, group, PREFIX, torch.float32).fill_with_noise()
+
+        audit(server)  # a background audit may be first
+
+        [finding] = wait_repaired(server, earlier)
+        marked = next(event for event in lines if "kevlar" in event["meta_info"])
+        assert any(
+            event["meta_info"]["completion_tokens"] > marked["meta_info"]["completion_tokens"] for event in lines
+        )
+    assert (finding["group"], finding["kind"]) == (group, "kv") and "long" in finding["rids"]
+    assert f"worker group {group} has corrupt KV" in marked["meta_info"]["kevlar"]["corruption"]
+    assert all(is_healthy(response, expected) for response in baselines(server))
+
+
+def test_a_flush_is_never_refused_because_of_a_probe(two_groups: Server) -> None:
+    server = two_groups
+    for _ in range(3):
+        generate(server.url, [tokens(3000, 9)], 0, 1)
+        before = server.status()["integrity"]["tokens"]
+        with Clients(1, lambda _: audit(server)):
+            server.wait(lambda status, before=before: status["integrity"]["tokens"] > before, "a probe")
+            response = httpx.post(f"{server.url}/flush_cache", timeout=60)
+        assert response.status_code == 200, response.text
+
+
+def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Server) -> None:
+    server, earlier = two_groups, len(findings(two_groups))
+    flush(server)
+    expected = baselines(server)
+    assert {row["result"] for row in audit(server)} == {"healthy"}
+    epoch = server.group(1)["epoch"]
+    inject(server, 1, CorruptWeightsCommand())
+    server.wait(lambda _: any(row["result"] == "corrupt" for row in audit(server)), "a wrong answer")
+
+    result = ctl(server, "audit")
+    assert result.returncode == 5 and "corrupt" in result.stdout, result
+    [finding] = findings(server)[earlier:]
+    assert (finding["group"], finding["kind"], finding["state"]) == (1, "known_answer", "reported")
+    assert (server.group(1)["state"], server.group(1)["epoch"]) == ("ready", epoch)
+    assert ctl(server, "drain", "0").returncode == 0
+    marked = ask(server, 0)
+    assert "wrong answer" in marked.meta_info["kevlar"]["corruption"] and not is_healthy(marked, expected)
+
+    assert ctl(server, "undrain", "0").returncode == ctl(server, "restart", "1").returncode == 0
+    [finding] = wait_repaired(server, earlier)
+    assert marked.rid in finding["rids"]
+    assert ctl(server, "drain", "0").returncode == 0
+    assert all(is_healthy(each, expected) and "kevlar" not in each.meta_info for each in baselines(server))
+    assert ctl(server, "undrain", "0").returncode == 0
+
+
+@pytest.mark.parametrize("groups", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_corrupt_shared_weights_are_loaded_again(models: Path, tmp_path: Path, groups: int) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", "--on-corruption", "restart", groups=groups) as server:
+        expected = baselines(server)
+        assert {row["result"] for row in audit(server)} == {"healthy"}
+        with Clients(2, lambda number: ask(server, number)) as clients:
+            zero_shared_weights(server, "layers.0.mlp.down_proj.weight")
+            clients.next_responses(1)
+            audit(server)
+            found = wait_repaired(server)
+            after = clients.next_responses(8)
+
+        assert all(is_healthy(response, expected) for response in after)
+        wrong = {response.rid for response in clients.responses if not is_healthy(response, expected)}
+        assert wrong and wrong <= {rid for finding in found for rid in finding["rids"]}
+        assert "The shared weights do not match their checksums" in server.log.read_text()
+        assert {group["state"] for group in server.status()["groups"]} == {"ready"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("flags", "groups"),
+    [
+        pytest.param(["--keep-kv", "off"], 2, id="shadows"),
+        pytest.param(["--pp-size", "2"], 1, id="pipeline"),
+        pytest.param(["--tp-size", "2", "--page-size", "16"], 1, id="two ranks"),
+        pytest.param(["--tokenizer-worker-num", "2"], 1, id="two frontends"),
+    ],
+)
+def test_other_layouts_repair_noise(models: Path, tmp_path: Path, flags: list[str], groups: int) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", "--allow-chaos", *flags, groups=groups) as server:
+        if groups > 1:
+            wait_linked(server)
+        expected = baselines(server)
+        with Clients(2, lambda number: ask(server, number)) as clients:
+            clients.next_responses(16)
+            for group in range(groups):
+                inject(server, group, CorruptKVCommand("noise"))
+            clients.next_responses(4)
+            audit(server)
+            wait_repaired(server)
+            after = clients.next_responses(8)
+        assert all(is_healthy(response, expected) for response in after)
+        wrong = {response.rid for response in clients.responses if not is_healthy(response, expected)}
+        assert wrong and wrong <= {rid for event in events(server, "affected_requests") for rid in event["rids"]}
+
+
+@pytest.mark.slow
+def test_the_chaos_scenario_writes_noise_and_sees_its_repair(models: Path, tmp_path: Path) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", "--allow-chaos") as server:
+        assert run_chaos(server, "silent", tmp_path / "out", timeout=400)["faults"] == {"corrupt rank": 1}
+
+
+def with_zero_matrix(model: Path, copy: Path, name: str) -> Path:
+    shutil.copytree(model, copy)
+    for file in copy.glob("*.safetensors"):
+        weights = load_file(file)
+        save_file({key: each * 0 if key.endswith(name) else each for key, each in weights.items()}, file)
+    return copy
+
+
+def one_of_three_workers_is_named(model: Path, matrix: str, dtype: str, tmp_path: Path, *modes: str) -> None:
+    """The workers report the same path, as they would if one host's copy of the files were damaged."""
+    link, damaged = tmp_path / "model", with_zero_matrix(model, tmp_path / "damaged", matrix)
+    with ExitStack() as stack:
+        workers = []
+        for number, files in enumerate([model, damaged, model]):
+            link.unlink(missing_ok=True)
+            link.symlink_to(files)
+            flags = ("--max-total-tokens", "2048")
+            workers.append(PlainServer(link, free_port(), tmp_path / f"worker{number}", *flags, dtype=dtype, usual=()))
+            stack.callback(workers[-1].kill)
+            workers[-1].wait_ready()
+        for mode in modes:
+            flags = ("--audit-workers", "--router-mode", mode)
+            with Server(None, tmp_path / f"router-{mode}", *flags, behind=[each.url for each in workers]) as router:
+                rows = audit(router)
+                print(mode, rows)
+                assert [row["result"] for row in rows] == ["healthy", "corrupt", "healthy"]
+                [finding] = router.status()["integrity"]["findings"]
+                assert (finding["group"], finding["state"]) == (1, "reported")
+                assert {group["state"] for group in router.status()["groups"]} == {"ready"}
+
+
+@pytest.mark.slow
+def test_the_router_names_the_one_of_three_workers_with_damaged_weights(models: Path, tmp_path: Path) -> None:
+    matrix = "layers.0.mlp.down_proj.weight"
+    one_of_three_workers_is_named(models / "llama-f32", matrix, "float32", tmp_path, "relay", "token")
