@@ -202,7 +202,7 @@ def page() -> str:
     lines = [_INTRODUCTION]
     for name, command in COMMANDS.items():
         lines += _section(name, command, server if name == "launch_worker_group" else [])
-    rows = [(f"`{f.name}`", f"{f.fate}: {note_of(f).remark}".removesuffix(": "), f.default_text) for f in FLAGS]
+    rows = [(f"`{f.name}`", f"{f.support}: {note_of(f).remark}".removesuffix(": "), f.default_text) for f in FLAGS]
     lines += [_ROUTER, *_table("| sglang-router flag | support | default, if different |", rows)]
     return "\n".join([*lines, _SGLANG, support_matrix.markdown()]).rstrip() + "\n"
 

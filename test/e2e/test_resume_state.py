@@ -28,9 +28,12 @@ DELIVERED = 13
 RECORD = "KEVLAR_TEST_REQUEST_STATES"
 #: what a grammar knows of the time that it took
 TIMINGS = ("grammar_stats", "kevlar_took")
-FATES = {name: listed.fate for name, listed in state.table(tested_version())["attributes"].items()}
+HANDLINGS = {name: listed.handling for name, listed in state.table(tested_version())["attributes"].items()}
 #: Each attempt has its own id, and the tokenizer is the scheduler's.
-COMPARED = {name for name, fate in FATES.items() if fate in ("from the request", "restored")} - {"rid", "tokenizer"}
+COMPARED = {name for name, handling in HANDLINGS.items() if handling in ("from the request", "restored")} - {
+    "rid",
+    "tokenizer",
+}
 
 
 def plain(value: Any, depth: int = 4) -> Any:
@@ -107,7 +110,7 @@ def test_a_resumed_request_equals_its_twin(engine: ResumeEngine, tmp_path: Path)
         expected, found = states[twin["meta_info"]["id"]], states[answer["meta_info"]["id"]]
         assert found["output_ids"] == twin["output_ids"][: DELIVERED + 1]
         # This also finds attributes that SGLang assigns later than in Req.__init__.
-        assert [name for name in expected if name not in FATES and not name.startswith("kevlar_")] == []
+        assert [name for name in expected if name not in HANDLINGS and not name.startswith("kevlar_")] == []
         differences += [
             f"{case.name}: {name} is {found.get(name)}, expected {value}"
             for name, value in expected.items()

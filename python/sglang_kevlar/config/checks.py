@@ -66,7 +66,7 @@ def tracing(enabled: bool) -> None:
         raise LaunchRefusedError("--enable-trace: needs pip install 'sglang-kevlar[tracing]'")
 
 
-def attention_parts(parts: int, model_config: Any) -> None:
+def dp_attention(parts: int, model_config: Any) -> None:
     """``parts``: the DP attention size. ``model_config``: SGLang's model configuration; None without a model."""
     if parts == 1 or model_config is None:
         return

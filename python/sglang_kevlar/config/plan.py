@@ -81,7 +81,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     pp_size: int
     #: Number of attention DP ranks in a group (``--attn-dp-size``). Each has its own requests, and together they span
     #: all ranks of the group.
-    attention_parts: int = 1
+    attn_dp_size: int = 1
     #: Whether decode groups receive KV from prefill groups through SGLang's KV transfer (`kv.disaggregation`).
     #: Otherwise they read it from shared memory.
     transfers_kv: bool = False
@@ -123,9 +123,9 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     def node(self) -> NodeArgs | None:
         return None if self.join is None else self.join.node
 
-    def attention_part(self, tp_rank: int) -> int | None:
+    def attn_dp_rank(self, tp_rank: int) -> int | None:
         """The attention DP rank that a TP rank belongs to. None without DP attention."""
-        return None if self.attention_parts == 1 else tp_rank * self.attention_parts // self.tp_size
+        return None if self.attn_dp_size == 1 else tp_rank * self.attn_dp_size // self.tp_size
 
     @property
     def ranks(self) -> range:

@@ -67,9 +67,9 @@ def _failover_clause(kevlar: KevlarArgs, makes_next: bool) -> str:
 def fates(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
     """How requests recover from a failover, given the support table's rows for the flags and the model in use."""
 
-    def named(fate: str) -> str:
-        names = [option(row.field) for row in used if row.fate == fate]
-        return _list(names + [kind.name.lower() for kind in kinds if kind.fate == fate])
+    def named(recovery_mode: str) -> str:
+        names = [option(row.field) for row in used if row.recovery_mode == recovery_mode]
+        return _list(names + [kind.name.lower() for kind in kinds if kind.recovery_mode == recovery_mode])
 
     text = "After a failover, requests resume "
     text += f"with their KV cache recomputed, because of {again}" if (again := named(AGAIN)) else "exactly"

@@ -115,8 +115,8 @@ def help_text() -> str:
         "Requests after a failover",
         "  In-flight requests are continued exactly: the client gets the same response as without the failure. These "
         "SGLang flags are exceptions:",
-        f"  {AGAIN}, with {_uses([row for row in SERVED if row.fate == AGAIN])}",
-        f"  {ERROR}, if a request uses {_uses([row for row in SERVED if row.fate == ERROR])}",
+        f"  {AGAIN}, with {_uses([row for row in SERVED if row.recovery_mode == AGAIN])}",
+        f"  {ERROR}, if a request uses {_uses([row for row in SERVED if row.recovery_mode == ERROR])}",
         f"  refused at startup: {_uses(REFUSED)}",
     ]
     return (
@@ -145,7 +145,7 @@ def markdown() -> str:
     refused += [(f"`{name}` (environment)", "set", _sentence(why)) for name, why in REFUSED_ENVIRONMENT.items()]
     served: list[tuple[str, Kind | Served]] = [(kind.name, kind) for kind in KINDS]
     served += [(use(_option_with_versions(row.field), row), row) for row in sorted(SERVED, key=lambda row: row.field)]
-    rows = [(name, row.fate, f"`{row.ran}`" if row.ran else "untested", row.remark) for name, row in served]
+    rows = [(name, row.recovery_mode, f"`{row.ran}`" if row.ran else "untested", row.remark) for name, row in served]
     dropped = []
     for flag in DROPPED:
         without = ", ".join(version for version in SUPPORTED if flag.field not in fields_of(version))

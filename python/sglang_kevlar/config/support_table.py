@@ -24,7 +24,7 @@ class Served(msgspec.Struct, frozen=True):
     #: What operators should know about the flag.
     remark: str = ""
     #: How in-flight requests recover when their worker group fails.
-    fate: RecoveryMode = EXACTLY
+    recovery_mode: RecoveryMode = EXACTLY
     #: Repository path of a test that ran with the flag. Empty: untested.
     ran: str = ""
     #: The values that this row covers, in words. Empty: all except SGLang's default.
@@ -36,14 +36,14 @@ class Served(msgspec.Struct, frozen=True):
 
 
 class Kind(msgspec.Struct, frozen=True):
-    """A supported class of models. ``remark``, ``fate`` and ``ran`` are as in `Served`."""
+    """A supported class of models. ``remark``, ``recovery_mode`` and ``ran`` are as in `Served`."""
 
     #: Capitalized, as the rendered table shows it.
     name: str
     #: Whether a model belongs to the class, given SGLang's ``ModelConfig``.
     applies: Callable[[Any], bool]
     remark: str = ""
-    fate: RecoveryMode = EXACTLY
+    recovery_mode: RecoveryMode = EXACTLY
     ran: str = ""
 
 
@@ -254,10 +254,10 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served("enable_http_worker_reuseport", "Ignored: frontends always share their port this way."),
     Served("detokenizer_worker_num", "Ignored: each worker group has one detokenizer.", ran="test/e2e/test_flags.py"),
-    _other_than("device", ("cuda", "cpu"), "Groups do not copy KV from each other.", fate=AGAIN),
+    _other_than("device", ("cuda", "cpu"), "Groups do not copy KV from each other.", recovery_mode=AGAIN),
     # ---- Outputs other than tokens
     Served("enable_return_hidden_states", _HIDDEN, ERROR, ran="test/e2e/test_flags.py"),
-    _one_of("return_hidden_states_mode", ("full",), _HIDDEN, fate=ERROR, ran="test/e2e/test_flags.py"),
+    _one_of("return_hidden_states_mode", ("full",), _HIDDEN, recovery_mode=ERROR, ran="test/e2e/test_flags.py"),
     Served("enable_return_aux_hidden_states", _HIDDEN, ERROR),
     _recomputed("enable_return_routed_experts", _CAPTURED),
     _recomputed(

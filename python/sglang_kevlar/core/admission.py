@@ -149,7 +149,7 @@ class SuspectTrials:
 
     def alone(self, now: float) -> bool:
         """Whether a request is being tried alone, so that no other may begin."""
-        return self.under_way(now) and self._on_trial is not None and tried_alone(self._on_trial)
+        return self.is_in_progress(now) and self._on_trial is not None and tried_alone(self._on_trial)
 
     def may_go(self, entry: Entry, settled: bool, now: float) -> bool:
         """Whether ``entry`` may be dispatched now. Ask only while a group could take it.
@@ -164,9 +164,9 @@ class SuspectTrials:
             since = self._held[entry.rid] = now
         if now - since > (MAX_TRIAL_S if tried_alone(entry) else FIRST_CRASH_TRIAL_S):
             return not self.alone(now)
-        return settled and not self.under_way(now)
+        return settled and not self.is_in_progress(now)
 
-    def under_way(self, now: float) -> bool:
+    def is_in_progress(self, now: float) -> bool:
         """Whether a suspect is being tried, so that no other one may go yet."""
         entry = self._on_trial
         if entry is None or entry.attempt is None or not entry.suspect:

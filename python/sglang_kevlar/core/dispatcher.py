@@ -277,7 +277,7 @@ class Dispatcher(Generic[RequestT]):
             if not served[weights]:
                 return False
             if entry.suspect and settled is None:
-                settled = not self.trials.under_way(now) and self._all_have_resumed()
+                settled = not self.trials.is_in_progress(now) and self._all_have_resumed()
             return self.trials.may_go(entry, not entry.suspect or bool(settled), now)
 
         while budget > 0:

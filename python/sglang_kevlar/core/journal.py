@@ -404,7 +404,7 @@ class Journal:
             )
         return Refusal("not_continuable", f"request {rid}: {why}")
 
-    def fate(self, entry: Entry) -> RecoveryMode:
+    def recovery_mode(self, entry: Entry) -> RecoveryMode:
         """What becomes of a request if its group is lost now, although the request itself did nothing wrong."""
         if entry.bound_to is not None:
             return RecoveryMode.ERROR
@@ -417,7 +417,7 @@ class Journal:
         )
 
     def is_migratable(self, entry: Entry) -> bool:
-        return self.fate(entry) is not RecoveryMode.ERROR
+        return self.recovery_mode(entry) is not RecoveryMode.ERROR
 
     def _end_attempt(self, entry: Entry) -> None:
         if entry.attempt is not None:

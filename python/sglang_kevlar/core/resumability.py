@@ -1,6 +1,6 @@
 """What happens to a request when its group is lost: the one list of what can be resumed.
 
-`Journal.fate` applies it to a running request, and docs/reference/limits.md tells users.
+`Journal.recovery_mode` applies it to a running request, and docs/reference/limits.md tells users.
 """
 
 from __future__ import annotations

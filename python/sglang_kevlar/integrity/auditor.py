@@ -132,7 +132,7 @@ class Auditor:
                 if schedule.answered_at is None or self._repairs.is_wrong(group):
                     await self._ask_known_answer(schedule, None)
                 elif now - schedule.answered_at >= KNOWN_ANSWER_INTERVAL_S:
-                    cost = self._failover.plan.attention_parts * (len(self._prompt) + known_answer.DECODE_STEPS)
+                    cost = self._failover.plan.attn_dp_size * (len(self._prompt) + known_answer.DECODE_STEPS)
                     if traffic.budget.balance(Account.KNOWN_ANSWERS) >= cost:
                         await self._ask_known_answer(schedule, Account.KNOWN_ANSWERS)
                 if self._may_audit_kv(schedule) and (prefix := traffic.candidates.next_recheck(traffic.budget, now)):
@@ -255,7 +255,7 @@ class Auditor:
 
     async def _compare_answers(self, schedule: _Schedule, ask: Ask) -> tuple[KnownAnswer, Verdict]:
         """The worst verdict of the group's attention DP ranks, each of which has its own copy of most weights."""
-        dp_size = self._failover.plan.attention_parts
+        dp_size = self._failover.plan.attn_dp_size
         contexts = [Context(self._prompt, dp_rank=rank if dp_size > 1 else None) for rank in range(dp_size)]
         asks = [partial(ask, Probe(context, 0, known_answer.DECODE_STEPS)) for context in contexts]
         if schedule.weights not in self._known:

@@ -99,7 +99,7 @@ class Traffic(RequestHooks):
                 continue
             assert isinstance(request, SglangRequest)
             now, group = time.monotonic(), self.of(visits.groups[-1])
-            dp_rank = batch.dp_ranks[row] if self._failover.plan.attention_parts > 1 and batch.dp_ranks else None
+            dp_rank = batch.dp_ranks[row] if self._failover.plan.attn_dp_size > 1 and batch.dp_ranks else None
             if visits.awaits_first_output:
                 visits.awaits_first_output = False
                 self._on_prefilled(request, group, dp_rank, now)

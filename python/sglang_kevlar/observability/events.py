@@ -289,7 +289,7 @@ class HandoffRecord:
         self._recomputed = 0
         self._pauses: deque[float] = deque(maxlen=PAUSES_KEPT)
 
-    def went_on(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
+    def resumed(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
         """A request of ``group`` has its next token from another group, ``pause_s`` seconds after the last one."""
         self._done += 1
         self._recomputed += recomputed_tokens

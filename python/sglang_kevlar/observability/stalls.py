@@ -41,7 +41,7 @@ class StallDetector:
         self._gap, self._known_at = 0.0, float("-inf")
         self._open: dict[GroupLifecycle, Stall] = {}
 
-    def went_on(
+    def on_output(
         self, lifecycle: GroupLifecycle, rid: str, since: float, now: float, tokens: int, retracted: bool
     ) -> None:
         """A stream has got ``tokens``, its first ones since a time that is at least `STALL_MIN_S` ago."""

@@ -150,7 +150,7 @@ def why_not(server_args: ServerArgs) -> str | None:
 
     args = resolving_view(server_args)
     reasons = {
-        "data-parallel attention": flags_api.attention_parts(args) > 1,
+        "data-parallel attention": flags_api.attn_dp_size(args) > 1,
         "--dp-size": args.dp_size > 1,
         "--ep-size": args.ep_size > 1,
         "--enable-lora changes the model's modules": bool(args.enable_lora),

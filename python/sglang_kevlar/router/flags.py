@@ -16,10 +16,10 @@ Support = Literal["obeyed", "different", "without effect", "refused"]
 class RouterFlag(msgspec.Struct, frozen=True):
     #: Including the leading dashes.
     name: str
-    fate: Support
+    support: Support
     #: Our equivalent flags, if their names differ. ``{}`` stands for the value.
     becomes: str = ""
-    #: How the flag is handled, if there is more to say than ``fate``.
+    #: How the flag is handled, if there is more to say than ``support``.
     remark: str = ""
     default: Any = None
     #: argparse's ``type`` and ``nargs``.
@@ -44,10 +44,10 @@ _FIELDS = {
 }
 
 
-def _alike(remark: str, fate: Support, flags: dict[str, Any], kind: type = str) -> Iterator[RouterFlag]:
+def _alike(remark: str, support: Support, flags: dict[str, Any], kind: type = str) -> Iterator[RouterFlag]:
     """Rows for flags that are handled alike. ``flags`` maps each name to its default."""
     for name, default in flags.items():
-        yield RouterFlag(name, fate, remark=remark, default=default, kind=kind if default is None else type(default))
+        yield RouterFlag(name, support, remark=remark, default=default, kind=kind if default is None else type(default))
 
 
 _NO_BACKOFF = "a request fails over to another worker immediately"

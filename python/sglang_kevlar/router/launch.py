@@ -68,7 +68,7 @@ def why_standalone(mode: str) -> str:
 
 def surprises(translation: Translation) -> list[str]:
     """A log line for each flag that is not simply obeyed."""
-    return [f"{note} ({note.fate})" for note in translation.notes if note.fate != "obeyed"]
+    return [f"{note} ({note.support})" for note in translation.notes if note.support != "obeyed"]
 
 
 def split(argv: Sequence[str]) -> tuple[list[str], list[str]]:

@@ -27,9 +27,9 @@ _REASONING_PARSERS = {"deepseek_r1": "deepseek-r1", "qwen3_thinking": "qwen3-thi
 class _ValueSupportError(Exception):
     """This particular value is handled differently from the flag in general."""
 
-    def __init__(self, fate: Support, remark: str) -> None:
+    def __init__(self, support: Support, remark: str) -> None:
         super().__init__(remark)
-        self.fate = fate
+        self.support = support
 
 
 def _admin_key(keys: Sequence[tuple[str, str, str, str]]) -> str | None:
@@ -97,7 +97,7 @@ class Note(msgspec.Struct, frozen=True):
     """How one flag is handled."""
 
     flag: str
-    fate: Support
+    support: Support
     #: Empty if the flag behaves as in sglang-router.
     remark: str
 
@@ -113,7 +113,7 @@ class Translation(msgspec.Struct, frozen=True):
     @property
     def problem(self) -> str | None:
         """Why the router must not start, or None."""
-        return next((str(note) for note in self.notes if note.fate == "refused"), None)
+        return next((str(note) for note in self.notes if note.support == "refused"), None)
 
 
 def translate(values: Mapping[str, Any]) -> Translation:
@@ -129,10 +129,10 @@ def translate(values: Mapping[str, Any]) -> Translation:
         try:
             value = _VALUES.get(flag.name, lambda same: same)(value)
         except _ValueSupportError as other:
-            note = Note(flag.name, other.fate, str(other))
+            note = Note(flag.name, other.support, str(other))
         if flag.name in _WORKER_FLAGS:
             servers += value
-        elif note.fate == "obeyed" and value is not None:
+        elif note.support == "obeyed" and value is not None:
             argv += _server_flags(flag, value)
         notes.append(note)
     if servers:
@@ -142,7 +142,7 @@ def translate(values: Mapping[str, Any]) -> Translation:
 
 def note_of(flag: RouterFlag) -> Note:
     same = flag.becomes.replace("{}", "...")
-    return Note(flag.name, flag.fate, f"{flag.remark} ({same})" if flag.remark and same else flag.remark or same)
+    return Note(flag.name, flag.support, f"{flag.remark} ({same})" if flag.remark and same else flag.remark or same)
 
 
 def _server_flags(flag: RouterFlag, value: Any) -> list[str]:
@@ -163,8 +163,10 @@ def report(notes: Sequence[Note] | None = None) -> str:
     given = [] if notes is None else [note.flag for note in notes]
     different_defaults = [Note(f.name, "different", f"if not given, {f.default_text}") for f in FLAGS if f.default_text]
     shown += [note for note in different_defaults if note.flag not in given]
-    fates: tuple[Support, ...] = ("obeyed", "different", "without effect", "refused")
-    lists = {fate: [f"  {note}" for note in shown if note.fate == fate] for fate in fates}
+    levels: tuple[Support, ...] = ("obeyed", "different", "without effect", "refused")
+    lists = {support: [f"  {note}" for note in shown if note.support == support] for support in levels}
     return "\n".join(
-        "\n".join([f"{fate}:", *(lines or ["  none"])]) for fate, lines in lists.items() if lines or fate != "refused"
+        "\n".join([f"{support}:", *(lines or ["  none"])])
+        for support, lines in lists.items()
+        if lines or support != "refused"
     )

@@ -209,7 +209,7 @@ class ControlRequests:
         if self._pipelined and not self.paused and channel.refusal(_CONTINUE) is None:
             self._groups.send(channel, _CONTINUE)
 
-    def tell(self, request: Any) -> None:
+    def send_without_reply(self, request: Any) -> None:
         """Send a request that does not affect outputs to the groups that accept it from this frontend."""
         self.check(request, ())
         for channel in self._up_to_date().values():

@@ -41,7 +41,7 @@ class SglangFailover(Failover[SglangRequest]):
         hooks: Sequence[MakeHooks] = (),
     ) -> None:
         """``hooks``: one constructor for each feature that takes part in requests. See `Failover` for the others."""
-        super().__init__(plan.kevlar, journal, groups, clients, events, metrics, AbortReq, plan.attention_parts)
+        super().__init__(plan.kevlar, journal, groups, clients, events, metrics, AbortReq, plan.attn_dp_size)
         self.clients = clients
         self.plan = plan
         self.events = events

@@ -75,7 +75,7 @@ class GracefulShutdown:
         for plugin in self._plugins:
             await plugin.end_drain()
 
-    def tell(self) -> None:
+    def notify_clients(self) -> None:
         """Tell clients whether another frontend resumes their requests.
 
         Call once the other frontends know of this shutdown, and the groups no longer send to this frontend.

@@ -146,7 +146,7 @@ def serve(
     limits.install(app, args, manager.metrics)
     request_ids.install(app, args)
     probe_paths.install(app, args.only_routes)
-    event_publishers.install(args.worker_groups * plan.attention_parts)
+    event_publishers.install(args.worker_groups * plan.attn_dp_size)
     for plugin in plugins:
         plugin.wrap_app(app)
     if plan.frontends > 1 or inherited:

@@ -94,7 +94,7 @@ class OutputProcessor:
                 since, reason, writer = request.waits_since, batch.finished_reasons[i], request.writer
                 if since is not None and now - since > STALL_MIN_S and entry.had_token:
                     new, retracted = len(outputs_api.tokens(batch, i)), outputs_api.was_retracted(batch, i)
-                    self.stalls.detector.went_on(channel.lifecycle, entry.rid, since, now, new, retracted)
+                    self.stalls.detector.on_output(channel.lifecycle, entry.rid, since, now, new, retracted)
                 if (
                     writer is not None
                     and only_text

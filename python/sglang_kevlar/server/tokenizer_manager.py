@@ -197,7 +197,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         plan, failover, flush = self.plan, self.failover, self._flush_stored_kv
         control = first_result(plugin.make_control_requests(failover, self.metrics, flush) for plugin in self.plugins)
         self._control = control or ControlRequests(
-            failover, flush, plan.kevlar.control_timeout, plan.attention_parts, plan.pp_size
+            failover, flush, plan.kevlar.control_timeout, plan.attn_dp_size, plan.pp_size
         )
         specs = [(spec[0], spec[1]) for spec in _COMMUNICATOR_SPECS]
         for name, reply_type in [*specs, ("update_weights_from_disk", UpdateWeightFromDiskReqOutput)]:
@@ -348,7 +348,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         elif isinstance(obj, ShutdownReq):
             pass  # the launcher stops the groups after this process has exited
         elif isinstance(obj, _FROM_ANY_FRONTEND):
-            self._control.tell(obj)
+            self._control.send_without_reply(obj)
         elif self._is_first:
             self._control.broadcast(obj)
         else:
@@ -488,7 +488,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self._is_draining = True
         await shutdown.end()
         self.stop()
-        shutdown.tell()
+        shutdown.notify_clients()
         fail_unstarted_responses(SHUTTING_DOWN)
         if self._server_stop_hook is not None:
             self._server_stop_hook()

@@ -14,31 +14,35 @@ from typing import Any, NamedTuple
 from sglang_kevlar.upstream.releases import base_of, table_text, tested_version
 
 #: the kinds of names that a table lists, each with the ways in which its names can be handled
-FATES = {
+HANDLINGS = {
     "fields": ("carried", "internal", "not resumed"),
     "attributes": ("from the request", "restored", "rebuilt", "local", "not resumed"),
     "messages": ("request", "output", "control", "internal", "refused"),
     "routes": ("served", "refused"),
 }
 _UNLISTED = "it is new in this SGLang release, and has not been checked to keep all worker groups consistent"
-_SECTION = re.compile(r"^\[(?P<kind>\w+): (?P<fate>[\w ]+?)(?:: (?P<reason>[^]]*))?\]$(?P<names>[^[]*)", re.MULTILINE)
+_SECTION = re.compile(
+    r"^\[(?P<kind>\w+): (?P<handling>[\w ]+?)(?:: (?P<reason>[^]]*))?\]$(?P<names>[^[]*)", re.MULTILINE
+)
 
 
 class Listed(NamedTuple):
-    fate: str
+    handling: str
     #: why a message or route is refused
     reason: str | None
 
 
 @cache
 def table(supported: str) -> dict[str, dict[str, Listed]]:
-    """For each kind of `FATES`, the names that one supported release may have."""
+    """For each kind of `HANDLINGS`, the names that one supported release may have."""
     base = base_of(supported)
-    found = {kind: {} if base is None else dict(table(base)[kind]) for kind in FATES}
+    found = {kind: {} if base is None else dict(table(base)[kind]) for kind in HANDLINGS}
     for section in _SECTION.finditer(re.sub(r"^#.*\n", "", table_text("state", supported), flags=re.MULTILINE)):
-        if section["fate"] not in FATES[section["kind"]]:
-            raise ValueError(f"{section['kind']} cannot be {section['fate']!r}")
-        found[section["kind"]] |= dict.fromkeys(section["names"].split(), Listed(section["fate"], section["reason"]))
+        if section["handling"] not in HANDLINGS[section["kind"]]:
+            raise ValueError(f"{section['kind']} cannot be {section['handling']!r}")
+        found[section["kind"]] |= dict.fromkeys(
+            section["names"].split(), Listed(section["handling"], section["reason"])
+        )
     return found
 
 

@@ -58,7 +58,7 @@ class WeightSiblings(Siblings, Protocol):
     async def change(self, name: str, request: Any, do: Callable[[], Awaitable[Any]]) -> Any:
         """Run the tokenizer manager's method ``name``, which is ``do`` in this process, in the first frontend."""
 
-    async def tell(self, name: str, *arguments: Any) -> dict[int, Any]:
+    async def call_others(self, name: str, *arguments: Any) -> dict[int, Any]:
         """Call a method in all other frontends."""
 
     async def have_all_catch_up(self) -> InUse:
@@ -331,4 +331,4 @@ class RollingUpdater(RollingState):
     async def refuse_old(self, member: tuple[int, int] | None) -> None:
         await super().refuse_old(member)
         if self._others is not None:
-            await self._others.tell("refuse_old", member)
+            await self._others.call_others("refuse_old", member)

@@ -49,7 +49,7 @@ class WeightsPlugin(ServerPlugin):
             plan.tp_size,
             plan.kevlar.control_timeout,
             metrics,
-            plan.attention_parts,
+            plan.attn_dp_size,
             plan.pp_size,
         )
         failover.journal.weights = self._changes.content

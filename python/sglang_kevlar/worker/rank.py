@@ -97,7 +97,7 @@ class Rank:
             return created[0]
 
         original, upstream.Scheduler = upstream.Scheduler, create
-        place = (self.gpu_id, self.tp_rank, self.pp_rank, plan.attention_part(self.tp_rank))
+        place = (self.gpu_id, self.tp_rank, self.pp_rank, plan.attn_dp_rank(self.tp_rank))
         # This function also returns after an exception, which it has logged.
         upstream.run_scheduler_process(self.server_args, incarnation.port_args(), *place, _ReadyPipe(incarnation))
         upstream.Scheduler = original  # `create` would keep the scheduler and its KV pool alive

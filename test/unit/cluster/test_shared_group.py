@@ -106,7 +106,7 @@ class Frontend:
 
 
 class World:
-    #: `LaunchPlan.attention_parts` of the group
+    #: `LaunchPlan.attn_dp_size` of the group
     parts = 1
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,7 +125,7 @@ class World:
     async def running(self) -> AsyncIterator[None]:
         join = JoinArgs(frontends=self.addresses, name="g", host="h")
         launch = msgspec.structs.replace(
-            plan(KevlarArgs(worker_groups=1)), join=join, configuration=SAME, attention_parts=self.parts
+            plan(KevlarArgs(worker_groups=1)), join=join, configuration=SAME, attn_dp_size=self.parts
         )
         self.shared = SharedGroup(launch, Paths("run"), None, "instance")
         try:

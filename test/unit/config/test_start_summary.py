@@ -60,9 +60,9 @@ def test_summary_says_why_there_are_not_more_groups() -> None:
 
 
 def test_recovery_modes_and_untested_features_are_listed() -> None:
-    exact, again = Served("tp_size", ran="a"), Served("dcp_size", fate=AGAIN)
-    twice = [Served("dllm_algorithm", fate=ERROR)] * 2
-    kind = Kind("Strange models", bool, fate=ERROR)
+    exact, again = Served("tp_size", ran="a"), Served("dcp_size", recovery_mode=AGAIN)
+    twice = [Served("dllm_algorithm", recovery_mode=ERROR)] * 2
+    kind = Kind("Strange models", bool, recovery_mode=ERROR)
     assert fates([exact], []) == "After a failover, requests resume exactly"
     assert fates([exact, again, *twice], [kind]) == (
         "After a failover, requests resume with their KV cache recomputed, because of --dcp-size; requests that use "

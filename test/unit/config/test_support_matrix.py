@@ -159,7 +159,7 @@ def used(defaults, **values):
         return values.get(name, getattr(defaults, name))
 
     rows = support_matrix.in_use(value, value, lambda name: getattr(defaults, name))
-    return {row.field: row.fate for row in rows}
+    return {row.field: row.recovery_mode for row in rows}
 
 
 def test_a_default_launch_matches_no_row(defaults):

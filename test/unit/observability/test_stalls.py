@@ -64,7 +64,7 @@ def told(gap: float, waited: float, tokens: int = 1) -> bool:
     """Whether a stream counts as stalled if it got so many tokens after ``waited`` seconds, and its usual ITL is
     ``gap``."""
     stalls = StallDetector(lambda now: gap)
-    stalls.went_on(object(), "a", 100.0 - waited, 100.0, tokens, retracted=False)
+    stalls.on_output(object(), "a", 100.0 - waited, 100.0, tokens, retracted=False)
     return bool(stalls.over(100.0 + 2 * STALL_MERGE_WINDOW_S))
 
 
@@ -77,9 +77,9 @@ def test_usual_itl_is_no_stall():
 
 def test_streams_that_continue_together_are_reported_once():
     stalls, one, other = StallDetector(lambda now: 0.01), object(), object()
-    stalls.went_on(one, "a", 98.0, 100.0, 1, retracted=False)
-    stalls.went_on(other, "b", 98.0, 100.0, 1, retracted=False)
-    stalls.went_on(one, "c", 97.5, 100.2, 1, retracted=True)
+    stalls.on_output(one, "a", 98.0, 100.0, 1, retracted=False)
+    stalls.on_output(other, "b", 98.0, 100.0, 1, retracted=False)
+    stalls.on_output(one, "c", 97.5, 100.2, 1, retracted=True)
     assert stalls.over(100.5) == []
     first, second = stalls.over(100.1 + STALL_MERGE_WINDOW_S)
     assert (first.lifecycle, first.rids, first.since, first.until, first.retracted) == (

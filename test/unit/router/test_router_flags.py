@@ -123,7 +123,7 @@ def test_sglang_accepts_the_translated_flags() -> None:
     given = {
         flag.field: True if flag.default is False else [values[flag.kind]] if flag.nargs else values[flag.kind]
         for flag in FLAGS
-        if flag.fate == "obeyed" and "parser" not in flag.name
+        if flag.support == "obeyed" and "parser" not in flag.name
     }
     given |= {"control_plane_api_keys": [("1", "ops", "key", "admin")], "log_level": "warn", "selector": {"a": "b"}}
     given |= {"prefill_urls": [("http://a", None)], "decode_urls": ["http://b"], "worker_urls": []}

@@ -547,7 +547,7 @@ def test_request_that_changes_no_output_goes_to_the_groups_that_accept_it() -> N
     async def script(w: World) -> None:
         w.channel(0).refusal = lambda request: "only from the first frontend"
         w.channel(1)
-        w.control.tell(FreezeGCReq())
+        w.control.send_without_reply(FreezeGCReq())
         assert [group for group, _ in w.sent] == [1]
 
     play(script)

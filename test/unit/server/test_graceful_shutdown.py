@@ -101,7 +101,7 @@ async def end(node: Node, seconds: float, groups: Any) -> None:
     await last.end()
     await node.peers.close()
     node.hangs()  # its sessions end
-    last.tell()
+    last.notify_clients()
 
 
 @pytest.mark.parametrize("stream", [True, False])

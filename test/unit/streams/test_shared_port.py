@@ -97,10 +97,10 @@ def test_frontends_ask_each_other_for_suspects(
 
     asking, asked = frontend(0, 3, here), frontend(1, *(there or (0, 0)))
 
-    async def tell(name: str, *arguments: Any) -> dict[int, Any]:
+    async def call_others(name: str, *arguments: Any) -> dict[int, Any]:
         return {1: await getattr(asked, name)(*arguments)}
 
-    monkeypatch.setattr(asking, "tell", tell)
+    monkeypatch.setattr(asking, "call_others", call_others)
     asyncio.run(asking.check_only_suspect(0, 3))
     suspects = asking._journal.blamed[0][1]
     assert (

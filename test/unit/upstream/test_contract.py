@@ -237,11 +237,13 @@ def test_removing_an_undeclared_seam_is_an_error(absent):
 @pytest.mark.parametrize("version", SUPPORTED)
 def test_every_supported_version_has_its_tables(version):
     assert len(contract.declarations(version)) > 400
-    assert all(state.table(version)[kind] for kind in state.FATES)
+    assert all(state.table(version)[kind] for kind in state.HANDLINGS)
 
 
 def test_all_state_of_the_installed_version_is_listed(tree):
-    assert {kind: state.unlisted(kind, names) for kind, names in tree.state().items()} == {k: [] for k in state.FATES}
+    assert {kind: state.unlisted(kind, names) for kind, names in tree.state().items()} == {
+        k: [] for k in state.HANDLINGS
+    }
     assert state.unlisted_attributes() == []
 
 

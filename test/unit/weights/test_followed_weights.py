@@ -34,7 +34,7 @@ class Two:
             manager=None, changes=changes, name_weights=lambda: None, take_over_changes=self.nothing
         )
         self.changes, self.followed = changes, Follower(self.second.actor, weights, "nowhere")
-        rest: Any = SimpleNamespace(have_all_catch_up=self.catch_up, tell=self.tell)
+        rest: Any = SimpleNamespace(have_all_catch_up=self.catch_up, call_others=self.call_others)
         groups: Any = first.groups
         parts: Any = (first.actor, groups, self.control, self.control, 600.0, lambda: None, rest)
         self.driver = RollingUpdater(*parts)
@@ -48,7 +48,7 @@ class Two:
     async def catch_up(self) -> InUse:
         return await self.followed.catch_up(self.driver.progress())
 
-    async def tell(self, name: str, *arguments: Any) -> None:
+    async def call_others(self, name: str, *arguments: Any) -> None:
         await getattr(self.followed, name)(*arguments)
 
     async def begin(self) -> None:

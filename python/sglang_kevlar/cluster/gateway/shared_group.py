@@ -83,7 +83,7 @@ class SharedGroup:
         self._identity = Identity(name=plan.join.name, host=plan.join.host, instance=instance)
         self._configuration, self._key = plan.configuration, key
         #: how many replies the group sends to one query: one per DP rank
-        self._dp_size = plan.attention_parts
+        self._dp_size = plan.attn_dp_size
         #: the connection to each frontend, by number
         self._diallers: dict[int, Dialler] = {}
         self._numbers = itertools.count()

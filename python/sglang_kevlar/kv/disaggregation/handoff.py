@@ -84,7 +84,7 @@ class Handoffs(RequestHooks):
         self._groups = failover.groups
         self._roles = failover.hook(PdRoles)
         # With DP attention only the request itself names its DP rank, so its KV cannot be prefetched.
-        self._can_prefetch = failover.plan.attention_parts == 1
+        self._can_prefetch = failover.plan.attn_dp_size == 1
         self.record = HandoffRecord(failover.metrics)
         self._progress: WeakKeyDictionary[InFlight, _Progress] = WeakKeyDictionary()
         #: keyed by the request's id on its prefill group
@@ -103,7 +103,7 @@ class Handoffs(RequestHooks):
             request.is_handed_off = False
             progress = self._progress[request]
             pause_s = (request.waits_since or time.monotonic()) - progress.last_token_at
-            self.record.went_on(progress.source, pause_s, request.recomputed_now)
+            self.record.resumed(progress.source, pause_s, request.recomputed_now)
         self.begin(request)
 
     def on_message(self, channel: Channel, message: object) -> bool:

@@ -69,7 +69,7 @@ def _why_not(plan: LaunchPlan, view: Any) -> str | None:
         "it sends nothing": backend == "fake",
         "--pp-size": plan.pp_size > 1,
         "--spare-ranks": plan.kevlar.spare_ranks > 0,
-        "data-parallel attention": plan.attention_parts > 1,
+        "data-parallel attention": plan.attn_dp_size > 1,
         "--disable-radix-cache": view.disable_radix_cache,
         f"--speculative-algorithm {view.speculative_algorithm}": not speculation.is_known(view),
         "--enable-hierarchical-cache": view.enable_hierarchical_cache,

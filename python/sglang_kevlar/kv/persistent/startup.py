@@ -90,12 +90,10 @@ class PoolStart:
         # With --shadow-audit, KV must come from the shadow, where it can be compared.
         groups = range(plan.kevlar.worker_groups) if not plan.kevlar.shadow_audit else ()
         # All DP ranks have the same width, and ranks at the same offset in them hold the same shard.
-        width = plan.tp_size // plan.attention_parts
+        width = plan.tp_size // plan.attn_dp_size
         first = rank - rank % plan.tp_size
         same_shard = [
-            (other, first + dp_rank * width + rank % width)
-            for other in groups
-            for dp_rank in range(plan.attention_parts)
+            (other, first + dp_rank * width + rank % width) for other in groups for dp_rank in range(plan.attn_dp_size)
         ]
         self._peer_paths = {
             number: paths.pool(*place) for number, place in enumerate(same_shard) if place != (group, rank)
@@ -214,7 +212,7 @@ def why_not(plan: LaunchPlan, args: ServerArgs) -> str | None:
     reasons = {
         "--keep-kv off": plan.kevlar.keep_kv == "off",
         "it is unverified on GPUs (enable it with --keep-kv on)": plan.on_device and plan.kevlar.keep_kv != "on",
-        "--pp-size with data-parallel attention": plan.pp_size > 1 and plan.attention_parts > 1,
+        "--pp-size with data-parallel attention": plan.pp_size > 1 and plan.attn_dp_size > 1,
         "--pp-size with speculative decoding": plan.pp_size > 1 and args.speculative_algorithm is not None,
         "--disable-radix-cache": args.disable_radix_cache,
         f"--speculative-algorithm {args.speculative_algorithm}": not speculation.is_known(args),

@@ -269,7 +269,7 @@ def _make(
         raise ValueError("KV of draft models is not supported")
     if scheduler.model_config.is_encoder_decoder:
         raise ValueError("an encoder's KV is not keyed by tokens")
-    if plan.attention_parts > 1:
+    if plan.attn_dp_size > 1:
         raise ValueError("DP attention is not supported")
     rows = PoolRows(scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, plan.pp_size))
     place = Place(plan, paths, group, epoch, rank, rows, _layout(scheduler, rows, plan))

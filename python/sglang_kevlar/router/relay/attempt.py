@@ -316,7 +316,7 @@ class RelayAttempt(ChannelTask):
             return
         if entry.had_token:
             if now - since > STALL_MIN_S:
-                self._context.stalls.went_on(self._channel.lifecycle, entry.rid, since, now, 1, False)
+                self._context.stalls.on_output(self._channel.lifecycle, entry.rid, since, now, 1, False)
         elif request.stream is None or request.stream.has_tokens:
             self._note_progress()
         else:

@@ -162,9 +162,11 @@ def prepare(
         logger.info("%s is not a local directory. Looking it up on the model hub.", server_args.model_path)
     _resolve(server_args)
     _check_supported(server_args, node, resolved=True)
-    checks.attention_parts(flags_api.attention_parts(_decided(server_args)), _model_config(server_args))
+    checks.dp_attention(flags_api.attn_dp_size(_decided(server_args)), _model_config(server_args))
     used, kinds = _served(server_args)
-    must_recompute = any(row.fate == AGAIN or row.alone for row in used) or any(kind.fate == AGAIN for kind in kinds)
+    must_recompute = any(row.recovery_mode == AGAIN or row.alone for row in used) or any(
+        kind.recovery_mode == AGAIN for kind in kinds
+    )
     if not kevlar.only_routes:
         upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
         must_recompute = must_recompute or not contract.holds_or_warn("kv-reuse")
@@ -431,7 +433,7 @@ def _plan(
         kevlar=kevlar,
         tp_size=view.tp_size,
         pp_size=view.pp_size,
-        attention_parts=flags_api.attention_parts(view),
+        attn_dp_size=flags_api.attn_dp_size(view),
         gpu_ids=[[0] * first + ids + [0] * (ranks - first - share) for ids in devices],
         on_device=view.device != "cpu",
         host=server_args.host,

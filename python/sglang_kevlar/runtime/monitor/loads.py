@@ -38,7 +38,7 @@ class LoadFile:
 
     def __init__(self, plan: LaunchPlan, group: int, epoch: int) -> None:
         #: how many DP ranks of the group write a snapshot into the file
-        self._dp_size = plan.attention_parts
+        self._dp_size = plan.attn_dp_size
         self._path = shm_path_for(instance_id(plan.launch_id, group, epoch))
         self._fd: int | None = None
         self._upstream: ShmLoadSnapshotReader | None = None

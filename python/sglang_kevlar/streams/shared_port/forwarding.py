@@ -267,12 +267,12 @@ class Forwarding:
             return
         own = json.loads(b"".join(message.get("body", b"") for message in messages[1:]))
         if "groups" in own and "failovers" in own:
-            seen = await self._others.tell("kevlar_status")
+            seen = await self._others.call_others("kevlar_status")
             response = merge_status(own, seen.values())
             response["frontends"] = self._others.frontends_status(seen)
             response["weights"] = seen.get(0, own)["weights"]  # the first frontend changes them
         else:
-            seen = await self._others.tell("kevlar_history", None, _after(scope, own))
+            seen = await self._others.call_others("kevlar_history", None, _after(scope, own))
             response = merge_history(own, seen.values())
         await JSONResponse(response)(scope, receive, send)
 

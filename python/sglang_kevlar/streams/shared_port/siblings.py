@@ -85,7 +85,7 @@ class SiblingFrontends:
         await self._server.start()
         if self.is_first:
             await self.have_all_catch_up()
-        drained = await self.tell("drained")
+        drained = await self.call_others("drained")
         for group, grace in next(iter(drained.values()), {}).items():
             await self._manager.drain_group(group, grace)
 
@@ -105,7 +105,7 @@ class SiblingFrontends:
                 logger.error("Call %s to frontend %d failed: %s", name, number, str(result) or type(result).__name__)
         return results
 
-    async def tell(self, name: str, *arguments: Any) -> dict[int, Any]:
+    async def call_others(self, name: str, *arguments: Any) -> dict[int, Any]:
         """Call a method in all other frontends. Returns the results of the calls that succeeded, by frontend number."""
         results = await self._call_all(name, *arguments)
         return {number: result for number, result in results.items() if not isinstance(result, BaseException)}
@@ -113,7 +113,7 @@ class SiblingFrontends:
     async def too(self, name: str, *arguments: Any) -> None:
         """In the first frontend, call the method ``name`` in all followers. In a follower, do nothing."""
         if self.is_first:
-            await self.tell(name, *arguments)
+            await self.call_others(name, *arguments)
 
     async def repeat(self, scope: Scope, body: bytes) -> None:
         """Send a client's request to all other frontends, and wait for their responses."""
@@ -168,7 +168,7 @@ class SiblingFrontends:
                     return await do()
         result = await do()
         if isinstance(request, PauseGenerationReqInput) and request.mode == "abort":
-            await self.tell("abort_all", request)
+            await self.call_others("abort_all", request)
         return result
 
     async def ask_first(self, name: str, request: Any) -> Any:
@@ -232,7 +232,7 @@ class SiblingFrontends:
         """If this frontend has the only request that may have crashed the group, mark that request as the only
         suspect."""
         _, blamed = self._journal.blamed.get(group, (epoch, []))
-        if len(blamed) == 1 and not any((await self.tell("suspects", group, epoch)).values()):
+        if len(blamed) == 1 and not any((await self.call_others("suspects", group, epoch)).values()):
             self._journal.confirm_only_suspect(blamed[0])
 
     async def suspects(self, group: int, epoch: int) -> int:

@@ -21,7 +21,7 @@ def replicas(server_args: Any) -> int:
     return 1 if server_args.enable_dp_attention else int(server_args.dp_size)
 
 
-def attention_parts(resolved: Any) -> int:
+def attn_dp_size(resolved: Any) -> int:
     if IS_0_5_21:
         return int(resolved.dp_size) if resolved.enable_dp_attention else 1
     return int(resolved.attn_dp_size)

@@ -13,7 +13,7 @@ __all__ = [
     "SERVES_MEDIA",
     "SPECULATES",
     "TRANSFERS_KV",
-    "attention_parts",
+    "attn_dp_size",
     "compiling_for",
     "cookbook_command",
     "current_keywords",
@@ -42,7 +42,7 @@ def replicas(server_args: Any) -> int:
     return int(server_args.dp_size)
 
 
-def attention_parts(resolved: Any) -> int:
+def attn_dp_size(resolved: Any) -> int:
     """The size of data-parallel attention."""
     return int(resolved.attn_dp_size)
 
