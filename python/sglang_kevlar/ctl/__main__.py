@@ -155,8 +155,9 @@ def run(args: argparse.Namespace) -> None:
         _show(args.json, status, tables.format_groups(status))
         return
     if args.command == "failovers":
-        failovers = server.status().get("failovers", [])
-        _show(args.json, failovers, tables.format_failovers(failovers))
+        status = server.status()
+        failovers = status.get("failovers", [])
+        _show(args.json, failovers, tables.format_failovers(failovers) + tables.format_last_stall(status))
         return
     if args.command == "audit":
         _audit(server, args.timeout, args.json)

@@ -15,8 +15,9 @@ def format_groups(status: Json) -> str:
     head = ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS", "RUNNING", "QUEUED"]
     head += ["KV REPLICA", "LAG", "WEIGHTS", "HOST", "LINK"]
     rows = [_group(group) for group in status["groups"]]
+    engine = f"on SGLang {_cell(status['upstream'])}" if status.get("upstream") else "without SGLang"
     lines = [
-        f"SGLang-Kevlar {_cell(status.get('version'))} on SGLang {_cell(status.get('upstream'))}, up "
+        f"SGLang-Kevlar {_cell(status.get('version'))} {engine}, up "
         f"{_seconds(status.get('uptime_s'))}, {_cell(status.get('held', 0))} requests held",
         "",
         _table(head, rows),
@@ -106,6 +107,17 @@ def format_failovers(failovers: Sequence[Json]) -> str:
             ]
         )
     return _table(head, rows)
+
+
+def format_last_stall(status: Json) -> str:
+    """A closing line for the list of failovers; empty if no stream has stalled without one."""
+    if not (stalls := status.get("standstills")):
+        return ""
+    last = stalls[-1]
+    return (
+        f"\nStalls without a failover: {len(stalls)} (`standstills` in /kevlar/status). The last ended at "
+        f"{_cell(last['at'])} on group {_cell(last['group'])}: {_cell(last['meanwhile'], 200)}"
+    )
 
 
 def format_audits(audits: Sequence[Json]) -> str:

@@ -334,3 +334,9 @@ def test_ctl_does_not_need_sglang() -> None:
     command = [sys.executable, PROGRAMS / "print_imported_modules.py", "sglang_kevlar.ctl.__main__"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=50)
     assert not {"torch", "sglang"} & set(done.stdout.split())
+
+
+def test_the_list_of_failovers_ends_with_the_last_stall() -> None:
+    stall = {"at": "2026-01-02T03:04:05Z", "group": 1, "meanwhile": "the replica ran prefills for 14.7 s"}
+    assert tables.format_last_stall({"standstills": []}) == ""
+    assert tables.format_last_stall({"standstills": [stall]}).endswith("group 1: the replica ran prefills for 14.7 s")
