@@ -93,6 +93,22 @@ class FakeGroups:
             "kept": {"running": 0, "ended": 0, "bytes": 0},
             "frontends": [{"name": "b", "state": "current", "url": "http://10.0.0.2:30000"}],
             "failovers": self.events.history(),
+            "integrity": {
+                "audits": {"healthy": 41, "corrupt": 1, "inconclusive": 2},
+                "tokens": 5000,
+                "last_audit_s": 3.0,
+                "findings": [
+                    {
+                        "at": "2026-01-02T03:04:06.000Z",
+                        "group": 1,
+                        "kind": "kv",
+                        "difference": 1.7,
+                        "threshold": 0.15,
+                        "state": "repaired",
+                        "requests": 12,
+                    }
+                ],
+            },
             "standstills": [
                 {
                     "at": "2026-01-02T03:04:05.678Z",

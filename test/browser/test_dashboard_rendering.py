@@ -136,3 +136,11 @@ def test_the_dashboard_contacts_no_other_host() -> None:
         for path in ("/kevlar/__init__.py", "/kevlar/../status", "/kevlar/%2e%2e/main.py", "/kevlar//page.js"):
             assert httpx.get(server.url + path).status_code in (401, 404), path
         assert httpx.post(f"{server.url}/kevlar/").status_code == 401
+
+
+def test_audits_and_their_findings_are_shown(page: Page) -> None:
+    with FakeServer(FakeGroups(), free_port()) as server:
+        show(page, server)
+        assert page.text("#audits").startswith("Audits: 41 healthy, 1 corrupt, 2 inconclusive.")
+        row = page.text("#findings tbody tr")
+        assert "corrupt KV cache" in row and "1.7 nats" in row and row.endswith("repaired")

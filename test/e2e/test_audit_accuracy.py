@@ -190,7 +190,7 @@ def maintenance(server: Server, weights: Path, other_weights: Path) -> list[Call
 
     def update_without_flush() -> None:
         update(other_weights, flush_cache=False)
-        assert {row["kind"] for row in audit(server)} == {"known_answer"}, "stale KV was asked for"
+        assert {row["result"] for row in audit(server) if row["kind"] == "kv"} == {"inconclusive"}
         update(weights)
 
     return [

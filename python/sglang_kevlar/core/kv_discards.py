@@ -72,8 +72,8 @@ class KvDiscards:
         await self.now(evidence)
         self._is_idle.set()
 
-    async def now(self, evidence: str) -> None:
-        """Discard without backoff. The caller has to bound how often it does so."""
+    async def now(self, evidence: str) -> str | None:
+        """Discard without backoff, so the caller has to bound how often it does. Returns why that failed, or None."""
         self._problem = problem = await self._discard()
         self._covered_until = time.monotonic() + IN_TRANSIT_S
         self._metrics.kv_discard("failed" if problem else "done")
@@ -81,3 +81,4 @@ class KvDiscards:
             logger.error("Corrupt KV could not be discarded (%s); POST /flush_cache when idle. %s", problem, evidence)
         else:
             logger.warning("Discarded the KV cache of all worker groups and shadows. %s", evidence)
+        return problem

@@ -14,12 +14,12 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.budget import Account
-from sglang_kevlar.integrity.candidates import Audit, Context, SharedPrefix
+from sglang_kevlar.integrity.candidates import MIN_CONTEXT_TOKENS, Audit, Context, SharedPrefix
 from sglang_kevlar.integrity.known_answer import KnownAnswer
 from sglang_kevlar.integrity.kv_audit import KvAudit, Verdict
 from sglang_kevlar.integrity.probe import Ask, InconclusiveError, Probe
 from sglang_kevlar.integrity.repair import Repairs, WrongAnswer
-from sglang_kevlar.integrity.report import IntegrityReport, Json
+from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
 from sglang_kevlar.integrity.scores import HealthyLevel, Scores, difference
 from sglang_kevlar.integrity.sglang_probes import SglangProbes
 from sglang_kevlar.integrity.traffic import Traffic
@@ -34,6 +34,8 @@ ROUND_INTERVAL_S = 10.0
 TAKEOVER_DELAY_S = 5.0
 #: the least time between two known-answer probes of a group that has done nothing suspect
 KNOWN_ANSWER_INTERVAL_S = 60.0
+#: after so many inconclusive probes, the first known answer of an epoch has to wait for the budget too
+MAX_INCONCLUSIVE_ANSWERS = 5
 #: how many sets of weights have a known answer; a rolling update has two at a time
 MAX_KNOWN_ANSWERS = 4
 #: how long an operator's audit waits for an admin call to end
@@ -49,6 +51,7 @@ class _Schedule:
     next_round_at: float
     #: when the group last gave the known answer; None makes the next round ask, whatever the budget
     answered_at: float | None = None
+    inconclusive_answers: int = 0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -83,7 +86,7 @@ class Auditor:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 now = time.monotonic()
                 for schedule in self._current_schedules(now):
-                    if now >= schedule.next_round_at and not schedule.lock.locked() and self._is_spare(schedule):
+                    if now >= schedule.next_round_at and not schedule.lock.locked() and self._may_begin(schedule):
                         schedule.next_round_at = now + ROUND_INTERVAL_S
                         rounds.create_task(self._round(schedule))
 
@@ -99,22 +102,27 @@ class Auditor:
         before, self._schedules = self._schedules, {}
         for group, channel in self._failover.groups.channels.items():
             lifecycle = channel.lifecycle
-            if lifecycle.known.exact and lifecycle.is_up_to_date and lifecycle.weights != CHANGING:
+            # Only a remote group's primary frontend sends control requests, and no other could abort its probes.
+            is_ours = lifecycle.known.exact and channel.assigns_shadow()
+            if is_ours and lifecycle.is_up_to_date and lifecycle.weights != CHANGING:
                 schedule = before.get(group)
                 if schedule is None or schedule.channel is not channel or schedule.weights != lifecycle.weights:
                     delay_s = 0.0 if self._repairs.is_restarting(group) else TAKEOVER_DELAY_S
                     schedule = _Schedule(channel, lifecycle.weights, now + delay_s)
+                    if (known := self._known.get(lifecycle.weights)) and known.is_in_doubt_without(group):
+                        del self._known[lifecycle.weights]  # the restart may have repaired the only witness
                 self._schedules[group] = schedule
         return list(self._schedules.values())
 
+    def _may_begin(self, schedule: _Schedule) -> bool:
+        """An epoch's first known answer is short, and is asked for even if the group always has a queue."""
+        if self._probes.obstacle() is not None or schedule.channel.lifecycle.suspicions:
+            return False
+        return schedule.answered_at is None or self._is_spare(schedule)
+
     def _is_spare(self, schedule: _Schedule) -> bool:
         """Whether a probe would overtake no client's request, in the frontend or in the group's queue."""
-        channel = schedule.channel
-        if self._probes.obstacle() is not None or channel.lifecycle.suspicions:
-            return False
-        if self._repairs.is_restarting(channel.group):
-            return True  # the held requests wait for this audit
-        load = channel.load()
+        load = schedule.channel.load()
         return not len(self._failover.dispatcher.hold) and (load is None or not load.num_waiting_reqs)
 
     def _fits(self, group: int, context: Context) -> bool:
@@ -135,7 +143,9 @@ class Auditor:
                     cost = self._failover.plan.attn_dp_size * (len(self._prompt) + known_answer.DECODE_STEPS)
                     if traffic.budget.balance(Account.KNOWN_ANSWERS) >= cost:
                         await self._ask_known_answer(schedule, Account.KNOWN_ANSWERS)
-                if self._may_audit_kv(schedule) and (prefix := traffic.candidates.next_recheck(traffic.budget, now)):
+                if not (self._may_audit_kv(schedule) and self._is_spare(schedule)):
+                    return
+                if prefix := traffic.candidates.next_recheck(traffic.budget, now):
                     await self._recheck(schedule, prefix)
                 if self._may_audit_kv(schedule) and self._is_spare(schedule):
                     audit = traffic.candidates.next_audit(traffic.budget, now)
@@ -147,9 +157,15 @@ class Auditor:
     async def _round_on_demand(self, schedule: _Schedule) -> list[Json]:
         async with schedule.lock:
             rows = [await self._ask_known_answer(schedule, None)]
-            for audit in self._traffic.of(schedule.channel.group).candidates.on_demand():
-                if self._may_audit_kv(schedule) and rows[-1]["result"] != "corrupt":
+            group = schedule.channel.group
+            for audit in self._traffic.of(group).candidates.on_demand():
+                if self._may_audit_kv(schedule):
                     rows.append(await self._audit_kv(schedule, audit))
+            if len(rows) == 1:
+                why = f"no request of {MIN_CONTEXT_TOKENS} or more tokens has left KV to audit"
+                if not self._may_audit_kv(schedule):
+                    why = "a finding is not repaired yet, or a weight update has left the cache unflushed"
+                rows.append(self._report.inconclusive(group, "kv", why))
             return rows
 
     def _may_audit_kv(self, schedule: _Schedule) -> bool:
@@ -212,7 +228,8 @@ class Auditor:
 
     async def _confirm(self, schedule: _Schedule, audit: KvAudit) -> Verdict:
         """KV differs from a recomputation also when the weights have gone bad since, so those are tested first."""
-        if (await self._ask_known_answer(schedule, None))["result"] == "corrupt":
+        await self._ask_known_answer(schedule, None)
+        if self._repairs.is_wrong(schedule.channel.group):
             raise InconclusiveError("the group gives a wrong answer even without cached KV")
         return await audit.confirm()
 
@@ -241,30 +258,52 @@ class Auditor:
     async def _answer_of(self, schedule: _Schedule, account: Account | None) -> tuple[Json, WrongAnswer | None]:
         channel, group, began = schedule.channel, schedule.channel.group, time.monotonic()
         try:
-            known, verdict = await self._compare_answers(schedule, self._asker(schedule, account))
+            known, verdict, answer = await self._compare_answers(schedule, self._asker(schedule, account))
         except InconclusiveError as error:
+            schedule.inconclusive_answers += 1
+            if schedule.inconclusive_answers >= MAX_INCONCLUSIVE_ANSWERS and not self._repairs.is_wrong(group):
+                schedule.answered_at = began
             return self._report.inconclusive(group, "known_answer", str(error)), None
         schedule.answered_at = began
-        row = self._report.audited(group, "known_answer", verdict)
+        if verdict.is_corrupt and known.proves_wrong(group):
+            wrong = WrongAnswer(channel, verdict, self._right_at.get(group, 0.0))
+            return self._report.audited(group, "known_answer", verdict), wrong
         if verdict.is_corrupt:
-            return row, WrongAnswer(channel, verdict, self._right_at.get(group, 0.0), known.proves_wrong(group))
+            is_news, outvoted = group not in known.dissenters, known.witnesses
+            if not known.dissent(group, answer, verdict.threshold):
+                if is_news:
+                    advice = "Only one other group has answered, and that one may be the wrong one. Restart both"
+                    self._report.found(Finding(group, "known_answer", verdict), advice)
+                return self._report.audited(group, "known_answer", verdict), None
+            for other in filter(None, map(self._schedules.get, outvoted)):
+                other.answered_at = None
+            verdict = Verdict(0.0, verdict.threshold)
         known.witnesses.add(group)
+        known.dissenters.pop(group, None)
         self._right_at[group] = began
         self._repairs.on_right_answer(channel)
-        return row, None
+        return self._report.audited(group, "known_answer", verdict), None
 
-    async def _compare_answers(self, schedule: _Schedule, ask: Ask) -> tuple[KnownAnswer, Verdict]:
-        """The worst verdict of the group's attention DP ranks, each of which has its own copy of most weights."""
-        dp_size = self._failover.plan.attn_dp_size
-        contexts = [Context(self._prompt, dp_rank=rank if dp_size > 1 else None) for rank in range(dp_size)]
-        asks = [partial(ask, Probe(context, 0, known_answer.DECODE_STEPS)) for context in contexts]
+    async def _compare_answers(self, schedule: _Schedule, ask: Ask) -> tuple[KnownAnswer, Verdict, Scores]:
+        """The known answer, the verdict, and the group's answer. Each attention DP rank has its own copy of most
+        weights, so all are asked until one is wrong."""
+        dp_size, answers = self._failover.plan.attn_dp_size, list[Scores]()
+
+        async def ask_rank(rank: int) -> Scores:
+            context = Context(self._prompt, dp_rank=rank if dp_size > 1 else None)
+            answers.append(await ask(Probe(context, 0, known_answer.DECODE_STEPS)))
+            return answers[-1]
+
         if schedule.weights not in self._known:
-            if not (first := await asks[0]()).is_finite:
+            if not (first := await ask_rank(0)).is_finite:
                 raise InconclusiveError("the weights give NaN logits")
-            self._known.setdefault(schedule.weights, KnownAnswer(first))
+            self._known.setdefault(schedule.weights, KnownAnswer(first, {schedule.channel.group}))
         self._known.move_to_end(schedule.weights)
         if len(self._known) > MAX_KNOWN_ANSWERS:
             self._known.popitem(last=False)
         known = self._known[schedule.weights]
-        verdicts = [await known_answer.check(each, known.scores, self._answer_level) for each in asks]
-        return known, max(verdicts, key=lambda verdict: (verdict.is_corrupt, verdict.difference))
+        for rank in range(dp_size):
+            verdict = await known_answer.check(partial(ask_rank, rank), known.scores, self._answer_level)
+            if verdict.is_corrupt:
+                break
+        return known, verdict, answers[-1]

@@ -26,10 +26,26 @@ class KnownAnswer:
     scores: Scores
     #: the groups that have given this answer
     witnesses: set[int] = field(default_factory=set)
+    #: the answers of groups that contradict a single witness
+    dissenters: dict[int, Scores] = field(default_factory=dict)
 
     def proves_wrong(self, group: int) -> bool:
         """Whether another answer is this group's fault. One group's word against another's proves nothing."""
         return group in self.witnesses or len(self.witnesses) > 1
+
+    def dissent(self, group: int, answer: Scores, threshold: float) -> bool:
+        """Note an answer that is not proven wrong. Returns True if it becomes the known one: two groups have given
+        it."""
+        agreeing = {other for other, scores in self.dissenters.items() if difference(scores, answer) <= threshold}
+        if not agreeing - {group}:
+            self.dissenters[group] = answer
+            return False
+        self.scores, self.witnesses, self.dissenters = answer, agreeing | {group}, {}
+        return True
+
+    def is_in_doubt_without(self, group: int) -> bool:
+        """Whether others contradict the answer, and only this group vouches for it."""
+        return bool(self.dissenters) and self.witnesses <= {group}
 
 
 async def check(ask: Callable[[], Awaitable[Scores]], known: Scores, level: HealthyLevel) -> Verdict:

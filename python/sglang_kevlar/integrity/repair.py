@@ -40,8 +40,6 @@ class WrongAnswer:
     verdict: Verdict
     #: when the group last gave the right answer
     since: float
-    #: see `KnownAnswer.proves_wrong`
-    is_proven: bool
 
 
 @dataclass
@@ -93,7 +91,8 @@ class Repairs:
         if finding.state == "repairing":
             self._failover.discards.request(finding.found_at, f"An audit has found that {finding.description}")
             problem = await self._failover.discards.result()
-        await self._name(finding, finding.found_at, first_block, warns=False)
+        if not self.is_wrong(finding.group):  # else its requests stay marked, for that other finding
+            await self._name(finding, finding.found_at, first_block, warns=False)
         if finding.state == "repairing":
             self._report.settle(finding, "repair failed" if problem else "repaired")
         self.discards -= 1
@@ -107,14 +106,12 @@ class Repairs:
                 wrong.answers.put_nowait((channel, False))
             return
         finding = Finding(group, "known_answer", answer.verdict)
-        wrong = self._wrong[group] = _WrongGroup(finding, answer.is_proven and self._args.on_corruption == "restart")
+        wrong = self._wrong[group] = _WrongGroup(finding, self._args.on_corruption == "restart")
         if wrong.is_restarting:
             finding.state = "repairing"
             self._report.found(finding, "The group is restarted")
-        elif answer.is_proven:
-            self._report.found(finding, f"`ctl restart {group}` loads its weights again; if that fails, check its GPUs")
         else:
-            self._report.found(finding, "Only one other group has answered, and that one may be the wrong one")
+            self._report.found(finding, f"`ctl restart {group}` loads its weights again; if that fails, check its GPUs")
         self._failover.spawn(self._follow(wrong, channel, answer.since))
 
     def on_right_answer(self, channel: Channel) -> None:
@@ -133,14 +130,15 @@ class Repairs:
                 await self._give_up(finding, was_drained)
             while not (await wrong.answers.get())[1]:
                 pass
+        problem = None
         if self._args.on_corruption != "report":
             # Other groups may have copied its KV, or have computed theirs with the same weights.
-            await self._failover.discards.now(f"Worker group {group} computed wrong KV, and is healthy again")
+            problem = await self._failover.discards.now(f"Worker group {group} computed wrong KV, and is healthy again")
         await self._name(finding, finding.found_at, None, warns=False)
         if restarts and not was_drained:
             await self._try(self._actions.undrain_group(group))
         del self._wrong[group]
-        self._report.settle(finding, "repaired")
+        self._report.settle(finding, "repair failed" if problem else "repaired")
 
     async def _restart_until_right(self, wrong: _WrongGroup, channel: Channel) -> bool:
         """The group stays drained meanwhile. If it is the last one, requests are held as during any restart."""

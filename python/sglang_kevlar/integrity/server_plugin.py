@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from array import array
 from collections.abc import Sequence
 from typing import Any
@@ -30,6 +31,7 @@ class IntegrityPlugin(ServerPlugin):
     service: IntegrityService
 
     def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
+        self._sends_probes = False
         self._is_first = paths.frontend == 0
         self._audits_groups = plan.kevlar.audit_share > 0 and not plan.kevlar.only_routes
 
@@ -44,9 +46,10 @@ class IntegrityPlugin(ServerPlugin):
         if not kv_api.CAN_SKIP_INSERTION or not contract.holds_or_warn("audits"):
             self.service.why_off = "this SGLang release does not support audits"
             return
-        failover.hooks.append(Traffic(failover))
+        failover.hooks.append(Traffic(failover, frontend.control.may_have_stale_kv()))
         manager.name_affected_requests = self._name_affected_requests  # the first frontend calls it in the others
         if self._is_first:
+            self._sends_probes = True
             failover.hooks.append(SglangProbes(failover, frontend.control.is_idle))
             repairs = Repairs(failover, manager, self.service.report, self._name_affected_requests)
             floor = floor_for(manager.model_config.dtype)
@@ -67,6 +70,15 @@ class IntegrityPlugin(ServerPlugin):
         if self._manager.others is not None:
             await self._manager.others.too("name_affected_requests", group, since, first_block, warning)
         return rids
+
+    async def start(self) -> None:
+        if self._sends_probes and self._manager.others is not None:
+            self._failover.spawn(self._end_earlier_warnings())
+
+    async def _end_earlier_warnings(self) -> None:
+        """The other frontends may still mark responses for a finding of this frontend's predecessor."""
+        for group in self._failover.worker_groups.ids():
+            await self._name_affected_requests(group, time.monotonic(), None, "")
 
     def add_routes(self, app: FastAPI) -> None:
         self.service.add_routes(app, http_api.add_admin_route)

@@ -11,22 +11,29 @@ import itertools
 import math
 import secrets
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from sglang.srt.managers.io_struct import AbortReq, GetInternalStateReq, TokenizedGenerateReqInput
+from sglang.srt.managers.io_struct import (
+    AbortReq,
+    CheckWeightsReqInput,
+    GetInternalStateReq,
+    ReleaseMemoryOccupationReqInput,
+    TokenizedGenerateReqInput,
+)
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.finish_reasons import Reason, is_non_finite
+from sglang_kevlar.core.finish_reasons import Reason, is_non_finite, is_poison
 from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.integrity.probe import InconclusiveError, Probe
 from sglang_kevlar.integrity.scores import Scores
 from sglang_kevlar.upstream.adapter import kv_api, outputs_api
-from sglang_kevlar.worker.messages import PROBE_PARAMS
+from sglang_kevlar.worker.messages import PROBE_SUFFIX, WEIGHT_UPDATES
 
 #: includes the time in the scheduler's queue
 PROBE_TIMEOUT_S = 120.0
@@ -34,8 +41,12 @@ PROBE_TIMEOUT_S = 120.0
 ABORT_TIMEOUT_S = 10.0
 #: No probe starts for this long after a control request, because the request may not have been sent yet.
 QUIET_S = 2.0
-#: after so many probes in a row have ended with the loss of their group, audits are suspended
+#: A scheduler is still busy for a moment after a request's last output.
+SETTLE_S = 0.25
+#: after so many probes of one kind in a row have ended with the loss of their group, audits are suspended
 MAX_CRASHES = 3
+#: how long audits are suspended, at first, when a scheduler has identified a probe as the cause of its crash
+POISON_SUSPENSION_S = 3600.0
 
 
 @dataclass
@@ -58,13 +69,20 @@ class SglangProbes(RequestHooks):
         #: counts control requests; scores from before and after one are not comparable
         self.generation = 0
         self._quiet_until = 0.0
-        self._breaker = CircuitBreaker(MAX_CRASHES)
+        self._settled_at = 0.0
+        #: whether a trainer has overwritten or released the weights, and has not updated them yet
+        self._weights_are_void = False
+        #: by the probe's number of decode steps, which tells the known answer from KV audits
+        self._crashes: defaultdict[int, CircuitBreaker] = defaultdict(lambda: CircuitBreaker(MAX_CRASHES))
+        self._poison = CircuitBreaker(1, POISON_SUSPENSION_S)
 
     def obstacle(self) -> str | None:
         """Why no probe may start now, or None."""
         now = time.monotonic()
-        if self._breaker.is_open(now):
+        if any(breaker.is_open(now) for breaker in (self._poison, *self._crashes.values())):
             return "audits are suspended, because worker groups have crashed while they ran probes"
+        if self._weights_are_void:
+            return "the weights were released or reset, and have not been updated since"
         if now < self._quiet_until or not self._control_is_idle():
             return "generation is paused, or an admin call is in progress"
         return None
@@ -75,7 +93,7 @@ class SglangProbes(RequestHooks):
             raise InconclusiveError("the group was lost, or an admin call has interrupted the audit")
         if (obstacle := self.obstacle()) is not None:
             raise InconclusiveError(obstacle)
-        rid = f"{self._rid_prefix}{next(self._numbers)};"
+        rid = f"{self._rid_prefix}{next(self._numbers)}{PROBE_SUFFIX}"
         running = self._running[rid] = _Running(channel, probe, asyncio.get_running_loop().create_future())
         try:
             self._groups.send(channel, _request(rid, probe))
@@ -84,6 +102,7 @@ class SglangProbes(RequestHooks):
             running.ended.set_result(str(error))
         finally:
             del self._running[rid]
+            self._settled_at = time.monotonic() + SETTLE_S
             if not running.ended.done():
                 self._groups.send(channel, AbortReq(rid=rid))
         result = running.ended.result() if running.ended.done() else f"no response within {PROBE_TIMEOUT_S:g} s"
@@ -91,18 +110,25 @@ class SglangProbes(RequestHooks):
             raise InconclusiveError(result)
         if generation != self.generation:
             raise InconclusiveError("an admin call has interrupted the audit")
-        self._breaker.worked()
+        self._crashes[probe.decode_steps].worked()
         return result
 
     async def before_control(self, request: object) -> None:
         if isinstance(request, GetInternalStateReq):
             return  # routers poll it, and it changes nothing
         self.generation += 1
+        if isinstance(request, WEIGHT_UPDATES):
+            self._weights_are_void = False
+        elif _voids_weights(request):
+            self._weights_are_void = True
+        self._quiet_until = time.monotonic() + ABORT_TIMEOUT_S + QUIET_S
         if self._running:
-            self._quiet_until = time.monotonic() + ABORT_TIMEOUT_S + QUIET_S
             for rid, running in self._running.items():
                 self._groups.send(running.channel, AbortReq(rid=rid))
             await asyncio.wait([running.ended for running in self._running.values()], timeout=ABORT_TIMEOUT_S)
+            await asyncio.sleep(SETTLE_S)
+        elif (unsettled_s := self._settled_at - time.monotonic()) > 0:
+            await asyncio.sleep(unsettled_s)
         self._quiet_until = time.monotonic() + QUIET_S
 
     def on_unjournaled_output(self, wire_rid: str, message: Any, row: int | None) -> None:
@@ -111,6 +137,9 @@ class SglangProbes(RequestHooks):
         reason: Reason = message.finished_reason or {"type": "abort"} if row is None else message.finished_reasons[row]
         if reason is None:
             return
+        if is_poison(reason):
+            running.channel.lifecycle.poison_found = True  # so that no client's request is blamed
+            self._poison.failed(time.monotonic())
         if is_non_finite(reason):
             running.ended.set_result(Scores([math.nan], cached_tokens=running.probe.scored_after))
         elif row is None or reason["type"] == "abort":
@@ -122,13 +151,19 @@ class SglangProbes(RequestHooks):
         for running in self._running.values():
             if running.channel.group == group and not running.ended.done():
                 running.ended.set_result("the group was lost")
-                self._breaker.failed(time.monotonic())
+                self._crashes[running.probe.decode_steps].failed(time.monotonic())
+
+
+def _voids_weights(request: object) -> bool:
+    if isinstance(request, ReleaseMemoryOccupationReqInput):
+        return not request.tags or "weights" in request.tags
+    return isinstance(request, CheckWeightsReqInput) and request.action == "reset_tensors"
 
 
 def _request(rid: str, probe: Probe) -> TokenizedGenerateReqInput:
     context = probe.context
     params = SamplingParams(
-        max_new_tokens=probe.decode_steps, temperature=0.0, ignore_eos=True, custom_params=dict(PROBE_PARAMS)
+        max_new_tokens=probe.decode_steps, temperature=0.0, ignore_eos=True, custom_params={"kevlar_shadow": False}
     )
     params.normalize(None)
     return TokenizedGenerateReqInput(

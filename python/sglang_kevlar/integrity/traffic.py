@@ -65,13 +65,14 @@ class _Finished(NamedTuple):
 
 
 class Traffic(RequestHooks):
-    def __init__(self, failover: SglangFailover) -> None:
+    def __init__(self, failover: SglangFailover, may_have_stale_kv: bool) -> None:
+        """``may_have_stale_kv``: see `ControlRequests.may_have_stale_kv`."""
         self._failover = failover
         self._share = failover.plan.kevlar.audit_share
         self._groups: dict[int, GroupTraffic] = {}
         self._visits: WeakKeyDictionary[InFlight, _Visits] = WeakKeyDictionary()
         self._history: deque[_Finished] = deque(maxlen=HISTORY_REQUESTS)
-        self._last_update_flushed = True
+        self._last_update_flushed = not may_have_stale_kv
         #: for each group with an unrepaired finding: the warning for the requests that it gets
         self._warnings: dict[int, str] = {}
 
@@ -144,7 +145,7 @@ class Traffic(RequestHooks):
         for number, channel in self._failover.groups.channels.items():
             group, weights = self.of(number), channel.lifecycle.weights
             if weights not in (CHANGING, group.weights):
-                group.has_stale_kv = group.weights != CHANGING and not self._last_update_flushed
+                group.has_stale_kv = not self._last_update_flushed
                 group.candidates, group.weights = Candidates(), weights
 
     def on_message(self, channel: Channel, message: object) -> bool:

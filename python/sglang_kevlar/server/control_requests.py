@@ -19,6 +19,7 @@ from sglang.srt.managers.io_struct import (
     FlushCacheReqInput,
     FlushCacheReqOutput,
     GetInternalStateReq,
+    GetInternalStateReqOutput,
     InitWeightsSendGroupForRemoteInstanceReqInput,
     InitWeightsUpdateGroupReqInput,
     PauseGenerationReqInput,
@@ -120,8 +121,12 @@ class ControlRequests:
 
     def is_idle(self) -> bool:
         """Whether the groups may generate, and no control request is on its way to them."""
-        requests = (communicator.in_progress for communicator in self._communicators.values())
-        return not self.paused and all(each is None or isinstance(each, GetInternalStateReq) for each in requests)
+        busy = (answer for answer, communicator in self._communicators.items() if communicator.is_busy)
+        return not self.paused and all(answer is GetInternalStateReqOutput for answer in busy)
+
+    def may_have_stale_kv(self) -> bool:
+        """Whether the last update that an earlier frontend made may have left KV of other weights in the caches."""
+        return False
 
     def communicator(self, name: str, answer: type) -> GroupCommunicator:
         created = self._communicators[answer] = GroupCommunicator(name, self)

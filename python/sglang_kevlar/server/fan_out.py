@@ -102,6 +102,11 @@ class GroupCommunicator:
         self._late_replies: Counter[GroupEpoch] = Counter()
         self._changed = asyncio.Event()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request waits to be sent, or for its replies."""
+        return self._lock.locked()
+
     def set_fan_out(self, fan_out: int) -> None:
         """Does nothing. SGLang passes its number of schedulers; here the request goes to all serving groups."""
 

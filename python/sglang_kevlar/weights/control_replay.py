@@ -92,6 +92,10 @@ class ReplayingControlRequests(ControlRequests):
         changes = self._changes
         return super().is_idle() and self.rolling is None and not changes.update_open and not changes.released
 
+    def may_have_stale_kv(self) -> bool:
+        from_disk = self._changes.weights
+        return self._changes.not_replayable is not None or (from_disk is not None and not from_disk.flush_cache)
+
     async def ready(self, name: str, request: Any) -> None:
         """Wait until the request can be sent. Raises HTTPException 400 if the groups would not survive it."""
         await super().ready(name, request)

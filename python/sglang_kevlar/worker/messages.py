@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from operator import attrgetter
+from typing import Any
 
 from sglang.srt.managers import io_struct
 from sglang.srt.managers.io_struct import BaseReq, TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
@@ -26,8 +27,8 @@ MEMORY_REQUESTS = (io_struct.ReleaseMemoryOccupationReqInput, io_struct.ResumeMe
 #: SGLang's requests that may write to the weights; `CheckWeightsReqInput` does with some actions
 WEIGHT_WRITERS = (*WEIGHT_UPDATES, *MEMORY_REQUESTS, io_struct.CheckWeightsReqInput)
 
-#: The ``custom_params`` of an audit's probe. Its KV is neither persisted nor replicated, and none is copied for it.
-PROBE_PARAMS = {"kevlar_shadow": False, "kevlar_probe": True}
+#: The end of the id of an audit's probe. A client cannot choose the end of its request's wire id.
+PROBE_SUFFIX = ".audit;"
 
 _FIELDS = TokenizedGenerateReqInput.__struct_fields__
 #: reads all fields in one call, because this runs for every request of a failed group
@@ -75,8 +76,9 @@ def resume_of(message: object) -> ResumeState | None:
     return message.resume if isinstance(message, ResumedGenerateReqInput) else None
 
 
-def is_probe(message: TokenizedGenerateReqInput) -> bool:
-    return bool(message.sampling_params.custom_params == PROBE_PARAMS)
+def is_audit_probe(request: Any) -> bool:
+    """``request``: a tokenized request, or the scheduler's `Req`."""
+    return bool(request.rid and request.rid.endswith(PROBE_SUFFIX))
 
 
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:

@@ -38,6 +38,7 @@ from sglang_kevlar.worker.messages import (
     CloseSessionsReq,
     ResumedGenerateReqInput,
     StartedReqOutput,
+    is_audit_probe,
     register_wire_types,
     resume_of,
 )
@@ -378,11 +379,14 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def _abort_on_queued_limit(self, recv_req: Req) -> bool:
         # --max-queued-requests limits new requests. A request that any group has accepted before is never rejected,
-        # and is not displaced by a request of higher priority.
-        if self.max_queued_requests is None or resume.was_accepted(recv_req):
+        # and is not displaced by a request of higher priority. An audit's probe takes no client's place.
+        def is_exempt(req: Req) -> bool:
+            return resume.was_accepted(req) or is_audit_probe(req)
+
+        if self.max_queued_requests is None or is_exempt(recv_req):
             return False
-        accepted = [req for req in self.waiting_queue if resume.was_accepted(req)]
-        scheduler_api.set_queue(self.waiting_queue, [req for req in self.waiting_queue if not resume.was_accepted(req)])
+        accepted = [req for req in self.waiting_queue if is_exempt(req)]
+        scheduler_api.set_queue(self.waiting_queue, [req for req in self.waiting_queue if not is_exempt(req)])
         try:
             return bool(super()._abort_on_queued_limit(recv_req))
         finally:

@@ -216,3 +216,11 @@ def test_a_wrong_answer_must_repeat(offsets, is_corrupt):
 def test_one_group_against_another_proves_nothing():
     assert not KnownAnswer(off_by(0), {0}).proves_wrong(1)
     assert KnownAnswer(off_by(0), {0}).proves_wrong(0) and KnownAnswer(off_by(0), {0, 2}).proves_wrong(1)
+
+
+def test_two_groups_that_agree_outvote_a_bad_first_answer():
+    known = KnownAnswer(off_by(1), {0})
+    assert not known.dissent(1, off_by(0), HALF_FLOOR) and not known.dissent(1, off_by(0), HALF_FLOOR)
+    assert known.is_in_doubt_without(0) and not known.is_in_doubt_without(1)
+    assert known.dissent(2, off_by(0.01), HALF_FLOOR)
+    assert known.proves_wrong(0) and difference(known.scores, off_by(0)) < HALF_FLOOR

@@ -9,7 +9,7 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
 from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.upstream.adapter import kv_api
-from sglang_kevlar.worker.messages import ResumedGenerateReqInput, is_probe
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, is_audit_probe
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def context_of(message: Any) -> tuple[Origin, array[int]] | None:
     """The origin and tokens that identify the KV of an incoming request. None if tokens do not determine its KV, or if
     the request is an audit of the KV that this group already has."""
-    if not isinstance(message, TokenizedGenerateReqInput) or message.input_ids is None or is_probe(message):
+    if not isinstance(message, TokenizedGenerateReqInput) or message.input_ids is None or is_audit_probe(message):
         return None
     if message.input_embeds is not None or message.positional_embed_overrides is not None:
         return None
