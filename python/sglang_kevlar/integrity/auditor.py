@@ -294,7 +294,8 @@ class Auditor:
             answers.append(await ask(Probe(context, 0, known_answer.DECODE_STEPS)))
             return answers[-1]
 
-        if schedule.weights not in self._known:
+        is_first = schedule.weights not in self._known
+        if is_first:
             if not (first := await ask_rank(0)).is_finite:
                 raise InconclusiveError("the weights give NaN logits")
             self._known.setdefault(schedule.weights, KnownAnswer(first, {schedule.channel.group}))
@@ -302,7 +303,8 @@ class Auditor:
         if len(self._known) > MAX_KNOWN_ANSWERS:
             self._known.popitem(last=False)
         known = self._known[schedule.weights]
-        for rank in range(dp_size):
+        verdict = Verdict(0.0, self._answer_level.threshold)
+        for rank in range(1 if is_first and known.scores is answers[0] else 0, dp_size):
             verdict = await known_answer.check(partial(ask_rank, rank), known.scores, self._answer_level)
             if verdict.is_corrupt:
                 break

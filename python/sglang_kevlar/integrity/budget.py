@@ -12,12 +12,12 @@ _MAX_SAVED_TOKENS = MAX_CONTEXT_TOKENS + 256
 class Account(Enum):
     """Each kind of audit has its own part of the budget, so that expensive audits cannot starve cheap ones.
 
-    The values are that part, and the tokens that the account starts with. Those let a new or lightly loaded group audit
-    its first shared prefix.
+    The values are that part, and the tokens that the account starts with. Those pay for the smallest audit of a
+    group's first shared prefix, and for its baseline. More would stall the streams of a slow, lightly loaded group.
     """
 
-    RECHECKS = (0.40, 256)
-    PREFIXES = (0.25, 512)
+    RECHECKS = (0.40, 34)
+    PREFIXES = (0.25, 130)
     REQUESTS = (0.25, 0)
     KNOWN_ANSWERS = (0.10, 0)
 

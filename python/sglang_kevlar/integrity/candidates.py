@@ -20,6 +20,8 @@ MIN_CONTEXT_TOKENS = 96
 MAX_PREFIXES = 64
 #: A prefix that no request has used for this long may have been evicted, and a probe of it would be a full prefill.
 RECENT_S = 30.0
+#: Only a prefix with a baseline can show a change, so its hits count so many times when a recheck is chosen.
+BASELINE_WEIGHT = 4
 #: a response has collapsed if it ends with this many equal tokens
 COLLAPSED_TOKENS = 16
 
@@ -105,7 +107,7 @@ class Candidates:
 
     def next_recheck(self, budget: Budget, now: float) -> SharedPrefix | None:
         """The prefix with the most hits since its last recheck, if the budget allows one."""
-        prefix = max(self._recent(now), key=lambda each: each.hits_since_recheck, default=None)
+        prefix = max(self._recent(now), key=_recheck_value, default=None)
         if prefix is None or not prefix.hits_since_recheck or budget.balance(Account.RECHECKS) < CACHED_PROBE_TOKENS:
             return None
         prefix.hits_since_recheck = 0
@@ -147,6 +149,10 @@ class Candidates:
         if sign is None or budget.balance(Account.REQUESTS) < len(self._requests[sign][0].tokens) + CACHED_PROBE_TOKENS:
             return None
         return Audit(self._requests.pop(sign)[0], Account.REQUESTS)
+
+
+def _recheck_value(prefix: SharedPrefix) -> int:
+    return prefix.hits_since_recheck * (1 if prefix.baseline is None else BASELINE_WEIGHT)
 
 
 def _worth(prefix: SharedPrefix, now: float) -> tuple[bool, bool, float]:

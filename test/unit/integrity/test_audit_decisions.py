@@ -104,7 +104,7 @@ def test_audits_never_spend_more_than_their_share_and_every_kind_gets_some():
             spend(audit.account, len(audit.context.tokens) + CACHED_PROBE_TOKENS)
             if audit.prefix:
                 audit.prefix.verified_tokens = len(audit.context.tokens)
-        assert sum(spent.values()) <= 0.01 * computed + 768
+        assert sum(spent.values()) <= 0.01 * computed + 164
     assert all(spent[account] > 0.002 * computed for account in Account if account is not Account.KNOWN_ANSWERS)
 
 
@@ -127,7 +127,7 @@ def test_a_long_prefix_is_audited_from_its_start_and_further_each_time():
             budget.spend(audit.account, audit.prefix.verified_tokens + CACHED_PROBE_TOKENS)
             lengths.append(audit.prefix.verified_tokens)
         budget.earn(400)
-    assert lengths == [479, 958, 1916, 3000]
+    assert lengths == [97, 194, 388, 776, 1552, 3000]
 
 
 def test_a_popular_prefix_survives_ten_times_the_table_of_single_hits():
@@ -224,3 +224,14 @@ def test_two_groups_that_agree_outvote_a_bad_first_answer():
     assert known.is_in_doubt_without(0) and not known.is_in_doubt_without(1)
     assert known.dissent(2, off_by(0.01), HALF_FLOOR)
     assert known.proves_wrong(0) and difference(known.scores, off_by(0)) < HALF_FLOOR
+
+
+def test_a_small_budget_rechecks_a_known_prefix_before_it_records_more_baselines():
+    candidates = Candidates()
+    for number in range(4):
+        candidates.add_prefix((number, None), context(200, number), 0)
+    known = candidates.next_recheck(Budget(0.01), 0)
+    known.baseline = off_by(0)
+    for number in range(4):
+        candidates.count_hit((number, None), 0)
+    assert candidates.next_recheck(Budget(0.01), 0) is known

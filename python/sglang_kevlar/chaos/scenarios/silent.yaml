@@ -3,11 +3,10 @@ description: noise is written over the KV cache of the busiest worker group; an 
 duration: 120
 load:
   clients: 8
-  prompts: 4
+  prompts: 1
   prompt_tokens: [400]
-  shared_prefix: 1.0
 faults:
-  - {at: 15, do: corrupt, damage: noise, group: busiest}
+  - {at: 20, do: corrupt, damage: noise, group: busiest}
 checks:
   answers: whole
   refused: 0
