@@ -51,7 +51,7 @@ async def serve_load(server: Server, session: aiohttp.ClientSession, args: argpa
             stream = await Stream(request_body(next(queue), NEW_TOKENS)).run(session, server.url)
             if stream.error:
                 raise RuntimeError(f"a stream failed: {stream.error}")
-            meta_info = stream.meta_info()
+            meta_info = stream.meta_info
             for name in totals:
                 totals[name] += meta_info[name]
 

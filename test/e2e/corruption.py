@@ -28,14 +28,16 @@ from sglang_kevlar.weights.rank import persistent_host
 TIMEOUT_S = 300.0
 
 
-def paths_of(server: Server) -> Paths:
-    arguments = Path(f"/proc/{server.group(0)['pids']['supervisor']}/cmdline").read_bytes().decode().split("\0")
+def paths_of(server: Server, group: int = 0) -> Paths:
+    arguments = Path(f"/proc/{server.group(group)['pids']['supervisor']}/cmdline").read_bytes().decode().split("\0")
     return Paths(arguments[arguments.index("--run-dir") + 1])
 
 
 def inject(server: Server, group: int, command: Any) -> None:
-    """Needs --allow-chaos."""
-    send_command(paths_of(server).channel(group, server.group(group)["epoch"], "chaos0"), command)
+    """Needs --allow-chaos. A remote group must be in its first epoch, because its own launch numbers both anew."""
+    status = server.group(group)
+    place = (group, status["epoch"]) if status["link"] == "local" else (0, 1)
+    send_command(paths_of(server, group).channel(*place, "chaos0"), command)
 
 
 class CachedKv:

@@ -25,6 +25,7 @@ from corruption import (
     wait_repaired,
     zero_shared_weights,
 )
+from joined import Cluster
 from plain_server import PlainServer
 from safetensors.torch import load_file, save_file
 from server import Server, free_port
@@ -67,7 +68,7 @@ def test_noise_in_a_shared_prefix_is_repaired_with_default_flags(models: Path, t
     with Server(models / "llama-f32", tmp_path / "log", "--enable-metrics", groups=1) as server:
         expected = baselines(server)
         with Clients(2, lambda number: ask(server, number)) as clients:
-            server.wait(lambda status: status["integrity"]["tokens"] > len(PREFIX), "an audit of the healthy prefix")
+            server.wait(lambda status: status["integrity"]["audits"]["healthy"] > 1, "an audit of the healthy prefix")
             CachedKv(server, 0, PREFIX, torch.float32).fill_with_noise()
             corrupted_at = time.monotonic()
             [finding] = wait_repaired(server)
@@ -228,6 +229,25 @@ def test_other_layouts_repair_noise(models: Path, tmp_path: Path, flags: list[st
         assert all(is_healthy(response, expected) for response in after)
         wrong = {response.rid for response in clients.responses if not is_healthy(response, expected)}
         assert wrong and wrong <= {rid for event in events(server, "affected_requests") for rid in event["rids"]}
+
+
+@pytest.mark.slow
+def test_noise_in_a_remote_group_is_repaired(models: Path, tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    with ExitStack() as stack:
+        server = Server(models / "llama-f32", tmp_path / "log", "--allow-chaos", *cluster.listen, groups=1)
+        stack.enter_context(server)
+        remote = cluster.join("remote")
+        stack.callback(remote.stop)
+        remote.wait_ready(server)
+        group = remote.group(server)
+        assert ctl(server, "drain", "0").returncode == 0
+        expected = baselines(server)
+        inject(server, group["id"], CorruptKVCommand("noise"))
+        server.wait(lambda _: not is_healthy(ask(server, 0), expected) or findings(server), "a wrong response")
+        audit(server)
+        assert [finding["group"] for finding in wait_repaired(server)] == [group["id"]]
+        assert all(is_healthy(response, expected) for response in baselines(server))
 
 
 @pytest.mark.slow

@@ -12,15 +12,14 @@ from pathlib import Path
 import httpx
 import pytest
 from cases import Case, answered, check, native
+from corruption import inject
 from safetensors.torch import load_file, save_file
 from server import Server
 from streams import Streams
 from test_chaos import run_chaos
 from test_shadow import tokens, wait_linked
 
-from sglang_kevlar.chaos.processes import send_command
 from sglang_kevlar.chaos.protocol import CorruptKVCommand
-from sglang_kevlar.config.plan import Paths
 
 PREFIX = "def main():\n    return the value of a list\n" * 40
 SCHEMA = {"type": "object", "properties": {"a": {"type": "string", "minLength": 400}}, "required": ["a"]}
@@ -66,13 +65,6 @@ def serving(models: Path, tmp_path: Path, *more: str, groups: int = 2) -> Iterat
         yield server
 
 
-def corrupt(server: Server, group: int) -> None:
-    pids = server.group(group)["pids"]
-    arguments = Path(f"/proc/{pids['supervisor']}/cmdline").read_bytes().decode().split("\0")
-    paths = Paths(arguments[arguments.index("--run-dir") + 1])
-    send_command(paths.channel(group, server.group(group)["epoch"], "chaos0"), CorruptKVCommand())
-
-
 def discards(server: Server) -> float:
     lines = server.get("/metrics").text.splitlines()
     return sum(float(each.split()[-1]) for each in lines if each.startswith("sglang_kevlar_kv_discards_total"))
@@ -83,7 +75,7 @@ def survives_corruption(server: Server, count: int, frontends: int = 1) -> None:
     streams = Streams(server, [case for case, _ in expected])
     streams.wait(1)  # the parser holds back a tool call's next events
     group = max(server.status()["groups"], key=lambda each: each["running"])["id"]
-    corrupt(server, group)
+    inject(server, group, CorruptKVCommand())
     answers = streams.answers()
     check(expected, answers)
     assert any(answer.redirects for answer in answers)

@@ -46,12 +46,12 @@ class IntegrityPlugin(ServerPlugin):
         if not kv_api.CAN_SKIP_INSERTION or not contract.holds_or_warn("audits"):
             self.service.why_off = "this SGLang release does not support audits"
             return
-        failover.hooks.append(Traffic(failover, frontend.control.may_have_stale_kv()))
-        manager.name_affected_requests = self._name_affected_requests  # the first frontend calls it in the others
+        self._traffic = Traffic(failover, frontend.control.may_have_stale_kv())
+        failover.hooks.append(self._traffic)
         if self._is_first:
             self._sends_probes = True
             failover.hooks.append(SglangProbes(failover, frontend.control.is_idle))
-            repairs = Repairs(failover, manager, self.service.report, self._name_affected_requests)
+            repairs = Repairs(failover, manager, self.service.report, self._name_in_all_frontends)
             floor = floor_for(manager.model_config.dtype)
             self.service.audits.append(Auditor(failover, self.service.report, repairs, floor, self._prompt()))
 
@@ -62,10 +62,13 @@ class IntegrityPlugin(ServerPlugin):
         length = min(MAX_PROMPT_TOKENS, config.context_len // 2)
         return array("q", (token % config.vocab_size for token in tokens[:length]))
 
-    async def _name_affected_requests(
+    async def name_affected_requests(self, group: int, since: float, first_block: int | None, warning: str) -> None:
+        log_affected(group, *self._traffic.affected(group, since, first_block, warning))
+
+    async def _name_in_all_frontends(
         self, group: int, since: float, first_block: int | None, warning: str
     ) -> list[str]:
-        rids, is_complete = self._failover.hook(Traffic).affected(group, since, first_block, warning)
+        rids, is_complete = self._traffic.affected(group, since, first_block, warning)
         log_affected(group, rids, is_complete)
         if self._manager.others is not None:
             await self._manager.others.too("name_affected_requests", group, since, first_block, warning)
@@ -78,7 +81,7 @@ class IntegrityPlugin(ServerPlugin):
     async def _end_earlier_warnings(self) -> None:
         """The other frontends may still mark responses for a finding of this frontend's predecessor."""
         for group in self._failover.worker_groups.ids():
-            await self._name_affected_requests(group, time.monotonic(), None, "")
+            await self._manager.others.too("name_affected_requests", group, time.monotonic(), None, "")
 
     def add_routes(self, app: FastAPI) -> None:
         self.service.add_routes(app, http_api.add_admin_route)

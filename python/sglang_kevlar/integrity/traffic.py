@@ -170,6 +170,8 @@ class Traffic(RequestHooks):
         def is_affected(groups: tuple[int, ...], block: int | None) -> bool:
             return group in groups or (block is not None and block == first_block)
 
+        if not (warning or self._warnings.get(group)):
+            return [], True
         self._warnings[group] = warning
         history = self._history
         rids = [each.rid for each in history if each.at >= since and is_affected(each.groups, each.first_block)]

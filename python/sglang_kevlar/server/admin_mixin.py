@@ -90,6 +90,11 @@ class AdminMixin(frontend_api.TokenizerManager):
     async def end_for_operator(self, group: int, epoch: int) -> None:
         self.admin.restart(group, epoch)
 
+    async def name_affected_requests(self, group: int, since: float, first_block: int | None, warning: str) -> None:
+        """The first frontend calls this in the others."""
+        for plugin in self.plugins:
+            await plugin.name_affected_requests(group, since, first_block, warning)
+
     async def pause_generation(self, obj: PauseGenerationReqInput) -> None:
         await self.failover.before_control(obj)  # a pause has no reply, and so no `GroupCommunicator`
         await super().pause_generation(obj)

@@ -207,6 +207,9 @@ class ServerPlugin:
     def flush_stored_kv(self, serving: Collection[int]) -> None:
         """A cache flush is being sent to the groups in ``serving``. Invalidate the KV that other groups have left."""
 
+    async def name_affected_requests(self, group: int, since: float, first_block: int | None, warning: str) -> None:
+        """The first frontend's audit has a finding. `integrity.traffic.Traffic.affected` explains the arguments."""
+
     # ---- status and metrics --------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:

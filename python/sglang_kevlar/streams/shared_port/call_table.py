@@ -55,7 +55,7 @@ CALLS: dict[str, Signature] = {
     "drain_group": Signature("manager", tuple[int, float]),
     "undrain_group": Signature("manager", tuple[int]),
     "end_for_operator": Signature("manager", tuple[int, int]),
-    "name_affected_requests": Signature("manager", tuple[int, float, int | None, str], list[str]),
+    "name_affected_requests": Signature("manager", tuple[int, float, int | None, str]),
     "catch_up": Signature("follower", tuple[Progress | None, bool], InUse),
     "refuse_old": Signature("follower", tuple[tuple[int, int] | None]),
     "hold": Signature("follower", tuple[bool], waits_for_requests=True),
