@@ -111,7 +111,7 @@ class Channel:
         raise NotImplementedError
 
     def load(self) -> Any:
-        """The engine's snapshot of how busy the group is; None if the group reports none."""
+        """The engine's snapshot of how busy the group is; None if it reports none, or the channel is closed."""
         return None
 
     def close(self) -> None:

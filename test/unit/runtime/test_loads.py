@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import os
+import tempfile
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import zmq
 
 from frontend_fakes import plan
-from sglang_kevlar.config.plan import KevlarArgs, instance_id
+from lives import lifecycle
+from sglang_kevlar.config.plan import KevlarArgs, Paths, instance_id
+from sglang_kevlar.core.group_source import Place
+from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader, LoadFile, together
 
 # isort: split
@@ -56,6 +62,21 @@ def test_a_scheduler_stopped_during_a_write_does_not_block_the_reader(group: Any
     assert loads.read(0).num_waiting_reqs == 3
     fcntl.flock(group.fd, fcntl.LOCK_EX)
     assert loads.read(0).num_waiting_reqs == 3
+
+
+def test_a_closed_channel_has_no_load(group: Any) -> None:
+    """An audit keeps its channel while the group crashes, and the file's descriptor may already have been reused."""
+
+    async def main() -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            sockets = EpochSockets(zmq.Context(), Paths(directory), 0, 1)
+            channel = GroupChannel(sockets, lifecycle(epoch=1), Place("0"), LoadFile(PLAN, 0, 1))
+            group.write(LoadSnapshot(num_waiting_reqs=3))
+            assert channel.load().num_waiting_reqs == 3
+            channel.close()
+            assert channel.load() is None
+
+    asyncio.run(main())
 
 
 def test_the_load_of_a_group_combines_its_dp_ranks() -> None:

@@ -116,7 +116,7 @@ class GroupChannel(Channel):
         return arrived
 
     def load(self) -> LoadSnapshot | None:
-        return self._load.read()
+        return None if self.closed else self._load.read()
 
     def close(self) -> None:
         if self.closed:
