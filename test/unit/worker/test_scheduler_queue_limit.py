@@ -18,6 +18,7 @@ from sglang.srt.managers import scheduler as upstream  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.core.journal import Journal  # noqa: E402
+from sglang_kevlar.worker.messages import PROBE_SUFFIX  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 
@@ -70,3 +71,12 @@ def test_a_higher_priority_takes_the_place_of_new_requests_only(scheduler: Any) 
     assert scheduler.sent == ["waits"] and list(scheduler.waiting_queue) == [begun]
     assert not scheduler._abort_on_queued_limit(request("urgent, too", priority=9))
     assert scheduler.sent == ["waits"] and list(scheduler.waiting_queue) == [begun]
+
+
+def test_an_audit_probe_is_not_rejected_and_takes_no_place_in_the_queue(scheduler: Any) -> None:
+    probe = request(f"0{PROBE_SUFFIX}")
+    scheduler.waiting_queue = queue_of(request("waits"))
+    assert not scheduler._abort_on_queued_limit(probe)
+    scheduler.waiting_queue = queue_of(probe)
+    assert not scheduler._abort_on_queued_limit(request("new"))
+    assert scheduler.sent == [] and list(scheduler.waiting_queue) == [probe]

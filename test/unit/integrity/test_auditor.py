@@ -1,0 +1,129 @@
+"""The auditor and its view of the traffic, on the real failover loop in virtual time, with scripted probes."""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from unittest.mock import patch
+
+import pytest
+from actor_world import LENGTH, World, play
+
+# isort: split
+from sglang.srt.managers import io_struct
+
+from sglang_kevlar.core.weights_name import AT_START, WeightsName
+from sglang_kevlar.integrity import auditor, traffic
+from sglang_kevlar.integrity.auditor import MAX_INCONCLUSIVE_ANSWERS, MAX_KNOWN_ANSWERS, ROUND_INTERVAL_S, Auditor
+from sglang_kevlar.integrity.probe import InconclusiveError
+from sglang_kevlar.integrity.repair import Repairs
+from sglang_kevlar.integrity.report import IntegrityReport
+from sglang_kevlar.integrity.scores import FLOAT32_FLOOR, Scores
+from sglang_kevlar.integrity.sglang_probes import SglangProbes
+from sglang_kevlar.integrity.traffic import Traffic
+from sglang_kevlar.observability.metrics import NoMetrics
+
+
+class ScriptedProbes(SglangProbes):
+    def __init__(self, failover) -> None:
+        super().__init__(failover, lambda: True)
+        self.count = 0
+        #: what every probe returns for each token; None makes probes inconclusive
+        self.logprob: float | None = -1.0
+
+    async def run(self, channel, generation, probe) -> Scores:
+        self.count += 1
+        if self.logprob is None:
+            raise InconclusiveError("the probe was aborted")
+        scored = len(probe.context.tokens) - probe.scored_after - 1
+        return Scores([self.logprob] * scored, cached_tokens=probe.scored_after)
+
+
+class Audits:
+    """The audits of a frontend, wired as in `integrity.server_plugin`."""
+
+    def __init__(self, world: World, may_have_stale_kv: bool = False) -> None:
+        self.world, failover = world, world.actor
+        self.traffic, self.probes = Traffic(failover, may_have_stale_kv), ScriptedProbes(failover)
+        failover.hooks += [self.traffic, self.probes]
+        self.report = IntegrityReport(NoMetrics())
+        repairs = Repairs(failover, None, self.report, self._name_requests)
+        self.auditor = Auditor(failover, self.report, repairs, FLOAT32_FLOOR, array("q", range(40)))
+
+    async def _name_requests(self, *arguments) -> list[str]:
+        return self.traffic.affected(*arguments)[0]
+
+    async def finish_request(self, rid: str, prompt: int = 3) -> None:
+        self.world.submit(rid, prompt)
+        await self.world.output(0, (self.world.wire(rid), [7], "x", LENGTH))
+
+    async def result_of(self, kind: str) -> str:
+        [row] = [row for row in await self.auditor.audit_now() if row["kind"] == kind]
+        return row.get("reason", row["result"])
+
+
+def play_audits(script, **options) -> None:
+    """Run ``script(audits)`` on a frontend with one worker group."""
+
+    async def main(world: World) -> None:
+        with patch.object(auditor, "time", world.loop), patch.object(traffic, "time", world.loop):
+            world.actor.journal.weights = AT_START
+            audits = Audits(world, **options)
+            await world.ready(0)
+            await script(audits)
+
+    play(main)
+
+
+def test_a_group_whose_probes_keep_failing_is_not_probed_beyond_its_budget():
+    async def script(audits: Audits) -> None:
+        audits.probes.logprob = None
+        running = asyncio.create_task(audits.auditor.run())
+        await asyncio.sleep(10 * MAX_INCONCLUSIVE_ANSWERS * ROUND_INTERVAL_S)
+        running.cancel()
+        assert audits.probes.count == audits.report.status()["audits"]["inconclusive"] == MAX_INCONCLUSIVE_ANSWERS
+
+    play_audits(script)
+
+
+@pytest.mark.parametrize(
+    ("updates", "result"), [(MAX_KNOWN_ANSWERS - 1, "corrupt"), (10 * MAX_KNOWN_ANSWERS, "healthy")]
+)
+def test_only_the_latest_weights_keep_their_known_answer(updates, result):
+    """Weights whose answer was dropped get a new one, which is never a finding."""
+
+    async def script(audits: Audits) -> None:
+        lifecycle = audits.world.known[0].lifecycle
+        for number in range(1 + updates):
+            lifecycle.weights, audits.probes.logprob = WeightsName(f"v{number}"), -1.0 - number
+            assert await audits.result_of("known_answer") == "healthy"
+        lifecycle.weights = WeightsName("v0")
+        assert await audits.result_of("known_answer") == result
+
+    play_audits(script)
+
+
+def test_a_new_frontend_audits_no_kv_until_the_flush_that_an_earlier_update_left_out():
+    async def script(audits: Audits) -> None:
+        await audits.finish_request("a", prompt=200)
+        assert "unflushed" in await audits.result_of("kv")
+        audits.world.actor.groups.channels[0].put(io_struct.FlushCacheReqOutput(success=True))
+        await audits.finish_request("b", prompt=200)
+        assert await audits.result_of("kv") == "healthy"
+
+    play_audits(script, may_have_stale_kv=True)
+
+
+def test_a_finding_says_when_its_requests_reach_back_beyond_the_history(monkeypatch):
+    monkeypatch.setattr(traffic, "HISTORY_REQUESTS", 5)
+
+    async def script(audits: Audits) -> None:
+        began = []
+        for number in range(50):
+            began.append(audits.world.loop.time() + 0.001)
+            await asyncio.sleep(0.002)
+            await audits.finish_request(str(number))
+        assert audits.traffic.affected(0, began[47], None, "warning") == (["47", "48", "49"], True)
+        assert audits.traffic.affected(0, began[10], None, "warning") == (["45", "46", "47", "48", "49"], False)
+
+    play_audits(script)
