@@ -1,4 +1,4 @@
-"""Names of KV in HiCache's storage: other weights have other names, and equal ones the same."""
+"""Keys in HiCache's storage include a name of the weights: equal weights have equal names, and others differ."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def test_equal_weights_have_one_name_however_they_were_loaded() -> None:
     assert rank.update(2.0) == started(2.0).name
     rank.connector.before_forward(None)
     assert rank.update(1.0) == first
-    # What changes nothing takes no name away for good, and the cache need not be flushed.
+    # A request that changes no weights keeps the name, and needs no flush of the cache.
     rank.connector.before_forward(None)
     rank.process_input_requests([CheckWeightsReqInput(action="checksum")])
     assert rank.name == first
@@ -142,7 +142,7 @@ def test_the_name_is_random_during_a_multi_part_update() -> None:
     assert len(names) == 2 and rank.name == started(3.0).name not in names
 
 
-def test_fetched_weights_have_a_name_when_the_frontend_says_so() -> None:
+def test_fetched_weights_are_named_when_the_frontend_sends_its_plan() -> None:
     rank = started(1.0)
     rank.process_input_requests([FetchWeightsReq(ticket="t", endpoints=[], timeout=1.0)])
     early = rank.name
@@ -152,7 +152,7 @@ def test_fetched_weights_have_a_name_when_the_frontend_says_so() -> None:
     assert rank.name == started(2.0).name != early
 
 
-def test_the_weights_of_all_ranks_count(monkeypatch) -> None:
+def test_the_name_depends_on_the_weights_of_all_ranks(monkeypatch) -> None:
     monkeypatch.setattr(hicache_storage.get_parallel(), "tp_size", 2)
     names = []
     for other in (5, 6, hicache_storage._UNKNOWN):
@@ -177,7 +177,7 @@ def test_a_startup_adapter_with_other_weights_changes_the_name() -> None:
     assert name(1.0) == name(1.0) != name(2.0)
 
 
-def test_a_storage_has_a_page_under_the_name_of_its_weights_alone(file) -> None:
+def test_a_stored_page_is_found_only_with_the_weights_that_computed_it(file) -> None:
     page, found = torch.ones(8), [torch.zeros(8)]
     rank = Rank(1.0, file)
     rank.process_input_requests([PLAN])
@@ -190,7 +190,7 @@ def test_a_storage_has_a_page_under_the_name_of_its_weights_alone(file) -> None:
     assert storage.batch_get(KEYS[:1], found)[0].equal(page)
 
 
-def test_every_form_of_a_key_has_the_name() -> None:
+def test_transfer_keys_and_prefix_keys_both_include_the_name() -> None:
     called: list[Any] = []
     storage = NamedStorage(SimpleNamespace(batch_set_v2=lambda *args, **more: called.append((args, more)), clear=list))
     info = HiCacheStorageExtraInfo(prefix_keys=[KEYS[0]], extra_info={"a": 1})

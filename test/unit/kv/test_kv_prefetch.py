@@ -1,4 +1,4 @@
-"""KV of a request that is about to come is copied piece by piece, and the frontend learns what is missing."""
+"""KV prefetch: KV is copied in chunks before a handoff, and the frontend learns how many tokens are missing."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools  # noqa: 
 from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES  # noqa: E402
 
 PAGE = 4
-#: bytes of a token, so that a piece has 8 pages
+#: bytes per token, so that a chunk has 8 pages
 TOKEN = PIECE_BYTES // PAGE // 8
 TOKENS = array("q", range(100, 200))
 
 
 class World:
-    """One other group, which has the KV of the first ``there`` tokens. The own tree has that of ``here``."""
+    """A peer group has the KV of the first ``there`` tokens, and the local radix tree that of the first ``here``."""
 
     def __init__(self, there: int, here: int = 0) -> None:
         self.here = here
@@ -62,7 +62,7 @@ class World:
 
 
 @pytest.mark.parametrize(("here", "pieces"), [(0, [32, 64, 96]), (50, [80, 96]), (99, [])])
-def test_each_step_copies_a_piece_and_the_last_one_is_answered(here: int, pieces: list[int]) -> None:
+def test_each_step_copies_one_chunk_and_the_reply_follows_the_last(here: int, pieces: list[int]) -> None:
     world = World(there=100, here=here)
     for end in pieces:
         [order] = world.orders
@@ -72,7 +72,7 @@ def test_each_step_copies_a_piece_and_the_last_one_is_answered(here: int, pieces
     assert not world.orders and world.missing() == [0] and len(world.neighbours.early) == 0
 
 
-def test_what_the_other_group_lacks_is_missing() -> None:
+def test_tokens_that_the_peer_group_lacks_are_reported_missing() -> None:
     world = World(there=40)
     world.step()
     assert len(world.orders[0].tokens) == 40
@@ -81,7 +81,7 @@ def test_what_the_other_group_lacks_is_missing() -> None:
 
 
 @pytest.mark.parametrize("content", ["", "other"])
-def test_other_weights_end_it(content: str) -> None:
+def test_a_weight_change_cancels_the_prefetch(content: str) -> None:
     world = World(there=100)
     world.pool.content = content
     world.step()
@@ -103,7 +103,7 @@ def test_nothing_is_copied_until_all_groups_are_flushed() -> None:
     assert [type(order) for order in world.orders] == [CopyKvReq, type(request)]
 
 
-def test_a_flush_ends_it() -> None:
+def test_a_flush_cancels_the_prefetch() -> None:
     world = World(there=100)
     flush = FlushCacheReqInput()
     world.step(flush)
@@ -111,8 +111,8 @@ def test_a_flush_ends_it() -> None:
 
 
 @pytest.mark.parametrize(("usable", "missing"), [(20, 16), (0, 96)])
-def test_a_context_that_needs_a_state_is_copied_at_once(usable: int, missing: int) -> None:
-    """As far as there is a state in the other group."""
+def test_a_hybrid_models_context_is_copied_in_one_step(usable: int, missing: int) -> None:
+    """The copy ends at the last token for which the peer group has a state."""
     world = World(there=100)
     world.pool.auxiliary = SimpleNamespace(usable=lambda source: usable, better_pages=lambda view: None)
     neighbours = HybridPeerPools(world.pool, None, {}, world.neighbours._tree, lambda numbers: numbers)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Both ends of SGLang's transfer between groups, with SGLang's part played by the test."""
+"""Both ends of SGLang's KV transfer between groups, with a fake of SGLang's sender and receiver."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from sglang_kevlar.kv.messages import TransferKvReq  # noqa: E402
 
 PAGE = 4
 POOL = 200
-#: With the last one computed in any case, KV of 40 is wanted.
+#: The last token is always computed, so the KV of 40 tokens (10 full pages) is requested.
 TOKENS = array("q", range(100, 143))
 ROOM = 77
 
 
 class Tree:
-    """One chain of KV. The slot of each of its tokens is in ``slots``."""
+    """A radix tree with one sequence. ``slots`` has the slot of each token."""
 
     def __init__(self, have: int) -> None:
         self.slots = torch.arange(1000, 1000 + have)
@@ -130,7 +130,7 @@ def order(source: str = "there") -> TransferKvReq:
 
 
 class Comes(World):
-    """Something comes to this group."""
+    """The receiving group of a transfer."""
 
     def __init__(self, have: int = 0, source: str = "there") -> None:
         super().__init__(have)
@@ -139,7 +139,7 @@ class Comes(World):
 
     def poll(self) -> list[int]:
         for transfer in self.group._transfers:
-            transfer.receiver.exception()  # waits until the other group was asked
+            transfer.receiver.exception()  # waits until the receiver has contacted the source group
         return [answer.missing for answer in self.group.poll()]
 
     def arrive(self, tokens: int, room: int = ROOM) -> None:
@@ -149,7 +149,7 @@ class Comes(World):
 
 
 @pytest.mark.parametrize(("have", "eagle"), [(0, False), (12, False), (12, True)])
-def test_what_has_come_is_in_the_tree(have: int, eagle: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_received_kv_is_inserted_into_the_radix_tree(have: int, eagle: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """With EAGLE the key has one more token, and the amount of KV is the same."""
     monkeypatch.setattr(Tree, "tree_core", SimpleNamespace(is_eagle=eagle), raising=False)
     world = Comes(have)
@@ -166,7 +166,7 @@ def test_what_has_come_is_in_the_tree(have: int, eagle: bool, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("computed", [8, 40])
-def test_what_was_computed_meanwhile_is_not_there_twice(computed: int) -> None:
+def test_kv_computed_during_the_transfer_is_not_stored_twice(computed: int) -> None:
     world = Comes()
     world.poll()
     world.tree.slots = torch.arange(1000, 1000 + computed)
@@ -175,7 +175,7 @@ def test_what_was_computed_meanwhile_is_not_there_twice(computed: int) -> None:
     assert len(world.tree.slots) == 40 and len(world.allocator.unused) == POOL - 40 + computed
 
 
-def test_it_waits_for_the_passes_and_for_the_other_ranks() -> None:
+def test_the_receiver_waits_for_running_forward_passes_and_for_the_other_ranks() -> None:
     world = Comes()
     world.passes_ended = False
     assert world.poll() == [] and world.called() == ["init"]
@@ -188,7 +188,7 @@ def test_it_waits_for_the_passes_and_for_the_other_ranks() -> None:
     assert world.poll() == [4] and len(world.tree.slots) == 36
 
 
-def test_a_full_pool_or_a_complete_tree_gets_nothing() -> None:
+def test_nothing_is_received_if_the_pool_is_full_or_the_kv_is_already_cached() -> None:
     world = World()
     world.allocator.unused = []
     group = Incoming(world.rank, End, 20.0)
@@ -202,7 +202,7 @@ def test_a_full_pool_or_a_complete_tree_gets_nothing() -> None:
 
 
 @pytest.mark.parametrize("how", ["acknowledged", "in time"])
-def test_slots_stay_taken_while_a_failed_sender_may_write(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slots_stay_allocated_while_a_failed_sender_may_write(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     world = Comes()
     world.poll()
     world.end.state = KVPoll.Failed
@@ -217,9 +217,9 @@ def test_slots_stay_taken_while_a_failed_sender_may_write(how: str, monkeypatch:
     assert len(world.allocator.unused) == POOL and not world.tree.locks
 
 
-def test_what_hangs_leaves_room_for_the_groups_own_requests() -> None:
-    """The frontend asks again while SGLang's transfer hangs. Once that transfer has failed, the lack of capacity is
-    attributed to it."""
+def test_hanging_transfers_leave_capacity_for_the_groups_own_requests() -> None:
+    """The frontend retries while SGLang's transfer hangs. Once that transfer has failed, the lack of capacity is
+    attributed to the failure."""
     world = Comes()
     for _ in range(4):
         world.group.add(order())
@@ -237,20 +237,20 @@ def test_what_hangs_leaves_room_for_the_groups_own_requests() -> None:
     assert len(alone._transfers) == 1, "a request that needs more than that comes alone"
 
 
-def test_a_group_that_does_not_answer_cannot_write() -> None:
+def test_slots_are_freed_without_delay_if_the_source_is_unreachable() -> None:
     world = Comes(source="nobody")
     assert world.poll() == [40] and world.poll() == []
     assert not len(world.group) and len(world.allocator.unused) == POOL
 
 
-def test_the_note_of_another_transfer_is_a_failure() -> None:
+def test_metadata_of_another_transfer_fails_the_transfer() -> None:
     world = Comes()
     world.poll()
     world.arrive(40, room=ROOM + 1)
     assert world.poll() == [40] and not len(world.tree.slots)
 
 
-def test_a_transfer_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_incoming_transfer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Comes()
     world.poll()
     now = time.monotonic()
@@ -259,7 +259,7 @@ def test_a_transfer_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Goes(World):
-    """This group sends something."""
+    """The sending group of a transfer."""
 
     def __init__(self, have: int = 40, running: Any = None) -> None:
         super().__init__(have)
@@ -267,7 +267,7 @@ class Goes(World):
         self.group.add(order())
 
 
-def test_only_what_the_other_group_lacks_is_sent() -> None:
+def test_only_pages_that_the_receiver_lacks_are_sent() -> None:
     world = Goes()
     world.end.state = KVPoll.Bootstrapping
     assert world.group.poll() == [] and not world.end.calls and world.tree.locks == 1
@@ -281,13 +281,13 @@ def test_only_what_the_other_group_lacks_is_sent() -> None:
     assert not len(world.group) and not world.tree.locks and len(world.rank.notes._free) == MAX_TRANSFERS
 
 
-def test_the_other_group_learns_that_there_is_nothing() -> None:
+def test_the_sender_reports_a_failure_if_it_has_no_kv() -> None:
     world = Goes(have=0)
     world.group.poll()
     assert world.failures == ["no KV to send"]
 
 
-def test_nobody_waits_for_ever_for_a_group_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_sender_aborts_if_no_receiver_connects_before_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Goes()
     now = time.monotonic()
     world.end.state = KVPoll.Bootstrapping
@@ -296,14 +296,14 @@ def test_nobody_waits_for_ever_for_a_group_that_is_gone(monkeypatch: pytest.Monk
     assert world.called() == ["abort", "clear"] and not len(world.group) and not world.tree.locks
 
 
-def test_transfers_at_a_time_are_bounded() -> None:
+def test_the_number_of_concurrent_transfers_is_bounded() -> None:
     world = Goes()
     for _ in range(MAX_TRANSFERS):
         world.group.add(order())
     assert len(world.group) == MAX_TRANSFERS
 
 
-def test_a_long_answer_is_sent_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_output_is_inserted_into_the_radix_tree_before_sending(monkeypatch: pytest.MonkeyPatch) -> None:
     kept: list[tuple[list[int], int]] = []
     req = SimpleNamespace(
         origin_input_ids=TOKENS[:20], output_ids=TOKENS[20:], skip_radix_cache_insert=False, finished=lambda: False
@@ -321,7 +321,7 @@ def test_a_long_answer_is_sent_too(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("write", "hold"), [(None, 60), ("5", 60), ("90", 180)])
-def test_mooncake_is_told_before_it_loads_and_slots_are_kept_for_longer_than_it_writes(
+def test_mooncake_is_configured_before_loading_and_slots_outlast_its_write_timeout(
     write: str | None, hold: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "environ", {"SGLANG_HOST_IP": "::1", **({"MC_TRANSFER_TIMEOUT": write} if write else {})})

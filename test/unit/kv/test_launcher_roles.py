@@ -1,4 +1,4 @@
-"""How KV gets from groups that compute prompts to the others is decided once, before anything starts."""
+"""PD disaggregation: the launcher decides once, before startup, how KV gets from prefill to decode groups."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def with_mooncake(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "require", lambda name: None)
 
 
-def test_groups_read_memory_where_they_can() -> None:
+def test_kv_transfer_is_used_only_on_a_device_or_if_requested() -> None:
     assert not decided()
     assert decided(device=True)
     assert decided(MOONCAKE) and decided(disaggregation_transfer_backend="mooncake_tcp")
@@ -54,7 +54,7 @@ def test_all_groups_of_a_launch_may_prefill_if_others_can_join() -> None:
         decided(device=True, prefill=3, others=True)
 
 
-def test_groups_without_a_role_take_part_if_others_may_have_one_and_it_is_asked_for() -> None:
+def test_groups_without_a_role_use_kv_transfer_if_it_is_requested_and_others_can_join() -> None:
     assert decided(MOONCAKE, prefill=0, others=True)
     assert not decided(MOONCAKE, prefill=0) and not decided(device=True, prefill=0, others=True)
     assert not decided(MOONCAKE, prefill=0, others=True, disable_radix_cache=True), "that is no reason to refuse them"
@@ -80,7 +80,7 @@ def test_an_impossible_transfer_is_refused_if_it_was_requested(
         assert not decided(device=True, **fields)
 
 
-def test_the_message_says_how_to_install_mooncake(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_says_how_to_install_mooncake(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(name: str) -> None:
         raise transport.TransportError("install it")
 

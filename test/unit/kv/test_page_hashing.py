@@ -135,7 +135,7 @@ def test_all_full_pages_of_running_requests_have_hashes(path, page, seed):
 
 
 @pytest.mark.parametrize("page", [1, 4])
-def test_kv_of_new_weights_after_older_kv_is_not_hashed(path, page):
+def test_kv_of_new_weights_is_not_hashed_after_a_prefix_of_older_weights(path, page):
     """Otherwise a group that still has the older weights would accept that KV as its own."""
     rank = Rank(path, 5, page)
     for number in range(60):

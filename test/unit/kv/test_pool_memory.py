@@ -44,7 +44,7 @@ def test_memory_survives_a_killed_process(path):
 
 
 @pytest.mark.parametrize(("owner", "words"), [("other model", WORDS), ("model", WORDS - 1)])
-def test_different_owner_or_size_invalidates_the_memory_for_good(path, owner, words):
+def test_different_owner_or_size_invalidates_the_memory_permanently(path, owner, words):
     memory, kept = open_pieces(path)
     assert not memory.recognise("model")
     memory.sign("model")

@@ -49,7 +49,7 @@ def hashes(pages: np.ndarray) -> np.ndarray:
 
 
 class Rank:
-    """Its requests have the pages from 100 * row on, one for each token."""
+    """The request in a row has the pages from 100 * row on, one for each token."""
 
     def __init__(self, memory: Memory) -> None:
         table = torch.arange(REQUESTS)[:, None] * 100 + torch.arange(LENGTH)

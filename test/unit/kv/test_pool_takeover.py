@@ -44,7 +44,7 @@ def full_attention_only() -> dict[str, Any]:
 
 
 class Pool(PersistentPool):
-    """Of one rank, without KV."""
+    """The pool of one rank, without KV buffers."""
 
     def __init__(self, path: str, page: int, slots: int = SLOTS) -> None:
         kind = PagedTokenToKVPoolAllocator if page > 1 else TokenToKVPoolAllocator
@@ -68,7 +68,8 @@ class Pool(PersistentPool):
         self._hashes.allocate(slots.numpy() // self.page)
 
     def write(self, namespace: Namespace, tokens: np.ndarray, before: np.ndarray) -> np.ndarray:
-        """As a pass does that finds the pages ``before`` cached. Returns all pages of the context."""
+        """Write as a forward pass does whose cached prefix is the pages ``before``. Returns all pages of the
+        context."""
         slots = self.allocator.alloc(len(tokens) - len(before) * self.page)
         pages = slots.numpy()[:: self.page] // self.page
         behind = self._hashes.hash_of(before[-1]) if len(before) else self._namespaces.add(namespace)
@@ -89,7 +90,7 @@ def path(tmp_path):
 
 
 def written(pool: Pool, draw: random.Random, left: int) -> list[tuple[Namespace, np.ndarray, np.ndarray]]:
-    """Contexts that begin with each other, until few slots are ``left``: namespace, tokens and pages of each."""
+    """Write contexts with shared prefixes until few slots are ``left``. Returns each one's namespace, tokens, pages."""
     contexts: list[tuple[Namespace, np.ndarray, np.ndarray]] = []
     while pool.allocator.available_size() > left:
         namespace, tokens, pages = draw.choice(NAMESPACES), np.empty(0, np.int64), np.empty(0, np.int64)
@@ -153,7 +154,7 @@ def test_time_to_restore_a_million_tokens(path, length, page):
 
 
 def request(namespace: Namespace, tokens: np.ndarray) -> Any:
-    """What a pool reads of a request."""
+    """A request with the fields that a pool reads."""
     fields = dict.fromkeys(["input_embeds", "positional_embed_overrides", "beam_group", "session"])
     fields |= {"extra_key": namespace.extra_key, "cache_salt": namespace.cache_salt, "skip_radix_cache_insert": False}
     return TextRequest(

@@ -48,7 +48,7 @@ def given(serving: Iterable[int], prefill: int, active: int) -> dict[int, PdRole
         (set(), {}),
     ],
 )
-def test_group_without_a_reachable_counterpart_does_both_roles(
+def test_group_without_a_reachable_counterpart_does_both_prefill_and_decode(
     ways: set[tuple[int, int]], left: dict[int, PdRole]
 ) -> None:
     assert without_unreached({0: P, 1: P, 2: D, 3: D}, lambda *way: way in ways) == left

@@ -26,7 +26,7 @@ SLOTS = 64
 
 
 class World:
-    """A pool full of KV, a request whose tokens lie in its slots backwards, and a store that holds blocks of it."""
+    """A full KV pool, a request whose tokens occupy the slots in reverse, and a store with the request's blocks."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         pool = MHATokenToKVPool.__new__(MHATokenToKVPool)
@@ -45,7 +45,7 @@ class World:
         pack(self.rows.read(self.table[0, : 8 * BLOCK]).read(0, 8 * BLOCK), BLOCK, self.held)
 
     def read(self, there: list[int]) -> np.ndarray:
-        """As `shelf.CommonBlocks`."""
+        """Stands in for `CommonBlocks.read`."""
         return self.held[there].copy()
 
     def expect(self, rid: str = "a") -> None:
@@ -71,7 +71,7 @@ def world(request: pytest.FixtureRequest) -> World:
     return World(request.param)
 
 
-def test_what_is_right_is_found_right_once_it_is_computed(world: World) -> None:
+def test_correct_blocks_pass_the_audit_once_their_prefill_completes(world: World) -> None:
     world.expect()
     world.prefill(0, 20)
     world.prefill(20, 12, rid="another")
@@ -84,7 +84,7 @@ def test_what_is_right_is_found_right_once_it_is_computed(world: World) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["other tokens", "zeros", "not a number"])
-def test_what_is_wrong_is_found_wrong(world: World, wrong: str) -> None:
+def test_corrupt_blocks_fail_the_audit(world: World, wrong: str) -> None:
     if wrong == "other tokens":
         world.held[3:5] = world.held[5:7].copy()
     elif wrong == "zeros":
@@ -96,7 +96,7 @@ def test_what_is_wrong_is_found_wrong(world: World, wrong: str) -> None:
     assert world.found == (6, 2)
 
 
-def test_rounding_is_not_taken_for_an_error() -> None:
+def test_rounding_errors_pass_the_audit() -> None:
     world = World(torch.bfloat16)
     values = torch.from_numpy(world.held).view(torch.bfloat16)
     values *= 1 + 0.02 * torch.randn(values.shape, generator=torch.Generator().manual_seed(2)).to(torch.bfloat16)
@@ -105,7 +105,7 @@ def test_rounding_is_not_taken_for_an_error() -> None:
     assert world.found == (6, 0)
 
 
-def test_long_contexts_are_compared_from_their_end_and_lost_requests_not_waited_for(
+def test_only_the_end_of_a_long_context_is_audited_and_a_lost_request_times_out(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(promote, "AUDIT_BYTES", 2 * world.rows.token_bytes * BLOCK)
@@ -119,7 +119,7 @@ def test_long_contexts_are_compared_from_their_end_and_lost_requests_not_waited_
     assert world.auditor.choose(1.0) and world.auditor.choose(1.0)
 
 
-def test_a_share_of_requests_one_at_a_time(world: World) -> None:
+def test_a_fraction_of_requests_is_audited_one_at_a_time(world: World) -> None:
     assert not any(world.auditor.choose(0.0) for _ in range(100))
     chosen = 0
     for _ in range(100):
@@ -131,11 +131,11 @@ def test_a_share_of_requests_one_at_a_time(world: World) -> None:
     assert 20 < chosen < 80 and world.found == (6 * chosen, 0)
 
 
-def test_what_another_request_had_promoted_is_not_compared_with_itself(world: World) -> None:
+def test_blocks_promoted_by_another_request_are_not_compared_with_themselves(world: World) -> None:
     world.held[:5] = 0
     assert world.auditor.choose(1.0)
     world.expect()
-    world.prefill(5 * BLOCK - 1, 4)  # of a first chunk: the prefix is what was cached
+    world.prefill(5 * BLOCK - 1, 4)  # the first chunk, whose prefix is the cached part
     world.prefill(5 * BLOCK + 3, 9)
     assert world.found == (3, 0)
     assert world.auditor.choose(1.0)
@@ -144,9 +144,7 @@ def test_what_another_request_had_promoted_is_not_compared_with_itself(world: Wo
     assert world.found == (3, 0) and world.auditor.choose(1.0)
 
 
-def test_without_memory_for_a_copy_nothing_is_compared_and_the_next_may_be(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_out_of_memory_skips_the_audit_and_allows_the_next_one(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     assert world.auditor.choose(1.0) and not world.auditor.choose(1.0)
     world.expect()
     with monkeypatch.context() as without:

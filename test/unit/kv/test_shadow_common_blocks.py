@@ -44,7 +44,7 @@ def read(blocks: CommonBlocks, pause: float) -> list[bytes]:
 
 
 def all_read(ranks: list[CommonBlocks]) -> list[list[bytes]]:
-    """The first rank is the quickest."""
+    """Read on all ranks concurrently. The first rank finishes first."""
     with ThreadPoolExecutor(len(ranks)) as pool:
         return list(pool.map(read, ranks, [0.05 * number for number in range(len(ranks))]))
 

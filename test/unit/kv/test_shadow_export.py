@@ -1,4 +1,4 @@
-"""What the scheduler's side offers to a shadow, and when: an Exporter over a pool, a link, and requests by hand."""
+"""Which KV blocks the `Exporter` sends to the shadow, and when. The pool, the sender and the requests are fakes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BLOCK = 16
 CONTENT = "weights"
 #: name, first token, row
 CASES = [("a", 0, 0), ("b", 100, 1)]
-#: name, token behind the shared ones and how many, row
+#: name, the token after the shared prefix, its count, row
 PAIR = [("long", 500, 64, 0), ("short", 501, 32, 1)]
 
 
@@ -184,7 +184,7 @@ def test_a_shared_prefix_is_sent_once(world: World) -> None:
     assert len(world.sender.sent) == 4 + 2
 
 
-def test_the_longest_goes_first_and_what_has_no_room_goes_later(world: World) -> None:
+def test_the_longest_request_is_sent_first_and_the_rest_when_the_window_has_space(world: World) -> None:
     short, long = world.request("s", list(range(48)), row=0), world.request("l", list(range(600, 680)), row=1)
     world.sender.blocks = 6
     world.prefill(short, long)
@@ -205,14 +205,14 @@ def test_the_longest_goes_first_and_what_has_no_room_goes_later(world: World) ->
         {"sampling_params": SimpleNamespace(custom_params={"kevlar_shadow": False})},
     ],
 )
-def test_what_cannot_or_must_not_be_shadowed_is_not(world: World, fields: dict[str, Any]) -> None:
+def test_unsupported_and_opted_out_requests_are_not_replicated(world: World, fields: dict[str, Any]) -> None:
     req = world.request("a", list(range(100)), row=0, **fields)
     world.prefill(req)
     world.decode(DECODE_INTERVAL_STEPS, req, last=True)
     assert not world.sender.sent
 
 
-def test_short_contexts_wait_until_they_are_worth_it(world: World) -> None:
+def test_a_context_is_not_sent_until_it_has_the_minimum_length(world: World) -> None:
     req = world.request("a", list(range(20)), row=0)
     world.prefill(req)
     assert not world.sender.sent
@@ -220,7 +220,7 @@ def test_short_contexts_wait_until_they_are_worth_it(world: World) -> None:
     world.assert_holds(req, 2)
 
 
-def test_a_finished_request_leaves_the_rest_of_it_from_the_tree(world: World) -> None:
+def test_the_last_blocks_of_a_finished_request_are_copied_from_the_radix_tree(world: World) -> None:
     req = world.request("a", list(range(70)), row=2)
     world.prefill(req)
     slots = [3000 + i for i in range(80)]
@@ -228,11 +228,11 @@ def test_a_finished_request_leaves_the_rest_of_it_from_the_tree(world: World) ->
     world.decode(11, req, last=True)
     assert world.sender.ended_requests == [b"a"]
     world.assert_holds(req, 4)
-    # The fifth block was completed by the last tokens: it was copied from where the tree has it.
+    # The last tokens completed the fifth block, so the block was copied from its slots in the radix tree.
     assert world.sender.sent[world.keys(req)[4]] == slots[64:80]
 
 
-def test_a_new_target_gets_what_runs_and_what_has_finished(world: World) -> None:
+def test_a_new_target_gets_the_kv_of_running_and_finished_requests(world: World) -> None:
     done, running = world.request("d", list(range(64)), row=0), world.request("r", list(range(700, 760)), row=1)
     world.prefill(done, running)
     world.tree.cached[tuple(range(64))] = list(range(64))
@@ -247,7 +247,7 @@ def test_a_new_target_gets_what_runs_and_what_has_finished(world: World) -> None
     world.assert_holds(running, 4)
 
 
-def test_what_the_target_lost_is_sent_again_but_not_for_ever(world: World) -> None:
+def test_blocks_that_the_target_lost_are_resent_up_to_a_limit(world: World) -> None:
     req = world.request("a", list(range(64)), row=0)
     world.prefill(req)
     for _ in range(MAX_RESENDS):
@@ -259,7 +259,7 @@ def test_what_the_target_lost_is_sent_again_but_not_for_ever(world: World) -> No
     assert world.keys(req)[2] not in world.sender.sent
 
 
-def test_the_end_of_a_request_is_told_once_and_only_to_who_knows_of_it(world: World) -> None:
+def test_the_end_of_a_request_is_sent_once_and_only_if_it_was_replicated(world: World) -> None:
     short = world.request("s", list(range(20)), row=0)
     long = world.request("l", list(range(100, 164)), row=1)
     world.prefill(short, long)
@@ -270,8 +270,8 @@ def test_the_end_of_a_request_is_told_once_and_only_to_who_knows_of_it(world: Wo
     assert world.sender.ended_requests == [b"l"]
 
 
-def test_a_request_that_vanishes_ends_too(world: World) -> None:
-    """Aborted in the queue after a retraction, or between two chunks: no result of it is processed any more."""
+def test_a_request_that_is_garbage_collected_is_reported_as_ended(world: World) -> None:
+    """After an abort in the queue (after a retraction) or between two chunks, no result of the request is processed."""
     req = world.request("a", list(range(64)), row=0)
     world.prefill(req)
     del req
@@ -280,7 +280,7 @@ def test_a_request_that_vanishes_ends_too(world: World) -> None:
     assert world.sender.ended_requests == [b"a"]
 
 
-def test_who_has_fallen_behind_goes_on_as_soon_as_there_is_room(world: World) -> None:
+def test_a_lagging_request_catches_up_as_soon_as_the_window_has_space(world: World) -> None:
     """A large decode batch produces more KV in eight steps than the window holds."""
     req = world.request("a", list(range(32 * BLOCK)), row=0)
     world.sender.blocks = 4
@@ -300,7 +300,7 @@ def test_who_has_fallen_behind_goes_on_as_soon_as_there_is_room(world: World) ->
     )
 
 
-def test_what_waits_for_room_is_bounded_by_what_is_remembered(world: World) -> None:
+def test_the_backlog_of_finished_requests_is_bounded_by_the_pool_capacity(world: World) -> None:
     world.sender.blocks = 0
     count = Rows.capacity_tokens // 64 + 20
     for number in range(count):
@@ -313,7 +313,7 @@ def test_what_waits_for_room_is_bounded_by_what_is_remembered(world: World) -> N
     assert world.counters.dropped_tokens == 20 * 64
 
 
-def test_a_target_that_keeps_nothing_of_a_finished_request_is_not_sent_it_for_ever(world: World) -> None:
+def test_a_finished_request_is_dropped_if_the_target_keeps_losing_its_blocks(world: World) -> None:
     world.sender.blocks = 0
     req = world.request("a", list(range(160)), row=0)
     world.prefill(req)
@@ -322,7 +322,7 @@ def test_a_target_that_keeps_nothing_of_a_finished_request_is_not_sent_it_for_ev
     world.sender.min_free_blocks = 1
     sent = 0
     for _ in range(20):
-        world.sender.blocks = 4  # less than it is: it goes in parts
+        world.sender.blocks = 4  # fewer than the request has, so it is sent in parts
         world.exporter.idle()
         sent += len(world.sender.sent)
         world.sender.lose(*list(world.sender.sent))
@@ -330,7 +330,7 @@ def test_a_target_that_keeps_nothing_of_a_finished_request_is_not_sent_it_for_ev
     assert not world.exporter._behind and world.counters.dropped_tokens == 160
 
 
-def test_a_finished_request_of_which_the_target_lost_the_beginning_is_sent_whole(world: World) -> None:
+def test_a_finished_request_is_resent_in_full_if_the_target_lost_its_prefix(world: World) -> None:
     req = world.request("a", list(range(64)), row=0)
     world.prefill(req)
     world.sender.lose(*world.keys(req))
@@ -339,7 +339,7 @@ def test_a_finished_request_of_which_the_target_lost_the_beginning_is_sent_whole
     world.assert_holds(req, 4)
 
 
-def test_without_memory_for_copies_it_is_sent_when_there_is(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_export_is_retried_after_running_out_of_memory(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     running, finished = (world.request(name, list(range(start, start + 64)), row=row) for name, start, row in CASES)
     with monkeypatch.context() as without:
         without.setattr(Rows, "read", lambda *_: None)
@@ -356,8 +356,8 @@ def test_without_memory_for_copies_it_is_sent_when_there_is(world: World, monkey
     world.assert_holds(finished, 4)
 
 
-def test_copies_that_failed_are_nobodys_loss_at_the_target(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of two with one prefix the shorter counts on the copy of the longer."""
+def test_failed_copies_do_not_count_against_the_resend_limit(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of two requests with a shared prefix, the shorter one relies on the copy of the longer one."""
     shared = list(range(64))
     long, short = (world.request(name, shared + [number] * more, row) for name, number, more, row in PAIR)
     with monkeypatch.context() as without:
@@ -402,7 +402,7 @@ def test_a_finished_request_that_was_evicted_before_its_export_counts_as_dropped
     assert not world.sender.sent and world.counters.dropped_tokens == 64
 
 
-def test_a_prefill_does_not_make_it_forget_what_others_miss(world: World) -> None:
+def test_a_lagging_request_still_catches_up_after_the_prefill_of_another(world: World) -> None:
     behind, new = world.request("a", list(range(32 * BLOCK)), row=0), world.request("b", [7] * 64, row=1)
     world.sender.blocks = 4
     world.prefill(behind)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from sglang_kevlar.kv.replication.keys import KEY_BYTES, MIN_BLOCK_TOKENS, KeyChain, belong, block_tokens, root_key
 
 BLOCK = 4
-#: few values, so that equal prefixes are common; and the largest, so that none is cut off
+#: few values, so that equal prefixes are common; and large ones, to detect truncation
 tokens = st.lists(st.sampled_from([0, 1, 2, 256, 2**31, 2**40]), max_size=8 * BLOCK).map(
     lambda values: array("q", values[: len(values) // BLOCK * BLOCK])
 )

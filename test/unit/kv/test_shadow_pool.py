@@ -40,7 +40,7 @@ def buffers(pool) -> list[torch.Tensor]:
 
 
 def fill(pool, seed: int) -> None:
-    """Any bytes: NaNs and infinities too."""
+    """Fill the pool with random bytes, including NaNs and infinities."""
     generator = torch.Generator().manual_seed(seed)
     for buffer in buffers(pool):
         data = torch.randint(0, 256, (buffer.numel() * buffer.element_size(),), generator=generator, dtype=torch.uint8)
@@ -117,7 +117,7 @@ def test_partial_write_can_skip_all_but_one_token(kind):
         assert not raw(ours[:32]).any() and not raw(ours[49:]).any()
 
 
-def test_the_layout_tells_dtypes_and_shapes_apart():
+def test_the_layout_distinguishes_dtypes_and_shapes():
     names = {PoolRows(make(1)).dtype for make in POOLS.values()}
     assert names == {"float32", "bfloat16", "float8_e4m3fn", "float8_e5m2"}
     assert PoolRows(mha(1, torch.bfloat16, v_head_dim=4)).row_bytes == [32] * LAYERS + [16] * LAYERS
@@ -139,7 +139,7 @@ def test_the_layout_tells_dtypes_and_shapes_apart():
     ],
 )
 def test_pool_with_more_than_rows_is_refused_by_name(name):
-    """Most of them are subclasses of one that is supported."""
+    """Most of these pools are subclasses of a supported pool."""
     kind = getattr(memory_pool, name)
     with pytest.raises(ValueError, match=name):
         PoolRows(kind.__new__(kind))

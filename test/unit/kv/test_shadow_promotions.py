@@ -1,4 +1,4 @@
-"""What is promoted for which message of a step, before the step's messages are acted on."""
+"""Which KV is promoted from the shadow for the messages of a step, before the scheduler handles the messages."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class World:
     def __init__(self) -> None:
         self.counters = ShadowCounters()
         self.store = ShadowStore(16, BLOCK_BYTES)
-        #: by tokens: how many of them the tree has
+        #: by token sequence: the length of its prefix in the radix tree
         self.cached: dict[tuple[int, ...], int] = {}
         core = SimpleNamespace(match_full_device_prefix=lambda key: (self.cached.get(tuple(key.token_ids), 0), 0, 0))
         tree = SimpleNamespace(tree_core=core)
@@ -91,7 +91,7 @@ def world() -> World:
 
 @pytest.fixture
 def least(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every block is worth being promoted ahead."""
+    """Even a single block is enough for a promotion ahead of a failover."""
     monkeypatch.setattr(lookup, "AHEAD_MIN_TOKENS", 1)
 
 
@@ -103,36 +103,36 @@ def test_a_prefix_in_the_store_is_promoted_right_before_its_request(world: World
     assert (world.counters.lookups, world.counters.hits) == (2, 1)
 
 
-def test_what_was_promoted_covers_whole_blocks_and_leaves_the_last_token(world: World) -> None:
+def test_a_promotion_covers_full_blocks_and_excludes_the_last_token(world: World) -> None:
     promote = world.rank.with_promotions([tokenized("a", PROMPT[:BLOCK])])[0]
-    assert not isinstance(promote, PromoteReq)  # of 16 tokens the last has to be computed, so there is no whole block
+    assert not isinstance(promote, PromoteReq)  # the last of 16 tokens must be computed, so no block is full
     promote = world.rank.with_promotions([tokenized("a", PROMPT)])[0]
     assert isinstance(promote, PromoteReq) and (promote.first, len(promote.keys), len(promote.tokens)) == (0, 1, BLOCK)
 
 
-def test_a_plan_with_another_target_only_does_not_keep_moved_requests_from_their_kv(world: World) -> None:
-    """It comes with them, when the group that they were on was also the target."""
+def test_a_plan_that_changes_only_the_target_does_not_block_promotion(world: World) -> None:
+    """Such a plan arrives together with migrated requests when their lost group was also the target."""
     kind = type(tokenized("a", PROMPT)).__name__
     got = world.step(ShadowPlanReq(rid="p", content="old", target=None), tokenized("a", PROMPT))
     assert got == ["ShadowPlanReq", "PromoteReq", kind]
 
 
-def test_what_was_found_may_be_audited(world: World) -> None:
+def test_a_promotion_can_be_marked_for_an_audit(world: World) -> None:
     world.audit = True
     promote = world.rank.with_promotions([tokenized("a", PROMPT)])[0]
     assert promote.audited == "a"
 
 
 @pytest.mark.parametrize("forgetting", [ShadowPlanReq(rid="p", content=""), FlushCacheReqInput()])
-def test_nothing_is_promoted_behind_what_makes_it_wrong(world: World, forgetting: Any) -> None:
-    """A request that came with a weight update or a flush, in one step: the store still has what was before it."""
+def test_nothing_is_promoted_after_a_weight_update_or_a_flush(world: World, forgetting: Any) -> None:
+    """A request arrives in the same step as a weight update or a flush, while the store still has the stale KV."""
     kind = type(tokenized("a", PROMPT)).__name__
     got = world.step(tokenized("a", PROMPT), forgetting, tokenized("b", PROMPT))
     assert got == ["PromoteReq", kind, type(forgetting).__name__, kind]
 
 
 def test_nothing_is_promoted_until_all_groups_are_flushed(world: World, least: None) -> None:
-    """Copies come meanwhile from groups that were not. They are forgotten in the end."""
+    """Meanwhile, blocks arrive from groups that are not flushed yet. Those blocks are discarded at the end."""
     kind = type(tokenized("a", PROMPT)).__name__
     flushing = ShadowPlanReq(content="old", flushing=True)
     assert world.step(flushing, tokenized("a", PROMPT)) == ["ShadowPlanReq", kind]
@@ -146,7 +146,7 @@ def test_nothing_is_promoted_until_all_groups_are_flushed(world: World, least: N
     assert world.step(tokenized("c", PROMPT)) == ["PromoteReq", kind]
 
 
-def test_a_flush_that_fails_costs_no_copies(world: World) -> None:
+def test_a_failed_flush_does_not_clear_the_store(world: World) -> None:
     for flushing in (True, False):
         world.rank.follow(ShadowPlanReq(content="old", flushing=flushing))
     assert len(world.store) == 1
@@ -155,7 +155,7 @@ def test_a_flush_that_fails_costs_no_copies(world: World) -> None:
 LONG, SHORT = list(range(100, 164)), list(range(200, 232))
 
 
-def test_what_runs_elsewhere_is_promoted_ahead_the_longest_first_and_once(world: World, least: None) -> None:
+def test_running_requests_are_promoted_ahead_of_failover_once_and_longest_first(world: World, least: None) -> None:
     world.put(SHORT, b"short")
     world.put(LONG, b"long")
     world.put(list(range(300, 348)))  # of a finished request
@@ -171,7 +171,7 @@ def test_what_runs_elsewhere_is_promoted_ahead_the_longest_first_and_once(world:
     assert world.ahead() == []
 
 
-def test_what_was_declined_or_evicted_is_not_offered_again_until_there_is_more(world: World, least: None) -> None:
+def test_a_declined_or_evicted_request_is_offered_again_only_after_it_grew(world: World, least: None) -> None:
     world.put(LONG, b"long")
     assert world.ahead() == [(LONG, 0, 4)]
     assert world.ahead() == [], "it was looked at, and is not in the tree"
@@ -183,7 +183,7 @@ def test_what_was_declined_or_evicted_is_not_offered_again_until_there_is_more(w
         assert world.ahead() == []
 
 
-def test_a_few_tokens_are_not_worth_a_step_of_all_ranks(world: World) -> None:
+def test_too_few_tokens_are_not_promoted_ahead_of_failover(world: World) -> None:
     long = list(range(1000, 1000 + AHEAD_MIN_TOKENS))
     world.put(long[:-BLOCK], b"long")
     assert world.ahead() == []
@@ -191,7 +191,7 @@ def test_a_few_tokens_are_not_worth_a_step_of_all_ranks(world: World) -> None:
     assert world.ahead() == [(long, 0, AHEAD_MIN_TOKENS // BLOCK)]
 
 
-def test_only_so_much_is_promoted_ahead_as_there_is_room_and_time_for(world: World, least: None) -> None:
+def test_promotion_ahead_of_failover_is_limited_by_capacity_size_and_interval(world: World, least: None) -> None:
     world.put(SHORT, b"short")
     world.put(LONG, b"long")
     world.spare = 5 * BLOCK + 3
@@ -210,7 +210,7 @@ def test_only_so_much_is_promoted_ahead_as_there_is_room_and_time_for(world: Wor
     assert world.ahead() == []
 
 
-def test_nothing_of_other_weights_is_promoted_ahead(world: World, least: None) -> None:
+def test_kv_of_other_weights_is_not_promoted_ahead_of_failover(world: World, least: None) -> None:
     world.put(LONG, b"long", content="older")
     assert world.ahead() == []
     world.rank.content = ""
@@ -232,7 +232,7 @@ class Clock:
 
 
 class Awaiting(World):
-    """A request of 4 full blocks and a part of one is about to come from another host."""
+    """A request of 4 full blocks and a partial one is about to be handed off from another host."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, content: str = "old") -> None:
         super().__init__()
@@ -245,7 +245,7 @@ class Awaiting(World):
         self.first = self.take(order)
 
     def take(self, *messages: Any) -> list[tuple[int, int]]:
-        """First block and number of blocks of each promotion of a step, which are in the tree then."""
+        """Run a step and cache its promotions. Returns the first block and the number of blocks of each."""
         found = [each for each in self.rank.with_promotions(list(messages)) if isinstance(each, PromoteReq)]
         for promote in found:
             self.cached[tuple(self.tokens)] = (promote.first + len(promote.keys)) * BLOCK
@@ -255,7 +255,7 @@ class Awaiting(World):
         return [answer.missing for answer in self.rank.awaited.take_replies()]
 
 
-def test_copies_of_a_request_that_will_come_are_taken_over_as_they_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_for_a_pending_handoff_are_promoted_as_they_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Awaiting(monkeypatch)
     assert world.first == [] and world.rank.awaited
     world.put(LONG[: 2 * BLOCK])
@@ -265,7 +265,7 @@ def test_copies_of_a_request_that_will_come_are_taken_over_as_they_arrive(monkey
     assert world.take() == [] and world.missing() == [0] and not world.rank.awaited
 
 
-def test_what_some_rank_lacks_is_offered_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_that_some_rank_lacks_are_offered_again_after_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Awaiting(monkeypatch)
     world.put(LONG)
     assert world.take() == [(0, 4)]
@@ -274,7 +274,7 @@ def test_what_some_rank_lacks_is_offered_again_after_a_pause(monkeypatch: pytest
     assert offered == [False, True] * 3 and world.missing() == []
 
 
-def test_a_step_takes_over_a_piece(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_step_promotes_at_most_one_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Awaiting(monkeypatch)
     world.rank._lookups._piece = 3
     world.put(LONG)
@@ -282,7 +282,7 @@ def test_a_step_takes_over_a_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     assert world.take() == [] and world.missing() == [0]
 
 
-def test_what_does_not_arrive_in_time_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_that_do_not_arrive_in_time_are_reported_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     world = Awaiting(monkeypatch)
     world.put(LONG[: 2 * BLOCK])
     assert world.take() == [(0, 2)] and world.missing() == []
@@ -291,7 +291,7 @@ def test_what_does_not_arrive_in_time_is_missing(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("forgetting", [ShadowPlanReq(rid="p", content=""), FlushCacheReqInput()])
-def test_nobody_waits_for_copies_that_must_not_be_used(monkeypatch: pytest.MonkeyPatch, forgetting: Any) -> None:
+def test_a_weight_update_or_a_flush_cancels_the_prefetch(monkeypatch: pytest.MonkeyPatch, forgetting: Any) -> None:
     world = Awaiting(monkeypatch)
     world.put(LONG)
     assert world.take(forgetting) == [] and world.missing() == [4 * BLOCK]

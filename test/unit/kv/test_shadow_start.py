@@ -1,4 +1,4 @@
-"""A rank outlives its epochs: what its shadow had opened is closed when the shadow ends, or could not start."""
+"""A rank outlives its epochs, so a shadow that stops or fails to start must leak no file and no thread."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_shadow_that_cannot_start_leaves_nothing_open(monkeypatch: pytest.Monk
     eventually(lambda: opened() <= before)
 
 
-def test_a_sender_that_ended_leaves_nothing_open(tmp_path: Any) -> None:
+def test_a_stopped_sender_leaves_nothing_open(tmp_path: Any) -> None:
     before = opened()
     Source(tmp_path, "launch", Tcp()).sender.stop()
     eventually(lambda: opened() <= before)

@@ -236,12 +236,12 @@ def test_session_of_a_silent_source_is_closed(world, monkeypatch):
     run = sequence(1, 8)
     silent.send(run, b"request")
     assert store.live(run[7]) == 1
-    eventually(lambda: not store.server._sessions)  # with its window
+    eventually(lambda: not store.server._sessions)  # the session's window is closed too
     other = world.source(group=1).to(store).linked()
     other.send(sequence(2, 1))
     assert store.has(sequence(2, 1)) == 1 and store.live(run[0]) == 0
     eventually(lambda: silent.counters.resyncs)
-    silent.send(run, b"request")  # it was only slow
+    silent.send(run, b"request")  # the source was only slow
     eventually(lambda: store.live(run[0]) == 1)
 
 

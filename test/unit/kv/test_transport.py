@@ -49,7 +49,7 @@ class Target:
         print(*words, file=self._process.stdin, flush=True)
 
     def take(self, source: Transport, size: int = SIZE) -> transport.Outgoing:
-        """A window from ``source`` to here."""
+        """Open a window from ``source`` to this target."""
         outgoing = source.offer(window_name("0" * 8, 0, os.getpid(), 0, next(NUMBERS)), size)
         outgoing.accepted(self.ask("take", outgoing.descriptor, size))
         return outgoing
@@ -121,7 +121,7 @@ def test_consecutive_windows_each_deliver_their_bytes(name: str, target: Target)
 
 @pytest.mark.parametrize("name", ["mooncake"], indirect=True)
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_push_to_an_exited_target_fails_quickly(name: str, target: Target, number: int) -> None:
+def test_push_to_a_killed_or_stopped_target_fails_quickly(name: str, target: Target, number: int) -> None:
     size = 32 * SIZE  # more than sockets hold
     window = target.take(source_of(name), size)
     os.kill(target.pid, number)
@@ -129,7 +129,7 @@ def test_push_to_an_exited_target_fails_quickly(name: str, target: Target, numbe
     with pytest.raises(TransportError, match="failed"):
         window.push(0, size)
     assert time.monotonic() - started < 2 * mooncake.STALL_TIMEOUT_S
-    # Others can be written to as before.
+    # Writes to other targets still work.
     other = Target(name)
     again = other.take(source_of(name), size)
     again.push(0, size)
@@ -219,7 +219,7 @@ def has_ipv6() -> bool:
         ("unknown", [], None),
     ],
 )
-def test_mooncake_is_told_of_ipv6_before_it_is_loaded(
+def test_mooncake_is_configured_for_ipv6_before_it_is_loaded(
     host: str, families: list[int], expected: str | None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Mooncake selects the address family once, when it is loaded."""

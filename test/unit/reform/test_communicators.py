@@ -1,4 +1,4 @@
-"""The stand-ins with which a rank loads its weights, beside SGLang's own process groups."""
+"""The placeholder process groups with which a rank loads its weights, compared with SGLang's own."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sglang.srt.distributed.parallel_state import GroupCoordinator  # noqa: E402
 
 from sglang_kevlar.reform import communicators  # noqa: E402
 
-#: what only a collective operation asks for, and what other makers' devices have
+#: attributes that only collective operations read, or that only other vendors' devices have
 FOR_OPERATIONS = {
     *("active_ranks", "active_ranks_cpu", "hpu_communicator", "npu_communicator", "xpu_communicator"),
     *("is_symmetric_memory_enabled", "use_symmetric_memory", "is_allocation_symmetric"),
@@ -38,7 +38,7 @@ def attributes_of_upstream() -> set[str]:
     }
 
 
-def test_a_stand_in_has_what_loading_a_model_asks_a_process_group_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_placeholder_group_has_the_attributes_that_model_loading_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("LOCAL_SIZE", raising=False)
     with communicators.unbound(1, 2):
         try:

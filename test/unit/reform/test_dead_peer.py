@@ -1,4 +1,4 @@
-"""Groups whose peer is dead are left, and others are made in the same process (`test/gpu` does the same with NCCL)."""
+"""A rank leaves the process groups of a crashed peer and creates new ones (`test/gpu` does the same with NCCL)."""
 
 from __future__ import annotations
 

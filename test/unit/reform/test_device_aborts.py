@@ -1,4 +1,4 @@
-"""A rank that waits on its device for a crashed rank is released: with stand-ins for NCCL here, and NCCL in
+"""A rank that waits on its device for a crashed rank is released: with a fake NCCL here, and the real one in
 `test/gpu`."""
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ LEAVE = signal.SIGUSR2
 
 
 class Library:
-    """Of NCCL, as upstream has it loaded."""
+    """A fake of the NCCL library, as SGLang loads it."""
 
     def __init__(self, abort: Callable[[int], int]) -> None:
         self._abort = abort
@@ -56,7 +56,7 @@ def device_group(name: str, abort: Callable[[], None]) -> Any:
     return SimpleNamespace(_get_backend=lambda device: SimpleNamespace(name=lambda: name, abort=abort))
 
 
-def test_each_communicator_is_given_up_once_though_groups_share_it() -> None:
+def test_a_communicator_shared_by_several_groups_is_aborted_once() -> None:
     given_up: list[object] = []
     one, two = (coordinator(number, lambda number: given_up.append(number) or 0) for number in (1, 2))
     nccl = device_group("nccl", lambda: given_up.append("nccl"))
@@ -74,8 +74,8 @@ def test_each_communicator_is_given_up_once_though_groups_share_it() -> None:
     assert sorted(map(str, given_up)) == ["1", "2", "2", "nccl"]
 
 
-def test_tokens_that_were_not_agreed_on_can_still_be_looked_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An all-reduce that was given up may leave anything, and the next kernels use it as an index."""
+def test_token_ids_of_an_aborted_all_reduce_are_clamped_to_the_vocabulary(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An aborted all-reduce may leave any values, and the next kernels use them as indices."""
     monkeypatch.setattr(os, "environ", told := {})
     left = [-(2**62), -1, 0, 511, 512, 2**62]
 
@@ -91,7 +91,7 @@ def test_tokens_that_were_not_agreed_on_can_still_be_looked_up(monkeypatch: pyte
     assert tokens.tolist() == [0, 0, 0, 511, 511, 511]
 
 
-def test_one_that_waits_for_its_graphs_does_not_keep_the_others_waiting() -> None:
+def test_an_abort_that_waits_for_cuda_graphs_does_not_block_other_aborts() -> None:
     graphs_gone, other = threading.Event(), threading.Event()
 
     def waits(_: int) -> int:
@@ -108,7 +108,7 @@ def test_one_that_waits_for_its_graphs_does_not_keep_the_others_waiting() -> Non
     aborts.finish(30)
 
 
-def test_an_abort_that_fails_is_told_and_no_more(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failed_abort_is_logged_and_not_raised(caplog: pytest.LogCaptureFixture) -> None:
     aborts = DeviceAborts()
     aborts.begin([Group(coordinator(1, lambda _: 5), None, None)])
     aborts.finish(30)
@@ -143,7 +143,7 @@ def stuck_or_not(stuck: bool, pipe: Any) -> None:
 
     signal.signal(LEAVE, leave)
     Rescue(LEAVE, lambda: loop, give_up)
-    os.kill(os.getpid(), signal.SIGCHLD)  # is no request to leave
+    os.kill(os.getpid(), signal.SIGCHLD)  # this signal is not a request to leave the epoch
     pipe.send("in")
     try:
         if stuck:
@@ -159,18 +159,18 @@ def stuck_or_not(stuck: bool, pipe: Any) -> None:
 
 
 @pytest.mark.parametrize("stuck", [True, False])
-def test_a_loop_that_does_not_hear_is_freed_and_only_that(stuck: bool) -> None:
+def test_communicators_are_aborted_only_if_the_loop_is_stuck(stuck: bool) -> None:
     context = warm.fork_server()
     ours, theirs = context.Pipe()
     process = context.Process(target=stuck_or_not, args=(stuck, theirs), daemon=True)
     process.start()
     try:
-        assert ours.poll(60) and ours.recv() == "in"  # the first one waits for the imports
+        assert ours.poll(60) and ours.recv() == "in"  # the first process waits for the imports
         time.sleep(0.1)
         os.kill(process.pid, LEAVE)
         if stuck:
             assert ours.poll(30) and ours.recv() == "failed"
-            os.kill(process.pid, LEAVE)  # as the supervisor does, until it has left
+            os.kill(process.pid, LEAVE)  # the supervisor also repeats the signal until the rank has left
         assert ours.poll(30)
         assert ours.recv() == (["device"] * 2 if stuck else [])
     finally:

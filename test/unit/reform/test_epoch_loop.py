@@ -14,7 +14,7 @@ STATE = []
 
 @contextmanager
 def changed():
-    """As SGLang's context of a forward pass: nothing undoes the change if an exception comes right behind it."""
+    """Like SGLang's forward pass context: nothing undoes the change if an exception is raised right after it."""
     STATE.append("changed")
     try:
         yield
@@ -31,7 +31,7 @@ def compute():
 
 @contextmanager
 def signal_before(line, loop):
-    """The signal comes before this line of all that run here. Yields how many lines are left until then."""
+    """Deliver the signal before the ``line``-th executed line. Yields the number of lines left until then."""
     left = [line]
 
     def trace(frame, event, _):
@@ -49,7 +49,7 @@ def signal_before(line, loop):
         sys.settrace(None)
 
 
-def test_signal_before_any_line_leaves_no_change():
+def test_signal_before_any_line_leaves_no_context_open():
     interrupted = 0
     for line in itertools.count(1):
         loop = EpochLoop()
@@ -63,7 +63,7 @@ def test_signal_before_any_line_leaves_no_change():
     assert interrupted > 20
 
 
-def test_signal_before_any_line_leaves_the_log_to_other_threads():
+def test_signal_before_any_line_does_not_leave_the_logging_lock_held():
     interrupted = 0
     logger, handler = logging.Logger("own"), logging.StreamHandler(io.StringIO())
     logger.addHandler(handler)
@@ -95,7 +95,7 @@ def test_result_of_an_interrupted_pass_is_not_used():
     assert results == []
 
 
-def test_error_of_a_pass_is_told():
+def test_error_of_a_forward_pass_is_returned_as_the_cause():
     def fail():
         raise RuntimeError("connection closed by peer")
 
@@ -111,7 +111,7 @@ def test_signal_outside_of_a_loop_is_ignored():
     loop.on_signal(0, None)
 
 
-def test_next_loop_is_not_asked_to_end():
+def test_signal_to_one_loop_does_not_end_the_next():
     loop = EpochLoop()
     assert loop.run(lambda: loop.forward_pass(loop.on_signal, 0, None)) == ""
     results = []

@@ -1,4 +1,4 @@
-"""Groups that form again around the ranks that live: the supervisor with light members."""
+"""Groups that re-form around their surviving ranks: the real supervisor with fake member processes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def pids(report: GroupReportMessage) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("victim", ["rank0", "rank1"])
-def test_the_other_rank_keeps_its_process(group: Group, victim: str) -> None:
+def test_the_surviving_rank_keeps_its_process(group: Group, victim: str) -> None:
     group.start()
     report = group.ready()
     survivor = next(name for name in RANKS if name != victim)
@@ -49,7 +49,7 @@ def test_the_other_rank_keeps_its_process(group: Group, victim: str) -> None:
         assert after[survivor] == before[survivor]
         assert after[victim] != before[victim] and after["detokenizer"] != before["detokenizer"]
     assert report.epoch == 4
-    # Of the epochs before, nothing is left.
+    # Nothing is left of the earlier epochs.
     eventually(lambda: all("g0e4" in name for name in group.leftovers()))
 
 
@@ -61,7 +61,7 @@ def test_both_ranks_outlive_the_detokenizer(group: Group) -> None:
     assert [pid_of(second, name) for name in RANKS] == [pid_of(first, name) for name in RANKS]
 
 
-def test_a_rank_that_does_not_leave_is_killed(group: Group) -> None:
+def test_a_rank_that_does_not_leave_its_epoch_is_replaced(group: Group) -> None:
     group.behave("rank0.serve", member_behaviors.refuse_to_leave_first_epoch)
     group.start()
     first = group.ready()
@@ -94,7 +94,7 @@ def test_a_rank_whose_loop_failed_by_itself_is_replaced(group: Group) -> None:
     assert pid_of(second, "rank1") == pid_of(first, "rank1")
 
 
-def test_a_signal_that_ends_a_loop_is_named(group: Group) -> None:
+def test_an_external_signal_that_ends_a_loop_is_named_in_the_cause(group: Group) -> None:
     group.start()
     os.kill(pid_of(group.ready(), "rank0"), signal.SIGUSR2)
     down = group.report(lambda r: r.phase == "down")
@@ -102,7 +102,7 @@ def test_a_signal_that_ends_a_loop_is_named(group: Group) -> None:
     group.ready(after=1)
 
 
-def test_after_two_failed_reforms_a_group_starts_whole_and_says_for_how_long(group: Group) -> None:
+def test_two_failed_reforms_open_the_circuit_breaker_and_all_ranks_restart(group: Group) -> None:
     group.behave("rank1.load", member_behaviors.exit_once_if_marked_bad)
     group.start()
     report = group.ready()
@@ -110,7 +110,7 @@ def test_after_two_failed_reforms_a_group_starts_whole_and_says_for_how_long(gro
         (group.run_dir / "bad").touch()
         os.kill(pid_of(report, "rank1"), signal.SIGKILL)
         report = group.ready(after=report.epoch + 1)
-    assert report.formed == "warm"  # for which they are no fault, either
+    assert report.formed == "warm"  # failed re-forms do not count against warm starts
     os.kill(pid_of(report, "rank1"), signal.SIGKILL)
     last = group.ready(after=report.epoch)
     assert not set(pids(last).values()) & set(pids(report).values())
@@ -123,7 +123,7 @@ def test_after_two_failed_reforms_a_group_starts_whole_and_says_for_how_long(gro
 
 
 @pytest.mark.parametrize("fail_fast", [False, True])
-def test_ranks_that_cannot_load_first_load_in_place(group: Group, fail_fast: bool) -> None:
+def test_ranks_that_cannot_load_before_joining_fall_back_to_loading_in_place(group: Group, fail_fast: bool) -> None:
     group.configure(reform="on", on_device=True, spare_ranks=1)
     group.behave("rank1", member_behaviors.fail_unless_loaded_in_place)
     group.start(fail_fast)
@@ -134,7 +134,7 @@ def test_ranks_that_cannot_load_first_load_in_place(group: Group, fail_fast: boo
     assert not set(pids(second).values()) & set(pids(first).values())
 
 
-def test_a_lost_epoch_without_a_dead_or_stopped_rank_replaces_all_ranks(group: Group) -> None:
+def test_a_lost_epoch_without_a_crashed_or_stopped_rank_replaces_all_ranks(group: Group) -> None:
     group.start()
     first = group.ready()
     group.kill_group(1)
@@ -167,14 +167,14 @@ def test_a_spare_replaces_the_crashed_rank(group: Group) -> None:
 
     for victim in ("rank1", "rank0", "rank1"):
         eventually(lambda: set(spares()) == set(RANKS))
-        time.sleep(0.05)  # it reports that right afterwards
+        time.sleep(0.05)  # a spare reports that it is ready right after loading
         spare = spares()[victim]
         os.kill(pid_of(report, victim), signal.SIGKILL)
         report = group.ready(after=report.epoch)
         assert pid_of(report, victim) == spare
     # The crash of a spare does not affect the epoch.
     eventually(lambda: set(spares()) == set(RANKS))
-    # Nor is one that cannot be replaced, because the machine is full.
+    # Neither does a spare that cannot be replaced because the machine is out of resources.
     limit = resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE, (first_free_file(group.process.pid), limit[1]))
     os.kill(spares()["rank0"], signal.SIGKILL)
@@ -185,7 +185,7 @@ def test_a_spare_replaces_the_crashed_rank(group: Group) -> None:
     group.pids |= set(spares().values())
 
 
-def test_a_spare_is_enough_for_an_epoch_to_begin_at_once(group: Group) -> None:
+def test_spares_begin_an_epoch_without_restart_backoff(group: Group) -> None:
     """No rank survives, as when a group's only rank crashes. The backoff before new processes would outlast the
     test."""
     group.configure(reform="on", on_device=True, spare_ranks=2, restart_backoff=1000.0, restart_backoff_max=1000.0)
@@ -217,7 +217,7 @@ def test_sigterm_also_stops_waiting_ranks(group: Group) -> None:
 
 @pytest.mark.timeout(300)
 def test_the_group_serves_again_after_any_crash(group: Group) -> None:
-    """Crashes at random moments, also while it forms again, of two at once, and stops."""
+    """Processes crash or are stopped at random moments, also during a re-form and several at once."""
     chance = random.Random(7)
     group.configure(reform="on", on_device=True, spare_ranks=1, start_timeout=20.0)
     group.start()
@@ -234,9 +234,9 @@ def test_the_group_serves_again_after_any_crash(group: Group) -> None:
             except (FileNotFoundError, ProcessLookupError):
                 continue
             if pid in pids(report).values():
-                group.kill_group(report.epoch)  # as a frontend does of one that is stopped
+                group.kill_group(report.epoch)  # as a frontend does when a member is stopped
             time.sleep(chance.choice((0.0, 0.02, 0.3)))
-        # A stopped rank of an epoch that serves is the frontend's to see.
+        # Detecting a stopped rank of a serving epoch is the frontend's job.
         deadline = time.monotonic() + 60
         while True:
             assert time.monotonic() < deadline

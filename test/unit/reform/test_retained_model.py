@@ -1,4 +1,4 @@
-"""Which ranks keep their weights, and what that does to the free memory that upstream measures."""
+"""Which ranks retain their weights across epochs, and how that affects the free memory that SGLang measures."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def reasons(args: Any) -> list[str]:
         ("pre_warm_nccl", True, "--pre-warm-nccl"),
     ],
 )
-def test_what_waits_for_a_dead_rank_past_nccl_has_to_be_off(field: str, value: Any, why: str) -> None:
+def test_features_that_block_on_a_crashed_rank_outside_nccl_must_be_off(field: str, value: Any, why: str) -> None:
     assert reasons(on_a_device()) == []
     (reason,) = reasons(on_a_device(**{field: value}))
     assert why in reason
@@ -71,7 +71,7 @@ def test_what_waits_for_a_dead_rank_past_nccl_has_to_be_off(field: str, value: A
         ),
     ],
 )
-def test_settings_with_which_a_rank_cannot_leave_are_named(
+def test_environment_variables_that_prevent_leaving_an_epoch_are_named(
     monkeypatch: pytest.MonkeyPatch, name: str, value: str
 ) -> None:
     monkeypatch.setenv(name, value)
@@ -79,13 +79,13 @@ def test_settings_with_which_a_rank_cannot_leave_are_named(
     assert name in reason
 
 
-def test_graphs_that_stay_in_the_model_are_refused_of_a_single_rank_too() -> None:
+def test_torch_compile_graphs_are_refused_even_with_a_single_rank() -> None:
     graphs = SimpleNamespace(prefill=SimpleNamespace(backend="tc_piecewise"), decode=SimpleNamespace(backend="full"))
     (reason,) = reasons(on_a_device(cuda_graph_config=graphs, tp_size=1))
     assert "torch.compile" in reason
 
 
-def test_the_pool_is_sized_as_if_kept_weights_were_still_to_be_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_pool_is_sized_as_if_retained_weights_were_not_loaded_yet(monkeypatch: pytest.MonkeyPatch) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(1024, 1024, bias=False), torch.nn.Linear(1024, 1024, bias=False))
     model[1].weight = model[0].weight
     model.register_buffer("table", torch.zeros(1024, dtype=torch.float64))
@@ -104,16 +104,16 @@ def test_the_pool_is_sized_as_if_kept_weights_were_still_to_be_loaded(monkeypatc
     assert measure() == free
     assert model_runner.load_model_with_memory_saver(is_draft_worker=False) is loaded
     assert measure() == pytest.approx(free + retained_model.size(model) / GB, rel=1e-6)
-    # Of a daemon's weights upstream has the size from the loader, and adds it when the scheduler is made.
+    # SGLang gets the size of a daemon's weights from the loader, and adds it when the scheduler is created.
     loader.preloaded_weights_bytes = retained_model.size(model)
     assert measure() == free
     loader.preloaded_weights_bytes = 0
-    kept.observe([FetchWeightsReq(ticket="", endpoints=[], timeout=1.0)])  # it will be loaded again
+    kept.observe([FetchWeightsReq(ticket="", endpoints=[], timeout=1.0)])  # the model will be reloaded
     assert measure() == free
 
 
-def test_ranks_of_which_some_kept_nothing_agree_on_what_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else their pools would be of different sizes, and they would decide differently."""
+def test_ranks_with_and_without_retained_weights_agree_on_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise their KV pools would differ in size, and their schedulers would decide differently."""
     kept = retained_model.RetainedModel.__new__(retained_model.RetainedModel)
     kept._loaded = SimpleNamespace(
         model=torch.nn.Linear(1024, 1024, bias=False), loader=SimpleNamespace(preloaded_weights_bytes=0)

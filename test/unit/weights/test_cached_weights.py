@@ -36,7 +36,7 @@ RANK = PROGRAMS / "rank_with_cached_weights.py"
 
 @contextmanager
 def process(program: Path, *arguments: str) -> Iterator[Any]:
-    """With what it prints, and its errors."""
+    """Start a program. Yields the process, its stdout and its stderr."""
     (output, stdout), (errors, stderr) = os.pipe(), os.pipe()
     with open(output) as said, open(errors) as wrong:
         started = warm.start_python(program, *arguments, stdout=stdout, stderr=stderr, imported=warm.Imported.ALL)
@@ -59,7 +59,7 @@ def daemon_at(path: Path) -> Iterator[Any]:
         yield started
 
 
-def test_a_rank_ends_with_its_daemon_at_once(tmp_path: Path) -> None:
+def test_a_rank_exits_immediately_when_its_daemon_crashes(tmp_path: Path) -> None:
     with (
         daemon_at(tmp_path / "socket") as daemon,
         process(RANK, str(tmp_path / "socket"), str(daemon.pid)) as (rank, said, errors),
@@ -72,7 +72,7 @@ def test_a_rank_ends_with_its_daemon_at_once(tmp_path: Path) -> None:
         assert f"daemon (pid {daemon.pid}) has exited" in errors.read()
 
 
-def test_a_log_that_is_held_up_does_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_logger_does_not_prevent_the_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[int] = []
     held_up = threading.Event()
     monkeypatch.setattr(os, "_exit", ended.append)
@@ -85,7 +85,7 @@ def test_a_log_that_is_held_up_does_not_keep_it(monkeypatch: pytest.MonkeyPatch)
     assert ended == [EXIT_WEIGHTS_GONE]
 
 
-def test_weights_of_a_daemon_that_cannot_be_watched_are_not_taken(tmp_path: Path) -> None:
+def test_weights_of_a_daemon_that_cannot_be_watched_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "socket"
     with pytest.raises(RuntimeError, match="no longer responds"):
         cache_daemon._exit_with(str(path), 7)
@@ -108,20 +108,20 @@ class Loader:
         raise AssertionError("upstream's watchdog looks every five seconds")
 
 
-def test_who_had_a_daemon_waits_for_it_to_be_there_again(
+def test_a_rank_that_used_a_daemon_before_waits_for_the_daemon_to_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A daemon that is started again removes its socket, loads, and only then listens."""
+    """A restarted daemon removes its socket, loads the weights, and only then listens."""
     path, mapped_once = tmp_path / "socket", tmp_path / "mapped"
     monkeypatch.setattr(cache_daemon.kv_api, "weight_cache_loader", lambda: Loader)
     for name in ("_fetch_from_cache", "_start_daemon_liveness_watchdog"):
-        monkeypatch.setattr(Loader, name, getattr(Loader, name))  # to be as before, in the end
+        monkeypatch.setattr(Loader, name, getattr(Loader, name))  # restored after the test
     monkeypatch.setattr(cache_daemon, "_exit_with", lambda path, daemon: None)
     monkeypatch.setattr(cache_daemon, "_LOG_INTERVAL_S", 600.0)  # a busy machine takes long to start the daemon
     cache_daemon.prepare(mapped_once)
     loader = Loader(path)
     device: Any = SimpleNamespace(gpu_id=0)
-    assert loader._fetch_from_cache(None, device) is None  # never had one: from disk, as upstream
+    assert loader._fetch_from_cache(None, device) is None  # no daemon so far: load from disk, as SGLang does
     loader._start_daemon_liveness_watchdog(7)
     assert mapped_once.exists()
     found: list[Any] = []
@@ -165,7 +165,7 @@ def mode(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 
 @pytest.mark.parametrize("request_", WRITERS, ids=lambda request: type(request).__name__)
-def test_what_writes_to_a_daemons_weights_is_refused(request_: Any, mode: SimpleNamespace) -> None:
+def test_requests_that_write_to_a_daemons_weights_are_refused(request_: Any, mode: SimpleNamespace) -> None:
     with pytest.raises(HTTPException, match="weight cache daemons") as refused:
         control_guards.refuse_writing(request_)
     assert refused.value.status_code == 400
@@ -175,12 +175,12 @@ def test_what_writes_to_a_daemons_weights_is_refused(request_: Any, mode: Simple
 
 @pytest.mark.parametrize("request_", READERS, ids=lambda request: type(request).__name__)
 @pytest.mark.usefixtures("mode")
-def test_what_leaves_them_as_they_are_is_not(request_: Any) -> None:
+def test_requests_that_do_not_write_to_the_weights_are_allowed(request_: Any) -> None:
     control_guards.refuse_writing(request_)
 
 
 @pytest.mark.parametrize("flag", ["enable_lmcache", "enable_flexkv", "enable_unified_cache_external_linker"])
-def test_weights_stay_where_a_cache_would_give_kv_of_the_old_ones(
+def test_weight_updates_are_refused_if_an_external_cache_would_return_stale_kv(
     flag: str, mode: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mode.weight_cache_mode = "off"
@@ -190,7 +190,7 @@ def test_weights_stay_where_a_cache_would_give_kv_of_the_old_ones(
     control_guards.refuse_writing(READERS[0])
 
 
-def test_weights_of_another_group_are_not_written_into_a_daemons(
+def test_a_weight_transfer_does_not_overwrite_a_daemons_weights(
     mode: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan: Any = SimpleNamespace(tp_size=1, pp_size=1, kevlar=SimpleNamespace(cluster_key_file=None))
@@ -201,4 +201,4 @@ def test_weights_of_another_group_are_not_written_into_a_daemons(
     monkeypatch.setattr(rank, "_report", stated.append)
     rank.fetch(FetchWeightsReq(ticket="t", endpoints=["ipc:///nowhere"], timeout=1.0))
     assert "weight cache daemon" in stated[0].reason
-    assert not stated[0].busy  # it is no better later
+    assert not stated[0].busy  # a retry would not help

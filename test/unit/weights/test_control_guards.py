@@ -128,7 +128,7 @@ def test_requests_are_refused_while_memory_is_released(monkeypatch: pytest.Monke
 
 
 def test_refused_call_does_not_block_new_requests(manager: Any) -> None:
-    """Upstream would wait until all requests have ended, with all new ones behind it."""
+    """SGLang would wait until all requests have finished, and block all new requests meanwhile."""
 
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
@@ -136,7 +136,7 @@ def test_refused_call_does_not_block_new_requests(manager: Any) -> None:
         await until(lambda: held)
         done, reason = await asyncio.wait_for(manager.end_weight_update(END), 5)
         assert not done and "call begin_weight_update first" in reason
-        await manager.resume_memory_occupation(resume())  # there is none to resume
+        await manager.resume_memory_occupation(resume())  # no memory is released
         update = UpdateWeightFromDiskReqInput(model_path="m", load_format="nonsense", abort_all_requests=True)
         assert not (await asyncio.wait_for(manager.update_weights_from_disk(update), 5))[0]
         new = Client(manager, text="b")
@@ -148,7 +148,7 @@ def test_refused_call_does_not_block_new_requests(manager: Any) -> None:
 
 
 def test_update_waits_for_requests_but_not_for_stalled_clients(manager: Any) -> None:
-    """All new requests wait behind it."""
+    """All new requests wait for the update."""
 
     async def test() -> None:
         held, lock = manager.failover.dispatcher.in_flight, manager.model_update_lock
@@ -181,7 +181,7 @@ def test_update_waits_for_requests_but_not_for_stalled_clients(manager: Any) -> 
 
 
 def test_requests_waiting_for_an_update_do_not_block_it(manager: Any) -> None:
-    """As when all groups are lost that had weights from a trainer."""
+    """This happens when all groups with weights from a trainer are lost."""
 
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
@@ -196,7 +196,7 @@ def test_requests_waiting_for_an_update_do_not_block_it(manager: Any) -> None:
 
 
 def test_pause_with_abort_also_aborts_requests_paused_in_place(manager: Any) -> None:
-    """Their groups do nothing until they are ordered to retract them, and SGLang would wait for ever."""
+    """Groups do not run these requests until they are ordered to retract them, so SGLang would wait for ever."""
 
     async def test() -> None:
         for mode in ("in_place", "abort"):
@@ -234,7 +234,7 @@ def test_invalid_logging_and_profiling_calls_are_client_errors(manager: Any) -> 
     ],
 )
 def test_memory_is_released_and_resumed_once(released: str, call: Any, left: list[str]) -> None:
-    """Whatever a trainer sends, and how often."""
+    """This holds whichever tags a trainer sends, and however often."""
     changes = UpdateLog(frozenset())
     if released:
         changes.record(release(*released.split()))
@@ -271,7 +271,7 @@ def test_begin_and_end_of_an_update_survive_a_group_crash(manager: Any) -> None:
 
 
 def test_update_without_begin_call_is_begun_and_ended_implicitly(manager: Any) -> None:
-    """As trainers send it that were made for an older SGLang, several at once."""
+    """Trainers written for an older SGLang send such updates, several at once."""
     sent: list[str] = []
     begun: list[Any] = []
 
@@ -298,7 +298,7 @@ def test_update_without_begin_call_is_begun_and_ended_implicitly(manager: Any) -
         assert await manager.update_weights_from_distributed(DISTRIBUTED) == (False, "fails")
         assert sent == ["begin_weight_update", "fails", "end_weight_update"]
         sent.clear()
-        manager.changes.record(copy.copy(begun[0]))  # by a frontend that was lost then
+        manager.changes.record(copy.copy(begun[0]))  # begun by a frontend that then crashed
         assert (await manager.update_weights_from_tensor(TENSORS))[0]
         assert sent == ["update_weights_from_tensor", "end_weight_update"]
         await manager.begin_weight_update(BEGIN)

@@ -22,7 +22,7 @@ from sglang_kevlar.weights.rolling_update import RollingUpdater
 
 
 class Two:
-    """The first frontend, which changes the weights, and another one."""
+    """Two frontends: the first runs the weight update, and the second follows."""
 
     def __init__(self, first: World) -> None:
         self.first, self.second = first, World(first.loop, KevlarArgs(worker_groups=2))
@@ -75,7 +75,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
 
 def weights_of(world: World, rid: str) -> tuple[str, str]:
-    """Those that a request began with, and those of the group that it is in."""
+    """The weights that a request began with, and the weights of its current group."""
     return world.actor.dispatcher.in_flight[rid].entry.weights, world.actor.groups.channels[
         world.attempt(rid).group
     ].lifecycle.weights

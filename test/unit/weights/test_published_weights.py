@@ -36,7 +36,7 @@ def test_marker_without_a_folder_name_is_rejected(text: str) -> None:
 
 
 class Manager:
-    """As many groups serve as ``serving`` says. An update takes a moment, and fails for ``bad`` versions."""
+    """A fake manager with ``serving`` serving groups. An update takes a moment, and fails for ``bad`` versions."""
 
     def __init__(self, groups: int, serving: int) -> None:
         self.known, self.serving = groups, serving
@@ -115,7 +115,7 @@ def test_newest_version_is_loaded_once_its_marker_exists(tmp_path: Path) -> None
         assert manager.loaded == [("1", "one by one"), ("2", "one by one")]
 
     play(manager, tmp_path, test)
-    # The next frontend finds that the groups have it.
+    # A restarted frontend finds that the groups already have this version.
     play(manager, tmp_path, lambda published: until(lambda: published.status()["weight_version"] == "2"))
     assert len(manager.loaded) == 2
 

@@ -53,7 +53,7 @@ def delta(folder: Path, number: int, old: Tensors, new: Tensors, encoding: str) 
 
 @pytest.fixture
 def versions(tmp_path: Path) -> list[Tensors]:
-    """Version 0 in `base`; in `source` 1 to 3 as deltas, 4 whole, and 5 as a delta."""
+    """Version 0 in `base`; in `source` 1 to 3 as deltas, 4 as a full checkpoint, and 5 as a delta."""
     chance = np.random.default_rng(1)
     made = [{name: chance.random((7, 5), np.float32) for name in "abc"}]
     for number in range(1, 6):

@@ -192,7 +192,7 @@ def test_requests_migrate_even_without_a_deadline(roll: Any) -> None:
 
 def test_undrainable_groups_do_not_block_the_frontend(roll: Any) -> None:
     async def script(w: World, control: Control, driver: RollingUpdater) -> None:
-        w.actor.groups.router.having = lambda weights: {}  # type: ignore[method-assign]  # nobody can take requests over
+        w.actor.groups.router.having = lambda weights: {}  # type: ignore[method-assign]  # no migration target
         driver.start(Update(), "v1", 60.0)  # type: ignore[arg-type]
         await asyncio.sleep(90)
         status = driver.status()

@@ -53,7 +53,7 @@ def test_broadcast_stays_available_until_the_ranks_have_read_it(tmp_path: Path, 
         return asyncio.create_task(groups.join(order, 2, []))
 
     async def meet(name: str) -> tuple[str | None, list[Any]]:
-        """What became of the members, and the trainer's own place."""
+        """Join from both sides. Returns the members' error, if any, and the trainer's process group."""
         joining = join(name, port := free_port())
         await asyncio.wait([joining], timeout=0.5)
         if joining.done():
@@ -93,10 +93,10 @@ def test_broadcast_stays_available_until_the_ranks_have_read_it(tmp_path: Path, 
         (members,) = recorded(paths.processes)
         torch.distributed.destroy_process_group(trainer.pop())  # as when the trainer crashes
         assert "create the process group again" in str(await send(update(TENSORS), []))
-        assert groups.has(NAME)  # the trainer may end it here, too
+        assert groups.has(NAME)  # the trainer may still ask to destroy the process group
         with contextlib.suppress(ProcessLookupError):
             select.select([os.pidfd_open(members.pid)], [], [], 20)
-        refused, trainer = await meet("another")  # it has started again, under a new name
+        refused, trainer = await meet("another")  # the trainer has restarted, under a new name
         assert refused is None and not groups.has(NAME)
         await groups.leave("another")
         assert not groups.has("another") and not recorded(paths.processes)

@@ -140,7 +140,7 @@ def test_update_that_no_group_applied_is_rolled_back():
 
 
 def test_rollback_keeps_other_updates():
-    """Changes of different kinds overlap: one may fail after the next was recorded."""
+    """Updates of different types overlap: one may fail after the next was recorded."""
     good, bad, adapter, other = disk("/good"), disk("/bad"), load("a"), load("b")
     changes = after(good, adapter, bad, other)
     content = changes.content
@@ -191,7 +191,7 @@ def test_rolling_update_keeps_the_old_and_the_new_state(tmp_path: Path) -> None:
     assert changes.replay(old=True) == [first, adapter] and changes.replay() == [second, adapter]
     assert changes.content != old
 
-    # Until a group has taken it, it was never sent, for a frontend that takes over; but one may have it.
+    # Until a group has loaded the update, a restarted frontend treats it as unsent, though a group may have it.
     changes.sent_to("0")
     after_a_crash = UpdateLog(frozenset(), str(tmp_path / "changes"))
     assert after_a_crash.replay() == [first, adapter] and after_a_crash.content == old
@@ -214,7 +214,7 @@ def test_rolling_update_keeps_the_old_and_the_new_state(tmp_path: Path) -> None:
 
 
 def test_group_serves_even_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An error here would end the frontend, and with it all streams."""
+    """An error here would crash the frontend, and with it all streams."""
     changes = UpdateLog(frozenset(), str(tmp_path / "changes"))
     changes.channels = groups = {group: SimpleNamespace(remote=False, lifecycle=lifecycle(group)) for group in (0, 1)}
 
@@ -301,7 +301,7 @@ def test_corpora_are_persisted_up_to_a_limit(tmp_path: Path, monkeypatch: pytest
 
 
 def test_weights_whose_files_are_gone_are_copied_from_a_group(tmp_path: Path) -> None:
-    """Trainers delete what all groups have loaded."""
+    """Trainers delete a checkpoint once all groups have loaded it."""
     published = tmp_path / "weight_v000001"
     published.mkdir()
     changes = UpdateLog(frozenset(), str(tmp_path / "changes"))

@@ -35,7 +35,7 @@ from sglang_kevlar.weights.rank.transfer import RankWeights  # noqa: E402
 
 
 class Model(torch.nn.Module):
-    """Tied, transposed, packed, in a list, of several types, and with a scale that is a number."""
+    """Has tied, transposed and packed tensors, a list of tensors, several dtypes, and a scale that is a float."""
 
     def __init__(self, seed: int, rows: int = 300, scale: float = 1.0) -> None:
         super().__init__()
@@ -99,7 +99,7 @@ def serve(endpoint: str, seed: int, how: str, key: keys.ClusterKey | None, pipe:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Any]:
-    """Starts a source, and gives its endpoint."""
+    """A function that starts a source process and returns its endpoint."""
     context = warm.fork_server()
     processes = []
 
@@ -109,7 +109,7 @@ def start(tmp_path: Path) -> Iterator[Any]:
         process = context.Process(target=serve, args=(where, seed, how, key, theirs), daemon=True)
         process.start()
         processes.append(process)
-        assert ours.poll(60)  # the first one waits for the imports
+        assert ours.poll(60)  # the first process waits for the imports
         return str(ours.recv())
 
     yield begin
@@ -134,7 +134,7 @@ def test_all_weights_are_copied_in_place(start: Any) -> None:
     model, wanted = Model(2), Model(1)
     before = [value.data_ptr() for value in values(model)]
     assert not same(model, wanted)
-    # The tied tensor travels once.
+    # The tied tensor is sent once.
     assert fetch(start(), model) == sum(v.nbytes for v in values(wanted)) - wanted.head.weight.nbytes
     assert same(model, wanted) and [value.data_ptr() for value in values(model)] == before
 
@@ -202,14 +202,14 @@ def test_uncopyable_tensor_is_refused_by_name() -> None:
 
 def test_send_without_a_connection_does_not_block() -> None:
     target = WeightTarget(WeightMemory({"target": Model(2)}), Network(None), "", "ticket", 1.0)
-    with zmq.Context() as context, context.socket(zmq.DEALER) as target._socket:  # of no connection
+    with zmq.Context() as context, context.socket(zmq.DEALER) as target._socket:  # never connected
         with pytest.raises(TransferError, match="no connection"):
             target._say(TakenMessage())
 
 
 @pytest.mark.parametrize(("session", "released"), [(object(), set()), (None, {"weights"})])
-def test_a_group_that_starts_waits_while_an_operator_has_the_weights(session: Any, released: set[str]) -> None:
-    """It would otherwise start again and again, until the update is over or the memory is there again."""
+def test_the_source_reports_busy_during_an_update_or_a_memory_release(session: Any, released: set[str]) -> None:
+    """Otherwise the starting group would restart in a loop until the update ends or the memory is resumed."""
     updater = SimpleNamespace(_session=session, offload_tags=released)
     scheduler: Any = SimpleNamespace(weight_updater=updater, flush_cache=None)
     weights = RankWeights(scheduler, plan=None, paths=None, group=0, epoch=1, rank=0)  # type: ignore[arg-type]
@@ -218,10 +218,10 @@ def test_a_group_that_starts_waits_while_an_operator_has_the_weights(session: An
     assert failed.value.busy
 
 
-def test_a_full_disk_ends_no_rank_that_others_ask_for_its_weights(tmp_path: Path) -> None:
+def test_a_full_disk_does_not_crash_a_rank_that_is_asked_for_its_weights(tmp_path: Path) -> None:
     disk, paths = tmp_path / "full", SimpleNamespace(weights=lambda *at: f"{disk}/weights")
     plan: Any = SimpleNamespace(tp_size=1, pp_size=1)
-    updater = SimpleNamespace(_session=object(), offload_tags=set())  # so it has no weights to serve, and reports that
+    updater = SimpleNamespace(_session=object(), offload_tags=set())  # during an update, the rank reports busy
     scheduler: Any = SimpleNamespace(weight_updater=updater, flush_cache=None)
     weights = RankWeights(scheduler, plan, paths, group=0, epoch=1, rank=0)  # type: ignore[arg-type]
     weights.serve(ServeWeightsReq(ticket="first"))

@@ -24,13 +24,13 @@ from sglang_kevlar.weights.peer_copy import REPLY_GRACE_S, WeightTransfers
 from sglang_kevlar.weights.update_log import UpdateLog
 
 TIMEOUT = 60.0
-#: seconds that a group of the world takes for its part
+#: seconds that a fake group takes to fetch the weights
 WORK = 1.0
 Result = tuple[str, str | None]
 
 
 class World:
-    """Groups that hand weights over as ranks would; what a group has is a name."""
+    """Fake groups that transfer weights as ranks would. A group's weights are represented by a name."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self.loop = loop
@@ -111,7 +111,7 @@ class World:
         self.transfers.group_lost((group, channel.epoch))
 
     def update(self) -> str:
-        """Of tensors, to all that serve."""
+        """Apply an update from tensors to all serving groups."""
         request = UpdateWeightsFromTensorReqInput(serialized_named_tensors=[])
         self.changes.record(request)
         for group, channel in self.channels.items():
@@ -123,7 +123,7 @@ class World:
         return asyncio.ensure_future(self.transfers.bring(self.channels[group]))
 
     def at(self, kind: type, action: Callable[[], object], times: int = 1) -> None:
-        """In the middle of the work of a group that was asked for this."""
+        """Run ``action`` in the middle of a group's work on a request of type ``kind``."""
         left = [None] * times
 
         def hook(_: int, request: Any) -> None:

@@ -1,4 +1,4 @@
-"""A rank that starts has its weights from a rank in another process, or from files: always the right ones."""
+"""A starting rank gets the correct weights, either from a rank in another process or from files."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ PLAN = SimpleNamespace(
 
 
 class Model(torch.nn.Module):
-    """With a table that each model makes for itself, and that SGLang replaces by a longer one later."""
+    """Has a table that each model computes for itself, and that SGLang later replaces by a longer one."""
 
     def __init__(self, value: float = 0.0) -> None:
         super().__init__()
@@ -84,7 +84,7 @@ def others(tmp_path: Path) -> Iterator[Any]:
         process = context.Process(target=serve, args=(Paths(str(tmp_path)), group, how, value, theirs), daemon=True)
         process.start()
         processes.append(process)
-        assert ours.poll(60)  # the first one waits for the imports
+        assert ours.poll(60)  # the first process waits for the imports
 
     yield start
     for process in processes:
@@ -112,7 +112,7 @@ class Files:
 
 @pytest.fixture
 def files(monkeypatch: pytest.MonkeyPatch) -> Files:
-    # Ranks replace this function for a moment. Two that do so in one process do not put it back.
+    # Ranks patch this function temporarily. Two ranks that do so in one process do not restore it.
     monkeypatch.setattr(at_start.upstream, "initialize_dummy_weights", at_start.upstream.initialize_dummy_weights)
     return Files(monkeypatch)
 
@@ -132,7 +132,7 @@ def load(tmp_path: Path, disk_load_seconds: float | None = 60.0, files_first: bo
     return value, start.origin()
 
 
-def test_of_a_rank_that_dies_in_the_middle_nothing_is_left(
+def test_a_partial_copy_from_a_crashed_donor_is_discarded(
     tmp_path: Path,
     others: Any,
     files: Files,
@@ -150,13 +150,13 @@ def test_of_a_rank_that_dies_in_the_middle_nothing_is_left(
         assert load(tmp_path) == (5.0, "files") and files.reads == 1
     (said,) = caplog.messages
     assert "worker group 0: the connection was lost" in said
-    # Its socket file exists but has no listener, which fails immediately.
+    # The donor's socket file exists but has no listener, so the attempt fails immediately.
     monkeypatch.setattr(at_start, "_REPLY_TIMEOUT_S", 60.0)
     began = time.monotonic()
     assert load(tmp_path) == (5.0, "files") and time.monotonic() - began < 30
 
 
-def test_what_is_slower_than_the_files_is_given_up(
+def test_a_transfer_slower_than_loading_from_files_is_abandoned(
     tmp_path: Path, others: Any, files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     others(0, "slower")
@@ -164,7 +164,7 @@ def test_what_is_slower_than_the_files_is_given_up(
     assert "worker group 0: it would take" in caplog.text
 
 
-def test_fast_files_are_read_and_only_if_they_are_gone_a_rank_is_asked(
+def test_fast_files_are_preferred_and_a_donor_is_used_if_they_are_missing(
     tmp_path: Path, others: Any, files: Files
 ) -> None:
     others(1)
@@ -177,7 +177,7 @@ def test_fast_files_are_read_and_only_if_they_are_gone_a_rank_is_asked(
         load(tmp_path)
 
 
-def test_two_ranks_that_start_are_served_one_after_the_other(tmp_path: Path, others: Any, files: Files) -> None:
+def test_two_starting_ranks_both_get_weights_from_one_donor(tmp_path: Path, others: Any, files: Files) -> None:
     others(0, "slow")
     paths = Paths(str(tmp_path))
     Path(paths.disk_load_seconds(0)).write_text("60.0")
@@ -192,7 +192,7 @@ def test_two_ranks_that_start_are_served_one_after_the_other(tmp_path: Path, oth
         assert list(pool.map(take, starts)) == [(1.0, "group 0")] * 2
 
 
-def test_models_that_differ_beside_their_weights_are_told_apart() -> None:
+def test_models_that_differ_in_more_than_weight_values_have_different_layouts() -> None:
     def layout(model: Model) -> Any:
         return LoadedWeights(model).memory().layout
 
@@ -217,7 +217,7 @@ def test_weights_that_were_replaced_later_are_not_offered() -> None:
         loaded.memory()
 
 
-def test_quantized_weights_are_copied_only_where_they_are_all_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_quantization_load_format_or_eplb_prevents_the_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     off = SimpleNamespace(moe=SimpleNamespace(enable_eplb=False), is_startup_weight_load_overlap=False)
     monkeypatch.setattr(at_start, "get_exec", lambda: off)
     monkeypatch.setattr(at_start, "get_model", lambda: off)
@@ -236,7 +236,7 @@ def test_quantized_weights_are_copied_only_where_they_are_all_there_is(monkeypat
     assert "eplb" in str(reason(None))
 
 
-def test_weights_of_the_cache_daemon_are_told_apart_from_those_of_files(
+def test_the_origin_distinguishes_the_weight_cache_daemon_from_files(
     tmp_path: Path, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(at_start, "_why_not", lambda **_: "another loader")

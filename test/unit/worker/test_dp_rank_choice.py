@@ -9,18 +9,18 @@ from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.core.prefix_index import BLOCK, block_hashes
 
 
-def test_requests_of_one_moment_are_spread():
+def test_simultaneous_requests_are_spread_over_the_dp_ranks():
     choice = DpRankChoice(4, KevlarArgs())
     assert sorted(choice.choose(10) for _ in range(8)) == [0, 0, 1, 1, 2, 2, 3, 3]
 
 
-def test_the_least_busy_part_gets_the_next():
+def test_the_least_loaded_dp_rank_gets_the_next_request():
     choice = DpRankChoice(3, KevlarArgs())
     choice.observe([DpRankLoad(0, 1.0, 5, 100), DpRankLoad(1, 1.0, 2, 900), DpRankLoad(2, 1.0, 2, 800)])
     assert [choice.choose(50) for _ in range(3)] == [2, 1, 2]
 
 
-def test_what_was_given_since_a_part_spoke_counts_until_it_speaks_again():
+def test_routed_requests_count_as_load_until_the_ranks_next_load_report():
     choice = DpRankChoice(2, KevlarArgs())
     said = [DpRankLoad(0, 1.0, 0, 0), DpRankLoad(1, 1.0, 1, 0)]
     choice.observe(said)
@@ -31,7 +31,7 @@ def test_what_was_given_since_a_part_spoke_counts_until_it_speaks_again():
     assert choice.choose(0) == 0
 
 
-def test_a_client_may_ask_for_one():
+def test_a_client_may_choose_any_existing_dp_rank():
     choice = DpRankChoice(2, KevlarArgs())
     assert [choice.choose(10, 1) for _ in range(3)] == [1, 1, 1]
     assert [choice.choose(10) for _ in range(3)] == [0, 0, 0]
@@ -40,7 +40,7 @@ def test_a_client_may_ask_for_one():
             choice.choose(10, wrong)
 
 
-def test_a_prompt_goes_where_its_beginning_was_computed():
+def test_a_prompt_is_routed_to_the_dp_rank_that_has_its_prefix():
     choice = DpRankChoice(2, KevlarArgs())
     first, second = (block_hashes([*range(start, start + 3 * BLOCK)]) for start in (0, 1000))
     assert [choice.choose(10, blocks=first), choice.choose(10, blocks=second)] == [0, 1]
@@ -48,7 +48,7 @@ def test_a_prompt_goes_where_its_beginning_was_computed():
     assert choice.choose(10, blocks=second) == 1
 
 
-def test_not_if_that_part_is_much_busier():
+def test_prefix_affinity_is_ignored_if_the_dp_rank_is_much_busier():
     choice = DpRankChoice(2, KevlarArgs())
     prompt = block_hashes([*range(BLOCK)])
     given = [choice.choose(10, blocks=prompt) for _ in range(20)]

@@ -47,7 +47,7 @@ class Worker:
     def __init__(self, delayed: bool) -> None:
         self.delayed = delayed
         self.model_runner = SimpleNamespace(sampler=Sampler())
-        #: the tokens as penalties count them, right behind the sampler
+        #: the tokens as the penalizers count them, right after the sampler
         self.counted: list[int] = []
 
     def forward_batch_generation(self, batch: Any) -> Any:
@@ -126,7 +126,7 @@ def test_a_request_aborted_during_forced_decode_finishes_with_all_delivered_toke
     stream([req])
     forced.check(SimpleNamespace(reqs=[req]))  # type: ignore[arg-type]
     assert sent == [(6,)]
-    # Its client has all of it: from here on nothing is replaced or hidden.
+    # The client has all these tokens: from here on, no token is replaced or hidden.
     stream([req])
     assert sent == [(6,), (6,)]
 
@@ -137,7 +137,7 @@ def stream(reqs: list[FakeReq]) -> None:
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, ...]]:
-    """The lengths of the outputs of the requests of which something was sent, by step."""
+    """For each step, the output lengths of the requests whose output was sent."""
     seen: list[tuple[int, ...]] = []
     monkeypatch.setattr(
         SchedulerOutputStreamer,

@@ -47,7 +47,7 @@ def test_a_profile_by_stage_without_num_steps_is_rejected(scheduler: Any) -> Non
     assert start(scheduler, "fine", profile_by_stage=True, num_steps=1) == "started"
 
 
-def test_a_profile_that_fails_ends_and_another_one_can_start(scheduler: Any) -> None:
+def test_a_failed_profile_is_stopped_and_another_one_can_start(scheduler: Any) -> None:
     for _ in range(2):
         assert start(scheduler, "not writable") == "started"
         for _ in range(3):

@@ -77,7 +77,7 @@ def test_a_failed_model_change_is_reported_and_crashes_the_scheduler(monkeypatch
     assert spoiled(answer.message), "the frontend lets the group go on"
 
 
-def test_memory_is_neither_released_beside_requests_nor_resumed_before_its_release() -> None:
+def test_memory_release_with_running_requests_and_resume_without_release_are_refused() -> None:
     """SGLang's scheduler crashes in both cases, although it has changed nothing."""
     scheduler = FakeScheduler(None)
     assert scheduler.take(ReleaseMemoryOccupationReqInput()) == "taken"
@@ -87,7 +87,7 @@ def test_memory_is_neither_released_beside_requests_nor_resumed_before_its_relea
     assert "kv_cache" in scheduler.take(ResumeMemoryOccupationReqInput()).message
 
 
-def test_tensors_that_cannot_be_read_are_refused_however_often_they_come() -> None:
+def test_unreadable_tensors_are_refused_repeatedly_without_a_crash() -> None:
     class Worker:
         def deserialize_own_rank(self, serialized_named_tensors: list[bytes]) -> Any:
             return pickle.loads(serialized_named_tensors[0])
@@ -116,7 +116,7 @@ def test_with_several_ranks_only_deterministic_errors_are_caught() -> None:
 
 
 def test_many_bad_requests_in_a_row_do_not_crash_the_scheduler() -> None:
-    """As those of one call, whose prompts all have the same mistake."""
+    """For example, the prompts of one batch request may all have the same mistake."""
     scheduler = FakeScheduler(None)
     take_in = scheduler._take_in
 

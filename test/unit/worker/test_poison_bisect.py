@@ -38,7 +38,7 @@ def made_of(message: Any, output: int = 0) -> Req:
 
 
 class Scheduler:
-    """Computes a token for each request in each step, and raises an exception as ``fault`` says."""
+    """Computes a token for each request in each step, and raises if ``fault`` is true for a running request."""
 
     def __init__(self, fault: Callable[[Req], bool]) -> None:
         self.fault = fault
@@ -108,7 +108,7 @@ def search(scheduler: Scheduler, *requests: Req) -> list[Any]:
     return scheduler.sent
 
 
-def test_an_exception_comes_from_one_request_or_from_a_batch() -> None:
+def test_the_suspects_are_the_request_or_the_batch_in_the_traceback() -> None:
     one, other = made_of(tokenized("one", [1])), made_of(tokenized("other", [1]))
     assert suspects_of(error_in(check, one)) == [one]
     assert suspects_of(error_in(compute, batch_of(one, other))) == [one, other]
@@ -139,7 +139,7 @@ def test_no_request_is_blamed_if_all_pass() -> None:
     assert scheduler.tried == ["a b", "c", "a b harmless a", "c harmless c"]
 
 
-def test_a_fault_may_show_only_beside_another_request() -> None:
+def test_a_poison_request_that_fails_only_in_a_batch_is_found() -> None:
     scheduler = Scheduler(lambda req: req.rid == "bad" and len(scheduler.running) > 1)
     (abort,) = search(scheduler, made_of(tokenized("bad", [1])), made_of(tokenized("a", [1])))
     assert abort.rid == "bad"

@@ -34,7 +34,7 @@ def test_the_oom_killer_prefers_a_warm_standby_to_serving_ranks(tmp_path: Path) 
     assert said == ["1000", "{'status': 'waits', 'epoch': 2}", "1000"] and after == before, done.stderr[-3000:]
 
 
-def test_every_kv_cache_publishes_at_a_port_of_its_own() -> None:
+def test_every_kv_cache_publishes_its_events_on_its_own_port() -> None:
     both = [replicas.port_offset(2, part, group) for group in range(3) for part in range(2)]
     assert both == list(range(6))
     upstream = kv_events.select_kv_publisher_dp_rank

@@ -88,7 +88,7 @@ def expected(batch: Batch) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_replay_is_bit_for_bit_what_counting_step_by_step_gives(seed: int) -> None:
+def test_replayed_penalties_are_bitwise_equal_to_step_by_step_counting(seed: int) -> None:
     generator = random.Random(seed)
     outputs = [[generator.randrange(VOCAB) for _ in range(generator.choice([0, 1, 8, 200]))] for _ in range(7)]
     batch = batch_of(outputs)
@@ -98,7 +98,7 @@ def test_replay_is_bit_for_bit_what_counting_step_by_step_gives(seed: int) -> No
     assert torch.equal(applied(orch, len(outputs)), expected(batch))
 
 
-def test_a_batch_that_goes_straight_to_decode_leaves_its_last_token_to_that_step() -> None:
+def test_a_prebuilt_batch_leaves_its_last_token_for_the_decode_step_to_count() -> None:
     batch = batch_of([[5, 6, 6], [7], [8, 9], []], ForwardMode.PREBUILT)
     orch = orchestrator(batch)
     penalties.fix_order(orch)
@@ -135,7 +135,7 @@ def test_mixed_batch_counts_only_its_decoding_requests() -> None:
     assert torch.equal(applied(orch, 4), expected(batch))
 
 
-def test_without_overlap_upstream_counts() -> None:
+def test_without_overlap_sglang_counts_the_tokens_itself() -> None:
     batch = batch_of([[5]], ForwardMode.DECODE)
     orch = orchestrator(batch)
     before = applied(orch, 1)

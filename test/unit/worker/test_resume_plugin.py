@@ -1,4 +1,4 @@
-"""Our hooks in SGLang: on only where asked for, and never silently missing."""
+"""Our hooks in SGLang are applied only when enabled, and are never silently missing."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(importlib.util.find_spec("sglang") is None, reas
 
 
 def run(*steps: str, enabled: bool = True) -> str:
-    """Output of these steps in a process of its own: hooks cannot be taken back."""
+    """Run these steps in a new process, because hooks cannot be removed. Returns the output."""
     env = os.environ | {"SGLANG_KEVLAR": "1" if enabled else "0"}
     done = warm.python(PROGRAMS / "upstream_steps.py", "install_shim", "import_plugin", *steps, env=env)
     assert done.returncode == 0, done.stderr[-3000:]
@@ -27,7 +27,7 @@ def test_hooks_are_applied_and_verified() -> None:
     assert out.count("True") > 1 and "False" not in out
 
 
-def test_stock_processes_are_left_alone() -> None:
+def test_hooks_are_not_applied_when_the_plugin_is_disabled() -> None:
     out = run("load_plugins", "print_applied_hooks", enabled=False)
     assert "False" in out and "True" not in out
 

@@ -69,7 +69,7 @@ class FakeReq(TextRequest):
 
 
 class Grammar:
-    """Accepts rising tokens."""
+    """Accepts tokens in ascending order."""
 
     def __init__(self) -> None:
         self.accepted: list[int] = []
@@ -105,7 +105,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def arrive(scheduler: Any, monkeypatch: pytest.MonkeyPatch, req: FakeReq, resume: ResumeState, **changes: Any) -> None:
-    """A ResumedGenerateReqInput from the wire, of which SGLang's handler makes ``req``."""
+    """Deliver a ResumedGenerateReqInput, from which SGLang's handler creates ``req``."""
 
     def handle(self: Any, recv_req: Any) -> None:
         queue = self.grammar_manager.grammar_queue
@@ -118,7 +118,7 @@ def arrive(scheduler: Any, monkeypatch: pytest.MonkeyPatch, req: FakeReq, resume
     scheduler.handle_resumed_request(ResumedGenerateReqInput(rid=req.rid, resume=resume, **(fields | changes)))
 
 
-def test_resumed_requests_go_first_in_the_order_they_came(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_requests_are_queued_first_in_arrival_order(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     scheduler._add_request_to_queue(FakeReq("new1"))
     arrive(scheduler, monkeypatch, FakeReq("old1"), ResumeState(output_ids=array("q", [5])))
     scheduler._add_request_to_queue(FakeReq("new2"))
@@ -150,7 +150,9 @@ def test_resume_waits_for_the_grammar(scheduler: Any, monkeypatch: pytest.Monkey
     assert [queued.rid for queued in scheduler.waiting_queue] == ["r", "other"]
 
 
-def test_aborted_while_its_grammar_compiled(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_aborted_during_grammar_compilation_is_not_resumed(
+    scheduler: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     req = FakeReq("r", grammar="compiling")
     arrive(scheduler, monkeypatch, req, ResumeState(output_ids=array("q", [5, 7])))
     req.grammar, req.to_finish = None, "Aborted by AbortReq."
@@ -159,7 +161,7 @@ def test_aborted_while_its_grammar_compiled(scheduler: Any, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("output_ids", [[], [100], [-1], list(range(10)), [9, 3]])
-def test_a_bad_resume_aborts_that_request_by_name(
+def test_an_invalid_resume_state_aborts_the_request_with_its_id(
     scheduler: Any, monkeypatch: pytest.MonkeyPatch, output_ids: list[int]
 ) -> None:
     arrive(scheduler, monkeypatch, FakeReq("bad~7", grammar=Grammar()), ResumeState(output_ids=array("q", output_ids)))
@@ -191,13 +193,13 @@ def batch(requests: int, extend_tokens: int = 0) -> Any:
     return SimpleNamespace(
         forward_mode=SimpleNamespace(is_extend=lambda: extend_tokens > 0),
         reqs=[SimpleNamespace(rid=f"r{i}") for i in range(requests)],
-        # left over from its life as a prefill batch when it decodes
+        # a decode batch keeps this value from its prefill
         extend_num_tokens=extend_tokens or 999,
     )
 
 
-def test_a_request_is_announced_before_it_runs_for_the_first_time(scheduler: Any, beats: Beats) -> None:
-    """What kills a group must have been named before; a request that only waits is not named."""
+def test_a_request_is_reported_as_started_once_at_its_first_batch(scheduler: Any, beats: Beats) -> None:
+    """A request that crashes a group must have been reported before. A request that only waits is not reported."""
     resumed = SimpleNamespace(rid="b", kevlar_resumed_context=30, prefix_indices=range(12), prefix_len=12)
     prefill = batch(0, extend_tokens=4)
     prefill.reqs = [SimpleNamespace(rid="a"), resumed]
@@ -206,7 +208,7 @@ def test_a_request_is_announced_before_it_runs_for_the_first_time(scheduler: Any
     assert [(report.rid, report.recomputed_tokens) for report in scheduler.sent] == [("a", 0), ("b", 18)]
 
 
-def test_heartbeat_states_the_tokens_that_may_be_waited_for(scheduler: Any, beats: Beats) -> None:
+def test_heartbeat_reports_the_tokens_of_the_batches_in_flight(scheduler: Any, beats: Beats) -> None:
     scheduler.run_batch(batch(2, extend_tokens=4000))
     # With overlap this step waits for the result of the prefill.
     scheduler.run_batch(batch(2))
@@ -223,7 +225,7 @@ class Over(BaseException):
 def test_kv_is_exported_after_the_forward_pass_completes_and_not_if_the_epoch_ends(
     scheduler: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a device the pass may still wait for another rank, and one that is given up leaves anything behind."""
+    """On a device the forward pass may still wait for another rank, and an aborted pass leaves garbage in the KV."""
     order: list[str] = []
     exporter = SimpleNamespace(before_result=lambda _: order.append("copied"), after_result=lambda _: None)
     auditor = SimpleNamespace(before_result=lambda _: order.append("audited"))
@@ -257,7 +259,7 @@ def test_a_result_without_an_event_is_waited_for_on_a_device(
     assert order == ["done"] * waits
 
 
-def test_heartbeat_of_control_requests_and_pauses(scheduler: Any, beats: Beats) -> None:
+def test_heartbeat_reports_control_requests_and_is_idle_during_a_pause(scheduler: Any, beats: Beats) -> None:
     scheduler.run_batch(batch(2))
     scheduler.process_input_requests([])
     scheduler.process_input_requests([FlushCacheReqInput()])
@@ -265,7 +267,7 @@ def test_heartbeat_of_control_requests_and_pauses(scheduler: Any, beats: Beats) 
     assert beats.seen == [2, "control", 2, "idle"]
 
 
-def test_without_heartbeat(scheduler: Any, beats: Beats, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_scheduler_runs_without_a_heartbeat(scheduler: Any, beats: Beats, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KevlarScheduler, "heartbeat", scheduler_module._NoHeartbeat())
     scheduler.run_batch(batch(2))
     scheduler.process_input_requests([FlushCacheReqInput()])

@@ -49,12 +49,12 @@ def test_a_resumed_request_survives_encoding_and_decoding(pickled: bool) -> None
     assert received.resume == resume
     for name in original.__struct_fields__:
         assert getattr(received, name) == getattr(original, name), name
-    # A fresh request still arrives as what it is.
+    # A new request keeps its original type.
     again = io_struct.msgpack_decode(io_struct.msgpack_encode(original))
     assert type(again) is io_struct.TokenizedGenerateReqInput
 
 
-def test_the_journalled_request_stays_as_it_is() -> None:
+def test_resuming_does_not_modify_the_journalled_request() -> None:
     original = tokenized()
     before = io_struct.msgpack_encode(original)
     resumed = as_resumed(original, ResumeState(output_ids=array("q", [1])))

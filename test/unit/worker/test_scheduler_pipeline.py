@@ -32,12 +32,12 @@ def decode(requests: int) -> Any:
 @pytest.mark.parametrize(
     ("later", "seen"),
     [
-        # With a microbatch in flight, what follows the wait for requests is work again.
+        # With a microbatch in flight, the heartbeat reports work again after the wait for requests.
         (True, ["wait", "wait", 3, "wait", 3, "wait", "idle", "wait"]),
         (False, [3, "idle"]),
     ],
 )
-def test_a_later_stage_waits_for_the_one_before(monkeypatch: pytest.MonkeyPatch, later: bool, seen: list[Any]) -> None:
+def test_only_a_later_stage_reports_a_wait_phase(monkeypatch: pytest.MonkeyPatch, later: bool, seen: list[Any]) -> None:
     for name in ("process_input_requests", "_pp_recv_proxy_tensors", "run_batch", "on_idle"):
         monkeypatch.setattr(Scheduler, name, lambda self, *_: None)
     monkeypatch.setattr(Scheduler, "ingest_requests", lambda self: self.process_input_requests([]) or [])

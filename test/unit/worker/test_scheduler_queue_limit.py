@@ -64,7 +64,7 @@ def test_the_queue_limit_rejects_only_new_requests(scheduler: Any) -> None:
     assert not scheduler._abort_on_queued_limit(request("a stream that has begun", retracted=True))
 
 
-def test_a_higher_priority_takes_the_place_of_new_requests_only(scheduler: Any) -> None:
+def test_a_higher_priority_request_displaces_only_new_requests(scheduler: Any) -> None:
     begun, waits = request(moved("begun")), request("waits")
     scheduler.waiting_queue = queue_of(begun, waits)
     assert not scheduler._abort_on_queued_limit(request("urgent", priority=9))

@@ -27,7 +27,7 @@ from sglang_kevlar.worker.streamed_text import TextDetokenizer  # noqa: E402
 
 WORDS = [*"🥹。!\né\ufffd", "你好", "👩\u200d🚀", "今天天气", "日本語", " the", " Say", " isn't", "    ", "u\u0308"]
 KINDS = ("byte-level", "Llama 2", "Gemma", "T5")
-#: Random responses for each test. Without our classes, each test but those of T5 finds a wrong one among so many.
+#: Random responses for each test. Without our classes, this many expose a wrong one in each test but those of T5.
 ANSWERS = 150
 
 
@@ -40,7 +40,7 @@ def tokenizers(models: Any) -> dict[str, Any]:
 
 @pytest.fixture(scope="module", autouse=True)
 def stops_as_in_a_rank() -> Iterator[None]:
-    """The hook of `upstream.plugin`, which is only in processes of ours."""
+    """Install the hook of `upstream.plugin`, which is otherwise applied only in our own processes."""
     publish(ServerArgs(model_path="none", device="cpu"), role="tokenizer")  # SGLang's detokenizer reads settings
     original = Req.check_match_stop_str_prefix
     with pytest.MonkeyPatch.context() as patch:
@@ -49,13 +49,13 @@ def stops_as_in_a_rank() -> Iterator[None]:
 
 
 def tokens_of(tokenizer: Any, text: str) -> list[int]:
-    """Without the unknown token, which has no text, and the end-of-sequence token."""
+    """The text's tokens, without the unknown token (which has no text) and the end-of-sequence token."""
     tokens: list[int] = tokenizer(text, add_special_tokens=False).input_ids
     return [token for token in tokens if token > 2]
 
 
 def random_text(chance: random.Random) -> str:
-    """Some of its characters are any that there are."""
+    """A random text in which some characters are arbitrary code points."""
     return "".join(
         chance.choice(WORDS) if chance.random() < 0.9 else chr(chance.choice([chance.randrange(0xD800), 0x1F600]))
         for _ in range(chance.randrange(1, 30))
@@ -69,14 +69,14 @@ def random_journey(chance: random.Random, length: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_text_is_that_of_all_tokens(tokenizers: dict[str, Any], kind: str) -> None:
+def test_streamed_text_equals_the_decoding_of_all_tokens(tokenizers: dict[str, Any], kind: str) -> None:
     tokenizer = tokenizers[kind]
     prompt = tokens_of(tokenizer, "Say: ")
     for seed in range(ANSWERS):
         chance = random.Random(seed)
         answer = tokens_of(tokenizer, "a" + random_text(chance))
         if chance.random() < 0.5:
-            # It may end within a character: its length is counted in tokens.
+            # A response may end within a character, because its length is counted in tokens.
             answer = answer[: chance.randrange(len(answer)) + 1]
         journey = random_journey(chance, len(answer))
         got = client_text(TextDetokenizer, tokenizer, prompt, answer, **journey)
