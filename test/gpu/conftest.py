@@ -1,4 +1,4 @@
-"""What runs only on GPUs: `./scripts/test test/gpu -m gpu`. Without them each test is skipped, for a named reason."""
+"""Tests that need GPUs: `./scripts/test test/gpu -m gpu`. Without GPUs each test is skipped, with the reason."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ HERE = Path(__file__).parent
 
 
 def missing(devices: int) -> str | None:
-    """Why a test with so many devices cannot run."""
+    """Why a test that needs this many devices cannot run, or None."""
     import torch
 
     if not torch.backends.cuda.is_built():
         return "the installed PyTorch is made without CUDA"
-    if (found := torch.cuda.device_count()) < devices:  # by the driver's library: it does not begin to use the driver
+    if (found := torch.cuda.device_count()) < devices:  # asks NVML, so it does not initialize CUDA
         return f"needs {devices} CUDA device(s), and there is {found or 'none'}"
     if importlib.util.find_spec("sgl_kernel") is None:
         return "SGLang's CUDA kernels (sgl_kernel) are not installed"
@@ -40,8 +40,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture
 def two_ranks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Flags of a group of two ranks: on two devices, or on the only one. There NCCL takes them for two hosts, so that
-    its kernels wait for each other as ever, and what they say goes through sockets."""
+    """Flags for a group of two ranks, on two devices if there are two. On a single device NCCL treats the ranks as two
+    hosts, so its kernels still wait for each other, and their data goes through sockets."""
     import torch
 
     if torch.cuda.device_count() > 1:

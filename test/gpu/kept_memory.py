@@ -1,6 +1,6 @@
-"""A process is killed while it writes to memory of the GPU. The next one finds what the GPU had written by then.
+"""A process is killed while it writes to GPU memory. The next process finds what the GPU had written by then.
 
-This process keeps the memory, and uses neither the GPU nor memory on it. It prints what was found, as JSON.
+This process holds the memory's descriptors, and uses neither the GPU nor its memory. It prints the result as JSON.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
 
 SLOTS, ROW = 512, 4096
-#: until here the process has waited for the device, and until there it has queued writes
+#: The writer has synchronized the slots below WRITTEN, and has only queued the writes from there up to QUEUED.
 WRITTEN, QUEUED = 300, 400
 #: seconds in which a write of a dead process would show
 LATE = 2.0
@@ -57,7 +57,7 @@ def read(keeper: str, pipe: int) -> None:
 
 
 def process(role: Callable[[str, int], None], keeper: str) -> tuple[int, Any]:
-    """Its exit status and its output."""
+    """Run ``role`` in a child process. Returns the child's exit status and output."""
     reads, writes = os.pipe()
     pid = os.fork()
     if not pid:

@@ -13,8 +13,8 @@ from on_devices import KERNELS, NO_ASSERTIONS, POOL
 from server import Server
 from test_shadow import request, tokens, wait_linked
 
-#: With deterministic inference upstream cuts prompts at multiples of 4096 tokens: with smaller chunks it never begins
-#: one that is longer than a chunk, and none behind it (sgl-project/sglang#36344).
+#: With deterministic inference SGLang splits prompts at multiples of 4096 tokens. With smaller chunks it never
+#: schedules a prompt longer than a chunk, nor any request queued behind that prompt (sgl-project/sglang#36344).
 FLAGS = [*KERNELS, *POOL, "--gpu-id-step", "0", "--chunked-prefill-size", "4096"]
 FLAGS += ["--restart-backoff", "0.1", "--max-redirects", "50"]
 
@@ -33,7 +33,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(600)
 def test_little_is_recomputed_and_nothing_changes(server: Server) -> None:
-    """What is copied from a device's pool beside the forward passes goes into another pool, and is what was there."""
+    """KV that is copied from one GPU pool during forward passes arrives unchanged in another pool."""
     cases = [request(tokens(length, seed), 400) for length in (512, 2048, 8192) for seed in (length, length + 1)]
     test_shadow.check_little_is_recomputed(server, cases, rounds=2, generated=100, moved=4)
 

@@ -17,7 +17,7 @@ from test_speculation import ALGORITHMS, flags_of
 
 #: As in `test_failover_on_devices.py`.
 FLAGS = [*KERNELS, *POOL, "--gpu-id-step", "0", "--chunked-prefill-size", "4096"]
-#: Upstream keeps a part of recurrent states in half precision otherwise.
+#: Otherwise SGLang stores part of the recurrent state in half precision.
 ENVIRONMENT = {"SGLANG_MAMBA_CONV_DTYPE": "float32", **dict([NO_ASSERTIONS])}
 NEW_TOKENS = 400
 TEXTS = [request(tokens(length, length), NEW_TOKENS) for length in (40, 300, 900, 1500)]

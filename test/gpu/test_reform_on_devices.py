@@ -15,9 +15,9 @@ from losing_ranks import MANY, World
 from on_devices import KERNELS, POOL
 from server import Server
 
-#: Whatever waits on a device for another rank past NCCL has to be off (docs/reference/limits.md).
+#: Kernels that wait for another rank outside NCCL must be off (docs/reference/limits.md).
 FLAGS = [*KERNELS, "--disable-custom-all-reduce", "--enforce-disable-flashinfer-allreduce-fusion", *MANY]
-#: MiB that may be in use on a device more after many re-forms than after the first
+#: MiB by which device memory use may grow between the first re-form and the last
 GROWTH = 64
 _CAPTURE = "Capture target decode CUDA graph begin"
 
@@ -30,7 +30,7 @@ def serving(models: Path, log: Path, *flags: str) -> Iterator[World]:
 
 
 def used(pid: int) -> int:
-    """MiB of device memory of a process; of all together where the driver does not tell them apart (in a container)."""
+    """MiB of device memory that a process uses, or all processes if the driver cannot tell them apart (containers)."""
     smi = ["nvidia-smi", "--format=csv,noheader,nounits"]
 
     def query(what: str) -> str:
@@ -46,9 +46,9 @@ def used(pid: int) -> int:
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(1800)
 def test_the_other_rank_survives_over_nccl(models: Path, tmp_path: Path, two_ranks: list[str]) -> None:
-    """Also while it waits for the dead one in a captured graph, which is where it mostly is under load."""
+    """Even while the survivor waits for the crashed rank in a CUDA graph, where it spends most time under load."""
     with serving(models, tmp_path / "log", *two_ranks) as world:
-        world.leave(0)  # both live, and one waits for the other
+        world.leave(0)  # both ranks are alive, and one waits for the other
         for rank, after in ((1, 0.3), (0, 0.3), (1, 0.1), (0, 0.5)):
             world.lose(0, [rank], after)
         log = (tmp_path / "log").read_text()
@@ -84,7 +84,7 @@ def test_a_rebound_rank_recaptures_its_graphs_and_frees_its_memory(models: Path,
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(1800)
 def test_retained_weights_do_not_make_the_pool_larger(models: Path, tmp_path: Path) -> None:
-    """They are on the device before the free memory is measured of which the pool gets its share."""
+    """The weights are already on the device when SGLang measures the free memory by which it sizes the pool."""
     sizes = {}
     share = ["--mem-fraction-static", "0.3"]
     for reform in ("off", "on"):

@@ -85,7 +85,7 @@ def test_rows_are_read_from_the_requested_slots(world: World) -> None:
 
 @pytest.mark.gpu(1)
 def test_rows_are_written_to_the_requested_slots(world: World) -> None:
-    """And what the scheduler does next finds them written."""
+    """The scheduler's next operations must also see the written rows."""
     source, target = list(range(1, TOKENS + 1)), list(range(TOKENS + 1, 2 * TOKENS + 1))
     staged = world.rows.read(torch.tensor(source, device=world.device))
     assert staged is not None
@@ -111,7 +111,7 @@ def test_rows_are_written_to_the_requested_slots(world: World) -> None:
 @pytest.mark.gpu(1)
 @pytest.mark.parametrize("delayed", [False, True] if IS_0_5 else [False])
 def test_delivered_tokens_are_forced_despite_a_slow_forward_pass(world: World, delayed: bool) -> None:
-    """``delayed``: as with a grammar, when it is sampled later."""
+    """``delayed``: sampling is deferred, as with a grammar."""
 
     def forward(batch: Any) -> Any:
         result = SimpleNamespace(next_token_ids=None, delay_sample_func=None)

@@ -31,7 +31,7 @@ def daemon(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[w
 
 
 def files(directory: Path) -> dict[str, str]:
-    """Where a daemon of a test is to be found, and no other."""
+    """Environment variables that give the test's daemon its own socket and ready file, apart from any other daemon."""
     return {
         f"SGLANG_WEIGHT_CACHE_{what}_TEMPLATE": f"{directory}/sockets/{{device_uuid}}.{what.lower()}"
         for what in ("SOCKET", "READY")

@@ -17,7 +17,7 @@ _SOURCES = Path(__file__).parent / "device"
 
 
 def why_not() -> str | None:
-    """What is missing to compile it."""
+    """What is missing to compile the simulated device, or None."""
     headers = Path(sysconfig.get_paths()["include"])
     if shutil.which("g++") is None or not (headers / "Python.h").exists():
         return f"no g++, or no Python.h in {headers} (Debian: apt-get install g++ python3-dev)"
@@ -47,7 +47,7 @@ def _compile(folder: Path) -> None:
     triton = importlib.util.find_spec("triton")
     assert triton is not None and triton.origin is not None
     cuda = Path(triton.origin).parent / "backends/nvidia/include"
-    driver = folder / "libcuda.so.1"  # by this name the device and every other library find it
+    driver = folder / "libcuda.so.1"  # the simulated device and all other libraries load the driver by this name
     _run("gcc", "-shared", "-fPIC", f"-isystem{cuda}", "-Wl,-soname,libcuda.so.1", _SOURCES / "driver.c", "-o", driver)
     includes = torch_folder / "include", cuda, sysconfig.get_paths()["include"]
     libraries = torch_folder / "lib", folder

@@ -35,13 +35,13 @@ from sglang_kevlar.worker.interfaces import KVConnector
 from sglang_kevlar.worker.messages import as_resumed
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
-#: names the weights
+#: identifies the weights
 CONTENT = "weights"
 #: The pool holds only some of the requests, so slots are soon reused.
 POOL = 300
 #: steps between two requests
 APART = 3
-#: tokens that a request computes of its own
+#: output tokens per request
 NEW = 12
 
 
@@ -94,9 +94,9 @@ def requests() -> list[TokenizedGenerateReqInput]:
 
 
 class Copies:
-    """In place of the sender and of the other group: what was copied, by its key.
+    """Stands in for the sender and the target group: stores the copied blocks by key.
 
-    The first copy is read at once, and the others much later, when their slots are used again.
+    The first copy is read immediately, and the others much later, after their slots have been reused.
     """
 
     min_free_blocks, waiting_tokens = 4, 0
@@ -143,7 +143,7 @@ class Copies:
 
 
 class ReadRows(PoolRows):
-    """Behind each write the scheduler's own stream reads what was written."""
+    """After each write, the scheduler's own stream reads the written rows."""
 
     def write(self, slots: torch.Tensor, blocks: np.ndarray, skip: int) -> None:
         super().write(slots, blocks, skip)
@@ -178,7 +178,7 @@ def rows_of(output: Any) -> list[tuple[str, list[int]]]:
 
 
 class Line:
-    """In place of a socket to the frontend, or to the detokenizer."""
+    """Stands in for a socket to the frontend or to the detokenizer."""
 
     socket = None
 
@@ -190,7 +190,7 @@ class Line:
 
 
 class Answers:
-    """What comes out at both."""
+    """Collects the tokens that the scheduler sends on either socket."""
 
     def __init__(self) -> None:
         self.tokens: dict[str, list[int]] = {}
@@ -228,7 +228,7 @@ class LocalReplication(ReplicationConnector):
 
 
 class DrivenScheduler(KevlarScheduler):
-    """`play` yields what arrives at each step. The scheduler ends with it."""
+    """`play` yields the messages that arrive at each step. The scheduler exits when `play` ends."""
 
     def play(self) -> Iterator[list[Any]]:
         raise NotImplementedError
@@ -246,7 +246,7 @@ class DrivenScheduler(KevlarScheduler):
     def run_event_loop(self) -> None:
         self._script = self.play()
         torch.cuda.synchronize()  # as if seconds passed before the first request
-        # Without the product's search for the request that has raised an exception.
+        # Bypass the product's search for the poison request after an exception.
         super(KevlarScheduler, self).run_event_loop()
 
     def init_ipc_channels(self, port_args: PortArgs) -> None:
@@ -266,7 +266,7 @@ class DrivenScheduler(KevlarScheduler):
         return arrived or []
 
     def serve(self, arrivals: Sequence[list[Any]]) -> Iterator[list[Any]]:
-        """Some steps lie between the arrivals, and behind the last one as many as it takes."""
+        """Yield the arrivals a few steps apart, then keep stepping until the scheduler is idle."""
         for arrived in arrivals:
             yield arrived
             for _ in range(APART - 1):
@@ -275,7 +275,7 @@ class DrivenScheduler(KevlarScheduler):
             yield []
 
     def moved(self, request: TokenizedGenerateReqInput, delivered: list[int]) -> list[Any]:
-        """What a scheduler gets for a request that another group has begun, and of which it has the KV."""
+        """The messages for a request that migrates here from another group, and whose KV is in the shadow."""
         tokens, block = array("q", list(request.input_ids) + delivered), block_tokens(self.page_size)
         whole = tokens[: (len(tokens) - 1) // block * block]
         chain = KeyChain(root_key(CONTENT, None, None), block)
@@ -285,8 +285,8 @@ class DrivenScheduler(KevlarScheduler):
 
 
 def run(args: ServerArgs, scheduler_class: type[DrivenScheduler], gpu: int = 0) -> DrivenScheduler:
-    """As upstream runs it in a process of its own. Raises what the scheduler raises, which upstream would log before it
-    ends the parent process."""
+    """Run the scheduler as SGLang does in a scheduler process. Raises the scheduler's exception, which SGLang would log
+    before it kills the parent process."""
     made: list[DrivenScheduler] = []
     failed: list[str] = []
 

@@ -28,10 +28,10 @@ from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
 from sglang_kevlar.worker.messages import StartedReqOutput, as_resumed
 
-#: A rank is killed after so many steps. It has served by then, or the next rank would not trust the KV. Half of these
-#: follow the step in which a prompt has arrived, when its pages are not hashed yet.
+#: Steps after which a rank is killed. The rank has served by then, or the next rank would not trust the KV. Half of
+#: these values directly follow the arrival of a prompt, when its pages are not hashed yet.
 STEPS = 4, 5, 7, 9, 10, 12, 13, 14
-#: more than a rank needs for all requests
+#: more steps than a rank needs for all requests
 ALL = 1000
 
 Tokens = dict[str, list[int]]
@@ -56,7 +56,7 @@ class Turn:
 
 
 class Told(Answers):
-    """Gives everything away at once, because this process will be killed."""
+    """Writes each output to the pipe immediately, because this process will be killed."""
 
     def __init__(self, pipe: int) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class Told(Answers):
 
 
 class Rank(DrivenScheduler):
-    """Serves all requests. Ends by SIGKILL after so many `steps`."""
+    """Serves all requests, and kills itself with SIGKILL after `steps` steps."""
 
     start: PoolStart
     #: tokens that earlier ranks have delivered
@@ -148,7 +148,7 @@ def child(serve: Callable[..., None], *arguments: Any) -> list[list[Any]]:
 
 
 class Answered:
-    """What clients have, over all ranks."""
+    """The tokens that clients have received from all ranks so far."""
 
     def __init__(self) -> None:
         self._whole: Tokens = {}
@@ -157,7 +157,7 @@ class Answered:
         self._draw = random.Random(5)
 
     def steps(self) -> int:
-        """After how many the next rank is killed. The first one is not."""
+        """The number of steps after which the next rank is killed. The first rank is not killed."""
         return self._draw.choice(STEPS) if self._whole else ALL
 
     def hear(self, lines: list[list[Any]]) -> None:
@@ -175,7 +175,7 @@ class Answered:
             self.result["wrong"] += answer != self._whole[rid][: len(answer)]
             if len(answer) == NEW:
                 self.result["answers"] += 1
-                answer.clear()  # and asked again
+                answer.clear()  # the request is submitted again
 
 
 def main() -> None:
@@ -191,7 +191,7 @@ def main() -> None:
 
 @contextmanager
 def kept_memory(plan: LaunchPlan = PLAN) -> Iterator[str]:
-    """A run directory, where this process does what the launcher does for the memory of ranks."""
+    """A run directory for which this process holds the ranks' persistent memory, as the launcher does."""
     with tempfile.TemporaryDirectory() as run_dir:
         paths = Paths(run_dir)
         persistent_memory.create(paths.pools, plan.persistent_memory_names)

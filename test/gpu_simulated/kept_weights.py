@@ -16,7 +16,7 @@ from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.weights.rank import persistent_gpu
 from sglang_kevlar.weights.rank.loader import StartWeights
 
-#: what each rank changes before it ends: nothing, one value, and the places of two rows
+#: what each rank corrupts before it exits: nothing, one value, or the order of two rows
 HARMS = ("", "", "value", "places", "")
 
 

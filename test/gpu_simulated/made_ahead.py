@@ -24,7 +24,7 @@ from sglang_kevlar.weights.rank import persistent_gpu
 from sglang_kevlar.weights.rank.loader import StartWeights
 from sglang_kevlar.worker import warmup
 
-#: The step before which a rank waits until the next one is made. Some requests run then.
+#: The step before which a rank waits until its warm standby is ready. Some requests are running then.
 MIDDLE = 3
 
 
@@ -111,18 +111,18 @@ def serve(model: str, run_dir: str, tokens: int, ahead: bool, line: Any, to: int
 
 
 def first_passes_use_any_slot() -> None:
-    """They write where the other rank has KV."""
+    """The standby's warm-up writes to slots in which the serving rank has KV."""
     warmup._in_first_slot = lambda _: nullcontext()
 
 
 def the_pool_is_mapped_at_once() -> None:
-    """A rank that waits can write to all of it."""
+    """A warm standby can write to the whole pool before its promotion."""
     BorrowedTensors.take = DeviceTensors.take  # type: ignore[method-assign]
     BorrowedTensors.promote = lambda _: None  # type: ignore[method-assign, assignment]
 
 
 def weights_change_at_last() -> None:
-    """The next rank has not been notified."""
+    """The weights change just before the kill, and the warm standby is not notified."""
 
     def change(rank: Rank) -> None:
         largest = max(rank.tp_worker.model_runner.model.parameters(), key=torch.numel).data

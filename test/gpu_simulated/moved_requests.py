@@ -29,7 +29,7 @@ class Moves(DrivenScheduler):
         yield from self.serve([self.moved(request, self.delivered[request.rid]) for request in requests()])
 
     def _compare(self) -> tuple[int, int]:
-        """How many copies there are of blocks that are still in the pool, and how many of them are as there."""
+        """Count the copies of blocks that are still in the pool, and how many of those copies match the pool."""
         torch.cuda.synchronize()
         exporter, copies = self.replication.exporter, self.copies
         assert exporter is not None

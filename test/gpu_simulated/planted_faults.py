@@ -19,7 +19,7 @@ from sglang_kevlar.runtime.processes import persistent_memory
 
 
 def slots_are_not_waited_for() -> None:
-    """The stream of the passes copies rows by slots that the scheduler's stream has not written yet."""
+    """The forward stream copies rows by slot indices that the scheduler's stream has not written yet."""
 
     def in_forward_order(self: Any, slots: torch.Tensor) -> AbstractContextManager[Any]:
         slots.record_stream(self._stream)
@@ -29,7 +29,7 @@ def slots_are_not_waited_for() -> None:
 
 
 def slots_are_not_kept() -> None:
-    """The memory of the slots is used again while the copy waits for a pass."""
+    """The memory of the slot indices is reused while the copy waits for a forward pass."""
 
     def in_forward_order(self: Any, _: torch.Tensor) -> AbstractContextManager[Any]:
         self._stream.wait_stream(torch.cuda.current_stream())
@@ -39,7 +39,7 @@ def slots_are_not_kept() -> None:
 
 
 def rows_are_not_kept() -> None:
-    """The memory of copied rows is used again before they are on the host."""
+    """The memory of copied rows is reused before the rows reach the host."""
     record = torch.Tensor.record_stream
 
     def record_others(tensor: torch.Tensor, stream: Any) -> None:
@@ -74,7 +74,7 @@ def writes_are_not_waited_for() -> None:
 
 
 def numbers_are_not_compared() -> None:
-    """A rank believes names of pages that were given out again before the last one was killed."""
+    """A rank trusts the hashes of pages that were reallocated before its predecessor was killed."""
     DevicePool._agree = PersistentPool._agree  # type: ignore[method-assign]
 
 
@@ -88,13 +88,13 @@ def nobody_keeps_descriptors() -> None:
 
 
 def numbers_of_others_are_not_compared() -> None:
-    """A rank believes the names of another one, which has begun to write something else there."""
+    """A rank trusts another rank's page hashes, although that rank has begun to overwrite the pages."""
     copy = DeviceReader._copy_pages
     DeviceReader._copy_pages = lambda *of: copy(*of) is not None  # type: ignore[method-assign]
 
 
 def others_cannot_be_mapped() -> None:
-    """As between GPUs that do not reach each other."""
+    """As between GPUs without peer access."""
 
     def refuse(*_: Any) -> None:
         raise OSError("a CUDA driver call for persistent GPU memory failed: CUDA_ERROR_NOT_SUPPORTED")

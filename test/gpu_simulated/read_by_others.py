@@ -30,7 +30,7 @@ from sglang_kevlar.kv.persistent.memory import disown, read_counts
 from sglang_kevlar.kv.persistent.startup import PoolStart
 
 TWO = msgspec.structs.replace(PLAN, kevlar=KevlarArgs(worker_groups=2, keep_kv="on"))
-#: tokens that the other group has delivered of the requests that move
+#: tokens of each migrated request that the source group has delivered
 DELIVERED = 5
 #: seconds that one group waits for the other
 PATIENCE = 60
@@ -58,7 +58,7 @@ class Meeting(Rank):
 
 
 class Source(Meeting):
-    """Has the KV. After so many `steps` with other prompts, which take its place, it is killed."""
+    """Computes the KV. It then overwrites that KV with other prompts, and is killed after `steps` steps."""
 
     def play(self) -> Iterator[list[Any]]:
         self.pool.follow(CONTENT)
@@ -80,7 +80,7 @@ class Source(Meeting):
 
 
 class Reader(Meeting):
-    """Gets the same requests. Some of them the other group has begun."""
+    """Gets the same requests as the source group, some of them as migrated requests."""
 
     def play(self) -> Iterator[list[Any]]:
         self.pool.follow(CONTENT)
@@ -119,7 +119,7 @@ def others() -> list[Any]:
 
 
 def maps_of_others() -> int:
-    """How many pieces of another rank's pool this process can read."""
+    """How many mappings of another rank's pool this process can read."""
     return len(re.findall(r" r--s .*simulated device memory", Path("/proc/self/maps").read_text()))
 
 

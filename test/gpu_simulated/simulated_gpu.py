@@ -1,6 +1,6 @@
 """`install` gives a CPU build of PyTorch a simulated device "cuda" (`device/device.cpp`).
 
-PyTorch's own Python code for CUDA asks for functions and classes that such a build lacks. Here they are.
+PyTorch's Python code for CUDA needs functions and classes that a CPU build lacks. This module provides them.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ def _load() -> Any:
 
 
 def unordered() -> str:
-    """Operations so far that touched the same memory though nothing ordered them, each with the lines that asked for
-    it. Empty if all was in order."""
+    """The data races so far: operations that touched the same memory without synchronization, each with the source
+    lines that launched it. Empty if there were none."""
     return str(_device.unordered().decode())
 
 
@@ -162,7 +162,7 @@ def _properties(device: Any = None) -> SimpleNamespace:
 
 
 def install() -> None:
-    """From now on this process has two devices, which are simulated."""
+    """Give this process two simulated devices."""
     global _device
     _device = _load()
     _device.install()
@@ -201,7 +201,7 @@ def install() -> None:
         "max_memory_allocated": _taken,
         "memory_reserved": _taken,
         "reset_peak_memory_stats": lambda device=None: None,
-        "empty_cache": _synchronize,  # memory goes back when the device has ended what uses it
+        "empty_cache": _synchronize,  # memory is freed once the device has finished the work that uses it
         "ipc_collect": lambda: None,
         "manual_seed": lambda seed: None,
         "manual_seed_all": lambda seed: None,

@@ -44,9 +44,9 @@ def prepare() -> None:
     simulated_gpu.install()
     # SGLang's modules have imported this object by name.
     current_platform.__class__ = _Simulated
-    # What the CPU platform has in its place does nothing.
+    # The CPU platform replaces this method with a no-op.
     del torch.Tensor.pin_memory
-    # No kernel of Triton runs here. Upstream has plain torch behind this one.
+    # Triton kernels do not run here. SGLang falls back to torch operations for this one.
     small_copy.try_small_copy = lambda *_: False
-    # As with CUDA. Without it the scheduler writes what a pass still reads.
+    # As with CUDA. Without the barrier the scheduler overwrites what a forward pass still reads.
     os.environ["SGLANG_ENABLE_WAR_BARRIER"] = "1"

@@ -1,4 +1,4 @@
-"""The test of streams that is made for GPUs, as it is, and what only a simulated one shows every time."""
+"""Runs the GPU tests of CUDA streams unchanged, plus checks that are deterministic only on a simulated GPU."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_a_pass_does_not_wait_until_copies_are_on_the_host() -> None:
 
 
 @pytest.mark.gpu(1)
-def test_who_waits_for_a_copy_sleeps_meanwhile() -> None:
+def test_waiting_for_a_copy_uses_a_blocking_event() -> None:
     from test_streams_on_device import World
 
     staged = World().rows.read(torch.tensor([1, 2], device="cuda"))
@@ -34,7 +34,7 @@ def test_who_waits_for_a_copy_sleeps_meanwhile() -> None:
 
 def main() -> None:
     sys.path.insert(0, str(GPU_TESTS))
-    # Without conftest.py, which skips what has no GPU.
+    # Without conftest.py, which skips these tests if there is no GPU.
     options = ["--noconftest", "-p", "no:xdist", "-p", "no:cacheprovider", "-m", "gpu"]
     status = pytest.main([*options, str(GPU_TESTS / "test_streams_on_device.py"), __file__])
     print(json.dumps({"status": int(status)}))

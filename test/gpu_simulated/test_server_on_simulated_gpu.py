@@ -33,7 +33,7 @@ def waiting(server: Server) -> set[int]:
 
 
 def went_on(server: Server, ahead: set[int]) -> bool:
-    """Whether the group has the processes that waited."""
+    """Whether the group's ranks are the processes of the former warm standby."""
     return set(server.group(0)["pids"]["ranks"]) <= ahead
 
 
@@ -109,7 +109,7 @@ def test_the_warm_standby_is_promoted_only_if_the_gpu_memory_is_valid(
         assert differences(new, run_all(server, cases)) == [None, None]
         assert not went_on(server, ahead)
 
-        # A process that crashes may have written at random.
+        # A process that crashes may have corrupted memory.
         ahead = waiting(server)
         answers = run_through_a_kill(server, cases, signal.SIGABRT)
         assert not went_on(server, ahead)

@@ -1,4 +1,4 @@
-"""The product's code for GPUs on a simulated one, whose operations run as late as the waits allow."""
+"""The product's GPU code on a simulated GPU, which runs each operation as late as synchronization allows."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def on_simulated_gpu(module: str, *arguments: str) -> Any:
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def test_streams() -> None:
+def test_cuda_stream_tests_pass_on_the_simulated_gpu() -> None:
     assert on_simulated_gpu("streams_on_device") == {"status": 0}
 
 
@@ -49,12 +49,12 @@ def test_requests_resume_exactly_without_the_overlap_schedule(models: Path) -> N
     assert result["exact"] == result["moved"] == 5
 
 
-#: Each commit takes out one wait, and all of them when what waits has changed.
+#: Planted bugs that each remove one synchronization between streams.
 WAITS = ("slots_are_not_kept", "rows_are_not_kept", "copies_run_beside_passes", "writes_are_not_waited_for")
 
 
 @pytest.mark.parametrize("fault", WAITS)
-def test_a_missing_wait_is_found_with_its_lines(models: Path, fault: str) -> None:
+def test_a_missing_stream_sync_is_reported_with_its_source_file(models: Path, fault: str) -> None:
     result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), fault)
     assert "and nothing orders them" in result["unordered"]
     assert "replication/pool_rows.py" in result["unordered"]
@@ -70,7 +70,7 @@ def test_copies_that_are_read_too_early_are_wrong(models: Path) -> None:
     assert result["as in the pool"] < result["copies"]
 
 
-def test_a_rank_serves_in_a_new_epoch_and_leaves_nothing_behind(models: Path) -> None:
+def test_a_rank_serves_in_a_new_epoch_and_leaks_no_gpu_memory(models: Path) -> None:
     result = on_simulated_gpu("epochs", str(models / "llama-bf16"))
     assert result["left"] == ["", "", None]
     after_one, after_two = result["free"]
@@ -100,7 +100,7 @@ def test_ranks_restore_the_kv_of_ranks_killed_during_forward_passes(models: Path
         "numbers_are_not_compared",
     ],
 )
-def test_kv_that_was_written_over_is_not_found(models: Path, fault: str | None) -> None:
+def test_overwritten_kv_is_not_restored(models: Path, fault: str | None) -> None:
     pytest.importorskip("cuda.bindings")
     result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "300", "14", *([fault] if fault else []))
     assert bool(result["wrong"]) is bool(fault)
@@ -137,7 +137,7 @@ def test_kv_on_another_groups_gpu_is_not_recomputed(models: Path) -> None:
         "numbers_of_others_are_not_compared",
     ],
 )
-def test_kv_of_another_group_is_not_used_when_that_writes_over_it(models: Path, fault: str | None) -> None:
+def test_kv_of_another_group_is_not_used_while_that_group_overwrites_it(models: Path, fault: str | None) -> None:
     result = read_by_others(models, 450, [0, 1, 4], *([fault] if fault else []))
     assert bool(result["wrong"]) is bool(fault)
     assert result["unordered"] == "" and min(result["copied"]) > 50
@@ -186,10 +186,10 @@ def test_a_warm_standby_is_not_promoted_if_the_weights_have_changed(models: Path
     assert result["wrong"] == 0
 
 
-def test_weights_outlive_their_rank_and_what_has_changed_is_loaded_again(models: Path) -> None:
+def test_weights_outlive_their_rank_and_corrupted_weights_are_reloaded(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
     ranks = on_simulated_gpu("kept_weights", str(models / "llama-bf16"))
-    # The third one leaves a changed value, and the fourth one two rows in each other's place.
+    # The third rank changes a value, and the fourth rank swaps two rows.
     assert [rank["origin"] for rank in ranks] == ["files", "shared memory", "shared memory", "files", "files"]
     assert all(rank["tokens"] == ranks[0]["tokens"] != [] for rank in ranks)
     assert [rank["unordered"] for rank in ranks] == [""] * 5

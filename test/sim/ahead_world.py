@@ -21,20 +21,20 @@ ARGS = KevlarArgs(
 STEPS = 4000
 #: maximum seconds that a process takes to build its scheduler, and to serve after its promotion
 MAKES, GOES_ON = 3.0, 0.1
-#: within which a group serves again after a loss when another epoch waits, and when none does
+#: seconds within which a group serves again after a failure: with a warm standby, and without
 SOON, LATER = 0.5, 60.0
-#: seconds that pass at most until a supervisor sees the end of a process in which nothing can run any more
+#: maximum seconds until a supervisor sees the exit of a process that can no longer run
 SEEN = 3.0
 
 
 class Process(GroupProcess):
-    """It is making, waiting, beginning, serving; dead, reaped."""
+    """Its states are "making" (building its scheduler), "waiting", "beginning", "serving", "dead" and "reaped"."""
 
     def __init__(self, world: World, pid: int, name: str) -> None:
         super().__init__(world, pid, name, "making", MAKES)
         self.has_pool = False
         self.orders: deque[tuple[int, bool]] = deque()
-        #: when nothing of it can run any more
+        #: when the last thread of the killed process stops running
         self.quiet_at = 0.0
 
     @property
@@ -43,8 +43,7 @@ class Process(GroupProcess):
 
     @property
     def writes(self) -> bool:
-        """Whether it may write to the KV pool now. What it has launched on a GPU may, as long as anything is left of
-        it."""
+        """Whether the process may write to the KV pool now. Its GPU kernels may write until it has fully exited."""
         launched = self.world.on_device and self.state == "dead" and self.world.now < self.seen_at
         return self.is_rank and self.has_pool and (launched or self.can_run())
 
@@ -159,13 +158,13 @@ class World(GroupWorld):
         #: whether the warm standby can adopt what this epoch leaves
         self.something_is_left = True
         self.takeovers = 0
-        #: processes that an operator wants to be rid of
+        #: processes that an operator's restart must replace
         self.barred: set[int] = set()
         super().__init__(faults, group_class)
         self.serve_within(LATER)
 
     def serve_within(self, seconds: float) -> None:
-        """Seconds in which the group is not paused."""
+        """Set the deadline for serving. Time during which the group is paused does not count."""
         self.serves_by = self.now - self.paused + seconds
 
     def on_end(self, served: bool, end: EpochEnd) -> None:

@@ -31,7 +31,7 @@ import session_sim  # noqa: E402
 import shadow_sim  # noqa: E402
 from shrink import Failure, Simulate, attempt, shrink  # noqa: E402
 
-#: by name: how it is run, for how many steps, and its share of the time
+#: by name: the world's `simulate`, its number of steps, and its share of the CPU time
 WORLDS: dict[str, tuple[Simulate, int, float]] = {
     "failover": (failover_world.simulate, failover_world.STEPS, 0.2),
     "shadow": (shadow_sim.simulate, shadow_sim.STEPS, 0.2),

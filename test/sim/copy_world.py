@@ -30,7 +30,7 @@ _READING = {
 
 
 class _Turns:
-    """Two threads of which one runs at a time."""
+    """Two threads, only one of which runs at a time."""
 
     def __init__(self) -> None:
         self._mine, self._theirs = threading.Semaphore(0), threading.Semaphore(0)
@@ -52,7 +52,7 @@ class CopyWorld:
         self.page = self.chance.choice([1, 2, 4])
         pages = self.chance.randrange(8, 24) // self.page + 4
         self._turns = _Turns()
-        #: how many moments the rank gets each time
+        #: how many interleaving points (`Memory.moment`) the rank passes before it yields to the reader
         self._moments = 0
         self._over = False
         memory = Memory()
@@ -71,7 +71,7 @@ class CopyWorld:
     def _run(self) -> None:
         self._turns._theirs.acquire()
         try:
-            self._rank.run(sys.maxsize, behind=1)  # in one go: what is begun when `run` returns is never computed
+            self._rank.run(sys.maxsize, behind=1)  # one call: passes pending when `run` returns never finish
         except Killed:
             pass
         finally:
@@ -102,7 +102,7 @@ class CopyWorld:
         return self._trace_reads
 
     def step(self) -> None:
-        """Copy what the rank has cached or runs, as far as it has hashes."""
+        """Copy the KV of a cached or running sequence of the rank, as far as its pages are hashed."""
         self._let_it_run(self.chance.randrange(1, 60))
         known = [(sequence.namespace, sequence.tokens) for sequence in self._rank._running] + [*self._rank._cached]
         if not known:

@@ -18,9 +18,9 @@ from sglang_kevlar.kv.persistent.page_hashes import Written
 class _Told(NamedTuple):
     """What the device copies to the host when a pass begins."""
 
-    #: of the first slot of each page
+    #: the allocation number of the first slot of each page
     numbers: np.ndarray
-    #: of each request
+    #: the slots of each request
     slots: dict[int, list[int]]
 
 
@@ -29,13 +29,13 @@ class DeviceRank(Rank):
 
     def __init__(self, memory: Memory, pages: int, page: int, *rest: Any) -> None:
         super().__init__(memory, pages, page, *rest)
-        #: beside each slot, the number of the allocation that gave it out last
+        #: for each slot, the number of its latest allocation
         self.numbers = np.frombuffer(memory.take(pages * page * 8, "numbers"), np.uint64)
         self._given_out = int(self.numbers.max())
         #: writes that were launched and have not run: an array, a slot and a value
         self._stream: deque[tuple[np.ndarray, int, int]] = deque()
         self._launched = self._ran = 0
-        #: The numbers as they are when all that was launched has run. The product reads them on the device.
+        #: The allocation numbers once all launched work has run. The product reads them on the device.
         self._later = self.numbers.copy()
 
     # -- the device
@@ -48,7 +48,7 @@ class DeviceRank(Rank):
         while self._ran < until:
             array, slot, value = self._stream[0]
             array[slot] = value
-            self._memory.moment(self._chance)  # if this one is cut off, it may be the first that runs after that
+            self._memory.moment(self._chance)  # if the kill tears this write, the device may redo it afterwards
             self._stream.popleft()
             self._ran += 1
 
@@ -76,7 +76,7 @@ class DeviceRank(Rank):
             self._put(self.kv, slot, value)
         told = _Told(self._later[:: self._page].copy(), {id(each): list(each.slots) for each in self._running})
         end = self._launched
-        # It may run ahead of what the host waits for.
+        # The device may run ahead of what the host waits for.
         self._run_device(self._ran + self._chance.randrange(len(self._stream) + 1))
 
         def wait() -> _Told:

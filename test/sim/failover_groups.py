@@ -49,8 +49,8 @@ class Client:
     max_new: int
     continuable: bool
     poison: bool
-    answer: list[int]  # the oracle's, whole
-    #: when it was last given a token, or a group
+    answer: list[int]  # the oracle's complete response
+    #: when the request last got a token or was dispatched to a group
     moved_at: float
     outcome: RequestOutcome | None = None
     #: its HTTP response, if the request is eligible for the fast path
@@ -59,13 +59,13 @@ class Client:
     text: str = ""
     end: str | None = None
     aborted: bool = False
-    #: it and the rest of its batch
+    #: shared by all requests of a batch
     call: Call | None = None
     #: the number of rolling weight updates when it began
     updates: int = 0
     weights: set[int] = field(default_factory=set)
     answer_text: str = field(init=False)
-    #: of the text of the first tokens, by their number
+    #: the text length of the first n tokens, indexed by n
     lengths: list[int] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -108,10 +108,10 @@ class SimGroup:
         self.input: deque[tuple[Any, str]] = deque()
         self.output: deque[tuple[float, Any]] = deque()
         self.weights = 0
-        self.hung = 0  # steps; 0: it is not
-        #: steps for which nothing reaches it, and nothing of it arrives: a partition of one way each
+        self.hung = 0  # remaining steps of a hang; 0 if the group is not hung
+        #: remaining steps of a one-way partition: towards the group (deaf), and towards the frontend (mute)
         self.deaf = self.mute = 0
-        #: steps in which it makes no token
+        #: remaining steps in which the group generates no token
         self.slow = 0
         self.channel: FakeChannel | None = None
         self.suspect = False
@@ -217,7 +217,7 @@ class SimGroup:
             first = run.position
             run.position = min(run.client.max_new, first + self.sim.random.randrange(1, 4))
             done = run.position == run.client.max_new
-            # A detokenizer starts at the first token it ever saw of a request, and keeps back what is incomplete.
+            # A detokenizer starts at the first token that it saw of a request, and holds back incomplete text.
             length = run.client.lengths[run.position]
             until = length if done else length - self.sim.random.randrange(3)
             chunk = run.client.answer_text[run.text_sent : until]
@@ -264,7 +264,7 @@ class SimGroup:
         return str_batch(*rest) if rest else None
 
     def end_epoch(self) -> None:
-        """The processes are dead; of what they had sent, some has arrived."""
+        """The processes have exited. Only some of the messages that they had sent arrive."""
         arrived = self.sim.random.randrange(len(self.output) + 1)
         self.sim.faults.counts["output lost at a death"] += len(self.output) - arrived
         for _ in range(arrived):

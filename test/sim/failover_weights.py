@@ -14,13 +14,13 @@ from sglang_kevlar.weights.rolling_update import RollingUpdater
 if TYPE_CHECKING:
     from failover_world import Sim
 
-#: virtual seconds for which a group is waited for
+#: timeout for a group's reply, in virtual seconds
 TIMEOUT = 5.0
 
 
 @dataclass(frozen=True)
 class Roll:
-    """To a group: take these weights."""
+    """Tells a group to load these weights."""
 
     weights: int
 
@@ -72,7 +72,7 @@ class SimWeights:
             self.sim.faults.counts["weight update refused"] += 1
 
     def target(self) -> int:
-        """For a group that starts."""
+        """The weights for a group that starts now."""
         rolling = self.rolling
         return self.before if rolling is not None and rolling.starts_with_old() else self.sim.weights
 

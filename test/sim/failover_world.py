@@ -55,7 +55,7 @@ from sglang_kevlar.weights import rolling_update as rolling_module
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
 
 STEPS = 500
-#: virtual seconds in which everything has to end once nothing fails any more
+#: virtual seconds within which all requests must end once faults stop
 QUIET = 60.0
 #: virtual seconds within which a request migrates while a group serves and all groups respond
 PATIENCE = 5.0
@@ -72,7 +72,7 @@ class CheckedEvents(FailoverEvents):
 
     def dispatched(self, rid: str) -> None:
         actor = self.sim.failover
-        # Of two sets of weights each has its own groups.
+        # Each weight version has its own groups.
         requests = actor.dispatcher
         moved = held_of(requests.hold, moved=True)
         alike = [held for held in moved if held != rid and self.weights(held) == self.weights(rid)]
@@ -112,21 +112,21 @@ class Sim(ResponseSink):
         self.tokens_by_path: Counter[str] = Counter()
         #: how often the fast path met each situation that the tests require
         self.coverage: Counter[str] = Counter()
-        #: how many of each are yet to be submitted
+        #: incomplete batches, each with the number of its requests that are yet to be submitted
         self.batches: list[tuple[RequestOutcome, Call, int]] = []
         self.fenced: set[int] = set()
         #: when an operator last ended the draining of each group
         self.drained_until = [0.0] * len(self.groups)
         self.stray: list[tuple[list[str], BatchStrOutput]] = []
         self.nowhere: dict[str, Any] = {}
-        #: those that a group gets that starts now
+        #: the weight version for a group that starts now, and the newest version
         self.weights = self.newest = 0
         self.control = SimWeights(self)
         #: the number of rolling weight updates
         self.updates = 0
         #: since when no group has been slow to respond, and no clock has jumped
         self.well_since = self.served_since = self.loop.now
-        #: a suspect was held, or ran alone
+        #: the last time that a suspect request was held or ran alone
         self.tried_at = 0.0
         #: the last time that no request was between the hold queue and a group
         self.given_out = self.loop.now
@@ -257,8 +257,8 @@ class Sim(ResponseSink):
     def on_migration_complete(self, rid: str, redirect: Redirect) -> None:
         assert redirect.stall_s >= 0
         stays = (redirect.from_group, redirect.from_epoch) == (redirect.to_group, redirect.to_epoch)
-        # A group takes its requests back when its draining ends, or when it is the last one left and was to get other
-        # weights.
+        # A group gets its own requests back if its drain ends, or if it is the last group left and was due for a weight
+        # update.
         drained = self.drained_until[redirect.from_group] < self.loop.now - redirect.stall_s
         assert not (stays and drained and self.control.driver is None), f"{rid} is moved to where it was"
 
@@ -287,7 +287,7 @@ class Sim(ResponseSink):
         group.end_epoch()
         self.dispatch(self.membership.on_process_exit(group.id, epoch, "rank0", self.loop.now))
 
-    # -- what happens
+    # -- load and faults
 
     def client_of(self, wire: str) -> Client:
         return self.clients[wire.split("~")[0]]
@@ -419,7 +419,7 @@ class Sim(ResponseSink):
         self.failover.abort(AbortReq(rid=client.rid))
 
     def inject(self) -> None:
-        """What was once sent, by whom it was not sent: as if two incarnations shared a socket."""
+        """Replay an old output on any channel, as if two incarnations shared a socket."""
         rids, message = self.random.choice(self.stray)
         live = {
             request.entry.attempt.wire_rid
@@ -431,7 +431,7 @@ class Sim(ResponseSink):
             rows = zip(rids, tokens_of(message), message.output_strs, message.finished_reasons, strict=True)
             self.random.choice(channels).put(str_batch(*[(r, list(ids), s, f) for r, ids, s, f in rows]))
 
-    # -- what must hold
+    # -- invariants
 
     def check(self) -> None:
         actor = self.failover
@@ -452,7 +452,7 @@ class Sim(ResponseSink):
                 )
             else:
                 if not held and not request.abort_requested:
-                    nowhere[rid] = request  # for now: a refusal comes a moment later
+                    nowhere[rid] = request  # allowed for one step: a rejection follows a moment later
         # A client may have used its id again.
         forgotten = [rid for rid, request in nowhere.items() if self.nowhere.get(rid) is request]
         assert not forgotten, f"{forgotten} are forgotten"
@@ -483,7 +483,7 @@ class Sim(ResponseSink):
         actor = self.failover
         assert len(actor.dispatcher.hold) <= len(actor.dispatcher.in_flight) == len(actor.journal)
         assert actor.dispatcher.redirected <= actor.dispatcher.in_flight.keys()
-        # Those of channels that were closed a moment ago still end.
+        # Tasks of channels that were just closed may still be finishing.
         assert len(actor._tasks) <= 20 * len(self.groups), "tasks pile up"
         assert actor._inbox.qsize() <= 100, "events pile up"
         if self.control.rolling is not None:
@@ -528,7 +528,7 @@ class Sim(ResponseSink):
             self.check()
 
     async def quiet(self, running: asyncio.Task[None]) -> None:
-        """Nothing fails any more: every request comes to its end, and every group serves."""
+        """With no more faults, every request ends and every group serves."""
         self.faults.over = True
         for group in self.groups:
             self.drain(group, False)

@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-#: how much more or less often than usual the faults of one kind strike in one run, drawn per kind and seed: a world in
-#: which everything fails all the time never gets to the states that only some kinds lead to
+#: Factors on the rate of a fault kind, sampled per kind and seed. A world in which everything fails all the time never
+#: reaches the states that only some kinds of faults lead to.
 WEATHER = (0.0, 0.2, 1.0, 1.0, 1.0, 3.0)
-#: by kind; what a test sets in place of the weather, to meet soon what a broken class does wrong
+#: rate factors by fault kind, which a test sets in place of `WEATHER` to trigger a planted bug sooner
 OFTEN: dict[str, float] = {}
-#: Each draw is one of so many numbers. This is a prime, so that all bits of a hash count.
+#: The range of each random number. It is a prime, so that all bits of a hash count.
 DRAWS = (1 << 30) - 35
 
 
@@ -32,7 +32,7 @@ class Codes(dict[str, int]):
 
 
 class Weather(dict[str, float]):
-    """By kind, drawn when a kind is first asked for."""
+    """The rate factor of each fault kind, sampled at first use."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -49,15 +49,15 @@ class Faults:
         self.only = only
         self.random = random.Random(seed)
         self.step = 0
-        #: nothing fails any more
+        #: whether fault injection has stopped
         self.over = False
-        #: by kind; what took effect
+        #: injected faults, by kind
         self.counts: Counter[str] = Counter()
         #: names of everything that happened, faults and other events
         self.happened: list[str] = []
         self.weather = Weather(seed)
         self._codes = Codes()
-        #: how often each kind was asked for in this step
+        #: how often each kind was sampled in this step
         self._asked: dict[str, int] = {}
         self._step_hash = hash((seed, 0))
 
@@ -68,23 +68,23 @@ class Faults:
         self.random.seed((self.seed << 24) + self.step)
 
     def chance(self, probability: float) -> bool:
-        """Of what is no fault."""
+        """A random choice that is not a fault."""
         return self.random.random() < probability
 
     def strike(self, kind: str, probability: float) -> bool:
-        """Whether a fault strikes. To be asked only where it takes effect, for it is counted."""
+        """Whether to inject a fault. Call this only where the fault takes effect, because the fault is counted."""
         if self.over or not self._happens(kind, probability * self.weather[kind]):
             return False
         self.counts[kind] += 1
         return True
 
     def event(self, kind: str, probability: float) -> bool:
-        """The same for what is no fault, and not counted: load."""
+        """Like `strike`, for events that are not faults and are not counted, such as load."""
         return not self.over and self._happens(kind, probability)
 
     def _happens(self, kind: str, probability: float) -> bool:
         number = self._asked[kind] = self._asked.get(kind, 0) + 1
-        # Python hashes numbers alike in every process, and text not.
+        # Python's hash of numbers is the same in every process; its hash of strings is not.
         if hash((self._step_hash, self._codes[kind], number)) % DRAWS >= probability * DRAWS:
             return False
         name = f"{self.step}:{kind}:{number}"
@@ -96,7 +96,7 @@ class Faults:
 
 @contextmanager
 def known(world: Any) -> Iterator[None]:
-    """An error names its seed and step, and has the world in its ``world`` attribute."""
+    """Add the seed and step to any error, and attach the world as its ``world`` attribute."""
     try:
         yield
     except BaseException as error:
@@ -106,7 +106,7 @@ def known(world: Any) -> Iterator[None]:
 
 
 def play(world: Any, steps: int) -> Any:
-    """So many steps, and what has to hold when nothing fails any more. Raises AssertionError, as `known`."""
+    """Run ``steps`` steps, then stop the faults and check recovery. Errors are annotated by `known`."""
     with known(world):
         for _ in range(steps):
             world.step()

@@ -29,13 +29,13 @@ from sglang_kevlar.streams.peers.replication import Replication
 from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
 STEPS = 1200
-#: steps after the last fault in which every client must come to its end
+#: steps after the last fault within which every client must finish
 QUIET = 600
 NAMES = ("a", "b", "c")
 CLIENTS = 6
 #: steps of silence after which a session is over
 LEASE = 12
-#: steps for which a frontend that was there is expected to come back
+#: steps for which a lost frontend is expected to come back
 PATIENCE = 120
 #: a frontend's reply to another one if a third frontend, which is unreachable, may have the request
 UNSURE = "unsure"
@@ -54,9 +54,9 @@ class SimRun:
     #: tokens that clients may see
     shown: int = 0
     yields: int = 0
-    #: published, and not yet safe: position, and tokens with it; -1 tokens: the end
+    #: outputs that are published but not yet replicated: log position and token count; a count of -1 marks the end
     pending: deque[tuple[int, int]] = field(default_factory=deque)
-    #: from this position on nothing is recorded of it
+    #: the log position from which the request is no longer replicated
     alone: int | None = None
     ended: bool = False
     #: steps since its end
@@ -64,7 +64,7 @@ class SimRun:
 
 
 class Link:
-    """One session of two frontends (incarnations), with what is on its way to each of them."""
+    """A session between two frontend incarnations, with the messages in flight to each."""
 
     def __init__(self, ends: tuple[SimFrontend, SimFrontend]) -> None:
         self.ends = ends
@@ -102,7 +102,7 @@ class SimFrontend:
     # -- what the frontend does; the decisions are the directory's
 
     def ask(self, client: SimClient, passed_on: bool = False) -> SimRun | str | None:
-        """The run to read from, None to try again, or why not. As `PeerTakeover.answer` does it."""
+        """The run to read from, None to retry, or the reason for a refusal. Mirrors `PeerTakeover.answer`."""
         now, begun = self.world.faults.step, client.last is not None
         asked: set[str] = set()
         unsure = False
@@ -124,7 +124,7 @@ class SimFrontend:
             why = found.why if isinstance(found, NotContinuable) else "unknown"
             if passed_on or (asked and not isinstance(found, Remote)):
                 return why
-            # One may have more of it, or may just have taken it up, or may not know yet that it should.
+            # A peer may have more of the stream, may just have adopted it, or may not know yet that it should adopt it.
             for name in [found.name] if isinstance(found, Remote) else self.directory.peers:
                 if not isinstance(answer := self.forward(client, name), str):
                     return answer
@@ -295,7 +295,7 @@ class World:
         self.wanted: dict[tuple[str, str], int] = {}
         self.links: list[Link] = []
         self.cut: set[frozenset[str]] = set()
-        #: steps in which the last partition or pause is still felt
+        #: remaining steps in which the last partition or pause still has an effect
         self.trouble = 0
         self.frontends: dict[str, SimFrontend] = {}
         for name in NAMES[: self.size]:
@@ -340,7 +340,7 @@ class World:
                 self.say(f"{client.identity[1]} behind {client.last}: {client.end}")
                 assert not (refused and self.gentle), f"{client.identity}: {client.end}"
                 keepers = [f.tag for f in self.frontends.values() if refused and f.alive and f.has_of(client)]
-                # Out of reach for longer than a client is put off.
+                # A frontend with the stream may be unreachable for longer than a client is told to retry.
                 assert not keepers or self.troubled, f"{client.identity}: {client.end}, but {keepers} could go on"
                 self.clients.remove(client)
                 if not self.faults.over:
@@ -429,7 +429,7 @@ class World:
         link.to[name].append(link.answer_to(name))
 
     def end(self, link: Link) -> None:
-        """Each side in its own time, when it runs."""
+        """Each frontend ends the session independently, at a step in which it runs."""
         for end in link.ends:
             peer = link.other(end)
             if link.ended[end.name] or not end.runs_now or self.faults.random.random() < 0.5:

@@ -21,24 +21,24 @@ SEATS = ("rank0", "rank1", "detokenizer")
 FENCE, RESTART = "the frontend gave it up", "restart"
 #: seconds that the fork server needs for its imports after a crash
 IMPORTS = 3.0
-#: seconds until an epoch has to end since a member of it asked for that
+#: seconds within which an epoch must end after a member has sent SIGQUIT
 QUIT_WITHIN = 2.0
 #: seconds of polling to detect a member that is stopped during startup, and one that does not serve in a ready epoch
 STOPPED_WITHIN, FOUND_WITHIN = 1.5, 7.0
 
 
 class GroupProcess:
-    """The truth about one, and what the group's supervisor has in hand of it (`life_cycle.MemberState`)."""
+    """The true state of a process, and the supervisor's view of it (`life_cycle.MemberState`)."""
 
     def __init__(self, world: GroupWorld, pid: int, name: str, state: str, longest: float) -> None:
-        """``longest``: most seconds that it takes before it is of use."""
+        """``longest``: the maximum startup time in seconds."""
         self.world, self.pid, self.name = world, pid, name
         self.state, self.left = state, world.faults.random.uniform(0.1, longest)
         self.is_rank = name.startswith("rank")
         self.halted = self.hung = False
         #: whether a peer has crashed, so that this process can only leave or exit
         self.alone = False
-        #: a fault has struck it: nothing is expected of it any more
+        #: whether a fault has hit the process, so that nothing is expected of it any more
         self.struck = False
         self.work = Work(self)
         #: when it crashed and whether by itself, seconds until a frontend sees that, and when its supervisor does
@@ -92,7 +92,7 @@ class GroupProcess:
 
 
 class Warmth:
-    """The template, as far as it matters: while it imports, nothing is started."""
+    """The simulated fork server. No process is started while it imports."""
 
     suspect = warm = False
     left = 0.0
@@ -114,7 +114,7 @@ class Supervisor:
     def __init__(self, world: Any, warmth: Warmth, **how: Any) -> None:
         self.world, self.warm = world, warmth
         self.number = 0
-        #: at the latest; as a supervisor sleeps
+        #: the latest time at which the sleeping supervisor wakes up
         self.wakes_at = 0.0
         super().__init__(
             world.args, SEATS, fork_server=warmth, clock=lambda: world.now, exit_on_failed_start=False, **how
@@ -141,10 +141,10 @@ class Supervisor:
         return "SIGQUIT"
 
     def turn(self) -> None:
-        """Of its loop."""
+        """One iteration of the supervisor's loop."""
         now, faults = self.world.now, self.world.faults
         ended = [m for m in self._all() if not m.alive and now >= m.seen_at]
-        # Its word may be late.
+        # A member's status message may be late.
         heard = [m for m in self._all() if m.outbox and not faults.chance(0.2)]
         ending = [m for m in self._members.values() if m.ending()] if self._standby.members else []
         if not ended and not heard and not ending and now < self.wakes_at:
@@ -181,7 +181,7 @@ class OverdueEnds:
     def __init__(self, start_timeout: float, step: float) -> None:
         self._start_timeout, self._step = start_timeout, step
         self._begun = (0, 0.0)
-        #: the epoch of which a member has asked for the end, and until when it has to come
+        #: the epoch in which a member has sent SIGQUIT, and the deadline for the end of that epoch
         self.asked: tuple[int, float] | None = None
         #: polls at which a member was stopped during startup, by pid, and at which a member did not serve
         self._stopped: dict[int, int] = {}
@@ -211,14 +211,14 @@ class OverdueEnds:
 
 
 class GroupWorld:
-    """Of one seed."""
+    """One run, determined by a seed."""
 
     args: KevlarArgs
     #: seconds of a step
     step_length: float
-    #: how often nothing happens for one of so many seconds
+    #: the probability of a period without events, and its possible lengths in seconds
     calms: tuple[float, tuple[float, ...]]
-    #: how often an operator restarts the group, and a process of it asks for the end of all
+    #: the probabilities of an operator's restart, and of a member's SIGQUIT
     restarts, quits = 0.0005, 0.0003
 
     def __init__(self, faults: Faults, group_class: type[Any]) -> None:
@@ -276,17 +276,17 @@ class GroupWorld:
             self.strike(process)
         elif process.in_epoch and faults.strike("SIGQUIT", self.quits):
             self.strike(process)
-            if not course._ending and not course._terminating:  # else one of the last epoch may have sent it
+            if not course._ending and not course._terminating:  # otherwise the last epoch may have sent the signal
                 self.overdue.ask(course._epoch, self.now)
             course._on_quit()
             course.wakes_at = 0.0
 
     def strike(self, process: Any) -> None:
-        """A fault has struck it."""
+        """Record that a fault has hit the process."""
         process.struck = True
 
     def ends(self, order: KillGroupMessage) -> None:
-        """The frontend gives an epoch up, or an operator wants another one."""
+        """The frontend fences an epoch, or an operator restarts the group."""
         self.course._on_kill_order(order.epoch, RESTART if order.planned else FENCE, order.planned)
         self.course.wakes_at = 0.0
 

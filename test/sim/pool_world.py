@@ -31,11 +31,11 @@ _LONGEST = 14
 
 
 class Wrong(AssertionError):
-    """A successor would use KV of other tokens, or two ranks would not use the same."""
+    """A successor would use the KV of other tokens, or two ranks would restore different pages."""
 
 
 class Killed(BaseException):
-    """The rank is dead."""
+    """The rank was killed."""
 
 
 def kv(namespace: bytes, tokens: tuple[int, ...]) -> int:
@@ -64,7 +64,7 @@ class Memory:
         self._before[:] = self.words
 
     def moment(self, chance: random.Random) -> None:
-        """Between two writes."""
+        """A point between two writes at which the rank may be killed."""
         self._moments -= 1
         if self._moments == 0:
             lost = np.array([chance.random() < 0.5 for _ in range(len(self.words))]) if chance.random() < 0.5 else False
@@ -100,7 +100,7 @@ class Sequence:
 
 
 class Rank:
-    """In one epoch."""
+    """A rank during one epoch."""
 
     def __init__(self, memory: Memory, pages: int, page: int, namespaces: list[bytes], chance: random.Random) -> None:
         self._memory, self._page, self._chance, self._namespaces = memory, page, chance, namespaces
@@ -131,7 +131,7 @@ class Rank:
     # -- the scheduler
 
     def run(self, steps: int, behind: int) -> None:
-        """The result of a pass is processed when so many later ones have begun."""
+        """The result of a forward pass is processed once ``behind`` later passes have begun."""
         begun: deque[Callable[[], None]] = deque()
         for _ in range(steps):
             begun.append(self._begin_pass())
@@ -139,7 +139,7 @@ class Rank:
                 begun.popleft()()
 
     def _begin_pass(self) -> Callable[[], None]:
-        """Give out slots. The pass itself, and what is done with its result, run when the next one has begun."""
+        """Allocate slots. The forward pass and the processing of its result run after the next pass has begun."""
         if self._running and self._chance.random() < 0.15:
             self._drop(self._chance.choice(self._running), again=self._chance.random() < 0.7)
         if len(self._running) < 3 and self._chance.random() < 0.7:
@@ -247,7 +247,7 @@ class Rank:
         return page
 
     def _drop(self, sequence: Sequence, again: bool) -> None:
-        """The request ends, and what is whole stays cached; or it is retracted, and begins ``again``."""
+        """End the request and cache its full pages, or, with ``again``, retract it so that it restarts."""
         whole = len(sequence.slots) // self._page if not again and len(sequence.slots) == len(sequence.tokens) else 0
         for number in range(-(-len(sequence.slots) // self._page)):
             page = sequence.slots[number * self._page] // self._page
@@ -275,7 +275,7 @@ class PoolWorld:
         self.pages = self.chance.randrange(8, 40) // self.page + 4
         self.namespaces = [bytes([number]) * page_hashes.HASH_BYTES for number in (1, 2)]
         self.memories = [Memory(), Memory()]
-        #: pages that were taken over
+        #: the number of restored pages
         self.kept = 0
 
     def epoch(self) -> None:
@@ -323,7 +323,7 @@ class PoolWorld:
 
 
 class _Asked(Exception):
-    """A rank waits for what the others say."""
+    """A rank waits in a collective for the other ranks' values."""
 
 
 def agree(tables: list[PageHashTable]) -> None:

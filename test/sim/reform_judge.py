@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from reform_process import Process
 
-#: as the documentation says: failed re-forms in a row, and seconds after which one that served has worked
+#: as documented: consecutive failed re-forms that open the circuit breaker, and seconds of serving that count as
+#: success
 _STRIKES = 2
 _HEALTHY = 5.0
-#: seconds for which what failed is set aside: at first, and at most
+#: seconds for which a circuit breaker stays open: initially, and at most
 _REST, LONGEST_REST = 300.0, 86400.0
 #: polls within which the supervisor ends an epoch that a rank has left by itself
 _LEFT_LOOKS = 40
-#: so many requests to leave may be lost before a rank need not have left
+#: a rank that missed this many requests to leave is not expected to have left
 _UNHEARD = 5
 
 
@@ -29,18 +30,18 @@ class Judge:
         self._barred: set[int] = set()
         self._begin_after = 0.0
         self._reformed = False
-        #: re-forms that failed in a row, and until when there are none
+        #: consecutive failed re-forms, and until when re-forms are suspended
         self.failed_reforms = 0
         self.suspended_until = 0.0
-        #: the same of weights that are loaded first; whether that worked and no start failed since; and whether the
-        #: next start is without, to see whether that was why
+        #: The same for weight preloading; whether preloading worked and no start has failed since; and whether the next
+        #: start omits preloading, to test whether preloading caused the failure.
         self.failed_loads = 0
         self.loads_in_place_until = 0.0
         self._loads_first = False
         self._on_trial = False
         self._in_place = False
         self._ready_at: float | None = None
-        #: how often something was set aside, and tried again and had worked
+        #: how often a circuit breaker opened, and how often a retry then succeeded
         self.rests = self.returns = 0
         self._ended_at = 0.0
         self._left_looks = 0
@@ -48,7 +49,7 @@ class Judge:
     def begun(
         self, members: Mapping[str, Process], there: Mapping[str, Process], reformed: bool, cold: bool, now: float
     ) -> None:
-        """An epoch of these; ``there``: the spares that there were. ``cold``: new ones are no forks."""
+        """An epoch of ``members`` begins. ``there``: the available spares. ``cold``: new processes are not forked."""
         pids = {member.pid for member in members.values()}
         assert not pids & self._barred, "a process is in an epoch that must not be used again"
         assert all(member.alive for member in members.values()), "a dead process is in an epoch"
@@ -92,7 +93,7 @@ class Judge:
                 self.suspended_until = now + min(LONGEST_REST, _REST * 2 ** (self.failed_reforms - _STRIKES))
                 self.rests += 1
         elif self._ready_at is None and by_itself and not self._reformed:
-            # Of a way that worked the first failure is free.
+            # The first failure of a method that has worked before is not counted.
             self._on_trial = not self._in_place and not self._loads_first
             self._loads_first = self._loads_first and self._in_place
 
@@ -100,11 +101,11 @@ class Judge:
         self, members: Collection[Process], everybody: Collection[Process], served: bool, by_itself: bool,
         how: str, now: float,
     ) -> None:  # fmt: skip
-        """``how``: by a "restart" or "fence" of the frontend, a loop that "failed", or else."""
+        """``how``: "restart" or "fence" by the frontend, "failed" for a scheduler loop, or "" for any other cause."""
         self._ended_at = self._begin_after = now
         self._judge_end(by_itself, now)
         if how == "restart":
-            # An operator's: all that failed is tried again.
+            # An operator's restart resets all circuit breakers.
             self.failed_reforms = self.failed_loads = 0
             self.suspended_until = self.loads_in_place_until = 0.0
             self._on_trial = False
@@ -123,7 +124,7 @@ class Judge:
             self._barred |= {member.pid for member in heard if member.broke}
 
     def killed(self, process: Process) -> None:
-        """By its supervisor."""
+        """The supervisor has killed the process."""
         able = process.leaving and not process.struck and process.unheard < _UNHEARD
         assert not able or process.world.jumped_at >= self._ended_at, "a rank that could leave was killed"
 

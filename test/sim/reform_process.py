@@ -11,14 +11,14 @@ if TYPE_CHECKING:
     from reform_world import World
 
 SPARES = ("rank0", "rank1")
-#: most seconds that a process takes for its imports and weights, and an epoch to bind
+#: maximum seconds to import and load weights, to bind to an epoch, and to leave an epoch
 LOADS, BINDS, LEAVES = 4.0, 1.0, 0.1
 
 
 class Process(GroupProcess):
-    """What the supervisor has in hand is a `reforming_group.LeavingMemberState`.
+    """The supervisor sees this process as a `reforming_group.LeavingMemberState`.
 
-    It is loading, waiting, binding, serving, leaving; dead, reaped.
+    Its states are "loading", "waiting", "binding", "serving", "leaving", "dead" and "reaped".
     """
 
     def __init__(self, world: World, pid: int, name: str, in_place: bool) -> None:
@@ -32,7 +32,7 @@ class Process(GroupProcess):
         #: whether its loop failed for its own reason; and the requests to leave that it has missed
         self.broke = False
         self.unheard = 0
-        # what the supervisor has in hand
+        # the supervisor's view of the process
         self.can_leave = self.leaving = False
 
     @property
@@ -62,7 +62,7 @@ class Process(GroupProcess):
 
     def die(self, by_itself: bool) -> None:
         super().die(by_itself)
-        # Its first thread is gone, and the rest of it takes its time.
+        # The main thread has exited, but the rest of the process may exit slowly.
         slow = self.world.faults.strike("ends slowly", 0.2)
         self.seen_at = self.world.now + (self.world.faults.random.uniform(0.2, 2.0) if slow else 0.0)
         for peer in self.world.processes:
@@ -72,7 +72,7 @@ class Process(GroupProcess):
     def say(self, status: str, **more: Any) -> None:
         self.outbox.append({"status": status, "epoch": self.epoch, **more})
 
-    # ---- a step of its life
+    # ---- one step in each state
 
     def on_loading(self) -> None:
         if self.left > 0:
@@ -145,7 +145,7 @@ class Process(GroupProcess):
 class Warmth(group_world.Warmth):
     def __init__(self, world: World) -> None:
         self.world = world
-        #: the start of now was not to be of forks
+        #: whether the current start is cold, without forks
         self.cold = False
 
     def begin(self, cold: bool = False) -> None:

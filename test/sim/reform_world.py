@@ -21,11 +21,11 @@ ARGS = KevlarArgs(
     stop_grace=0.25, hang_timeout=2.0, hang_per_ktoken=1.0, control_timeout=1.0,
 )  # fmt: skip
 STEPS = 2500
-#: seconds after which the frontend gives up an epoch in which a member hangs or is stopped
+#: seconds after which the frontend fences an epoch in which a member hangs or is stopped
 FOUND_WITHIN = 3.5
-#: within which a group serves when nothing fails any more: what hangs in an epoch that serves or starts is found, what
-#: does not leave is killed, the back-off is over, and an epoch of new processes begins, or the third, where weights
-#: could be loaded first and have to be loaded in place
+#: Seconds within which a group serves once faults stop. They cover detecting a hang in a serving or starting epoch,
+#: killing ranks that do not leave, the backoff, and starting an epoch of new processes. That takes three starts if
+#: weight preloading used to work and the weights must now be loaded in place.
 READY_WITHIN = (
     FOUND_WITHIN + ARGS.start_timeout + 3 * (LEAVE_TIMEOUT_S + ARGS.restart_backoff_max + LOADS + BINDS + 1.0)
 )
@@ -96,7 +96,7 @@ class World(GroupWorld):
     calms = 0.03, (30.0, 100.0, 250.0, 500.0, 1000.0, 4000.0, 20000.0, 100000.0)
 
     def __init__(self, faults: Faults, group_class: type[Group] = Group) -> None:
-        #: of the model and the machine, which may change, and so also when nothing fails any more
+        #: properties of the model and the machine; they may change during a run, and may be false after faults stop
         self.loads_first_works = faults.random.random() < 0.85
         self.reforms_work = faults.random.random() < 0.85
         self.expected: set[int] = set()
@@ -114,7 +114,7 @@ class World(GroupWorld):
         self.expected &= kept
 
     def on_end(self, served: bool, planned: bool, well: set[int]) -> None:
-        """Ranks that have left or were asked to are expected in the next epoch, and so are those that are ``well``."""
+        """The next epoch must reuse the ranks that have left or were asked to leave, and the healthy ranks ``well``."""
         course = self.course
         self.expected = {p.pid for p in course._all() if p.leaving} | {p.pid for p in course._left.values()}
         assert (served and not planned) or not self.expected, "ranks are used again that must not be"
@@ -134,7 +134,7 @@ class World(GroupWorld):
             self.reforms += 1
             self.kept += len(self.expected & {member.pid for member in members.values()})
 
-    # ---- what happens to it
+    # ---- faults
 
     def change(self) -> None:
         self.reforms_work ^= self.faults.event("re-forms work, or no more", 0.001)
@@ -176,7 +176,7 @@ class World(GroupWorld):
         """With no more faults, the group serves in time, and exits on request."""
         self.faults.over = True
         for _ in range(int(3.0 / self.step_length)):
-            self.step()  # what has been asked for takes its course: SIGQUIT has a grace
+            self.step()  # let pending actions finish: SIGQUIT has a grace period
         self.serves_again()
         self.stays()
         self.comes_back()
@@ -194,7 +194,7 @@ class World(GroupWorld):
             assert self.serves(), "the group does not stay"
 
     def comes_back(self) -> None:
-        """Whatever was set aside: when all works again, it is tried again in time. Weights first, then a re-form."""
+        """Once the cause is fixed, each suspended method is retried in time: weight preloading, then a re-form."""
         self.reforms_work = self.loads_first_works = True
         for _ in range(2):
             self.now += LONGEST_REST

@@ -12,7 +12,7 @@ from faults import OFTEN
 
 from tiers import SEED
 
-#: seeds among which one has to find out a broken variant
+#: how many seeds are tried to detect a planted bug
 SEARCHED = 200
 
 

@@ -13,12 +13,12 @@ from faults import Faults
 
 from sglang_kevlar.cluster.protocol import FromGroup, ToGroup, encode
 
-#: seconds that something is on its way, when nothing is cut
+#: maximum seconds that a message is in flight, without a partition
 LONGEST_DELAY = 1.4
 
 
 class Way:
-    """``None`` among the data: the other end has closed."""
+    """One direction of a connection. ``None`` in the data means that the sender has closed the connection."""
 
     def __init__(self, faults: Faults, connection: Connection, kind: str) -> None:
         self.faults, self.connection, self.kind = faults, connection, kind
@@ -45,7 +45,7 @@ class Way:
             return
         if faults.strike(f"{self.kind} delayed", 0.05):
             connection.hindered = True
-            # What drips in for longer than a lease would keep a session that is long over.
+            # Data that trickles in for longer than a lease would keep alive a session that ended long ago.
             at = max(at, min(at + faults.random.choice([0.05, 0.2, 1.0]), now + LONGEST_DELAY))
         self._moving.append((at, data))
 
@@ -62,17 +62,18 @@ class Connection:
         self.sender, self.group, self.frontend = sender, group, frontend
         self.up = Way(faults, self, "from group")
         self.down = Way(faults, self, "to group")
-        #: when it is there for both
+        #: when the connection is established at both ends
         self.at: float | None = at
         self._told = False
         self._left = False
-        #: what happened to it: a cause for silence, for a wrong number, an end of it, of its session at either end
+        #: Its history, which justifies a session's end: delayed or dropped data, a wrong sequence number, a close, and
+        #: the end of its session at either endpoint.
         self.hindered = self.harmed = self.closed = self.ended = False
         #: all messages are dropped silently
         self.gone = False
 
     def news(self, now: float) -> bool:
-        """Whether the group learns just now that it is there."""
+        """Whether the group learns at this moment that the connection is established."""
         if self._told or self.gone or self.at is None or now < self.at or self.down.cut:
             return False
         self._told = True
@@ -85,7 +86,7 @@ class Connection:
         self.down.send(encode(message), now)
 
     def arrived_up(self, now: float) -> list[bytes | None]:
-        """Of one on which the frontend has hung up only the end is read."""
+        """After the frontend has hung up, it reads only the close of the connection."""
         arrived = self.up.arrive(now)
         return [data for data in arrived if data is None] if self._left else arrived
 
@@ -117,7 +118,7 @@ class Network:
         self.connections: list[Connection] = []
         self._new: list[Connection] = []
         self._count = 0
-        #: frontends whose process is there
+        #: frontends whose process is absent
         self._absent: set[str] = set()
         self._cuts: dict[tuple[str, int, str], int] = {}
 
@@ -137,7 +138,7 @@ class Network:
         return new
 
     def die(self, frontend: str, now: float) -> None:
-        """A frontend's process; the next one comes at once as far as those are concerned that dial meanwhile."""
+        """A frontend's process crashes. To groups that connect meanwhile, its successor appears to start at once."""
         host = self.faults.strike("frontend's host dies", 0.3)
         self._new = [c for c in self._new if f"frontend{c.frontend}" != frontend]
         for connection in self.connections:
@@ -158,7 +159,7 @@ class Network:
             connection.hindered = True
 
     def move(self, now: float) -> None:
-        """Forget what is over."""
+        """Forget finished connections."""
         if len(self.connections) > 100:
             self.connections = [c for c in self.connections if not (c.gone or (c.up.ended and c.down.ended))]
 
@@ -178,7 +179,7 @@ class Network:
             if connection.closed or connection.gone:
                 continue
             if faults.strike("connection dropped", 0.002):
-                # Each end learns of it at its own time.
+                # Each endpoint sees the close at a different time.
                 connection.closed = True
                 connection.up.send(None, now)
                 connection.down.send(None, now)

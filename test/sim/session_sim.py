@@ -34,9 +34,9 @@ from sglang_kevlar.config.configuration import Configuration
 FRONTENDS, GROUPS = 2, 3
 STEPS = 400
 LEASE = 1.5
-#: seconds in which it runs, until an end has learned that the other has no such session any more
+#: seconds of its own running time within which an endpoint must detect that its peer has ended the session
 LEARN = 2 * LEASE + 1.0
-#: seconds after which everything is joined once nothing fails
+#: seconds within which every group must join every frontend once faults stop
 QUIET = (
     LEARN
     + group_session.CONNECT_TIMEOUT_S
@@ -52,13 +52,13 @@ SAME = Configuration(
 
 
 class Account:
-    """All that one end made of one session."""
+    """One endpoint's record of one session."""
 
     def __init__(self, session: str, connection: Connection) -> None:
         self.session = session
         self.connection = connection
         self.live = True
-        #: what this end sent, with the epoch it was for, and how far the other end is with it
+        #: the messages that this endpoint sent, each with its epoch, and how many of them the peer has consumed
         self.sent: list[tuple[bytes, int]] = []
         self.taken = 0
         #: seconds that this end has run since it last received a message, and since the other end crashed
@@ -91,7 +91,7 @@ class Gateway(Process):
     def __init__(self, name: str, incarnation: int, now: float, lives: int | None = None) -> None:
         super().__init__(name)
         self.state = GroupState(epoch=1, phase="ready")
-        #: steps; a namesake goes away again
+        #: remaining steps of a duplicate gateway with another's name; None for a regular gateway
         self.lives = lives
         self.down_for = 0
         host = "elsewhere" if lives is not None else f"host-{name}"
@@ -193,7 +193,7 @@ class SessionWorld:
         return account
 
     def take(self, mine: Account, other: Process | None, payload: bytes, epoch: int | None) -> None:
-        """Delivered: is it the next of what the other end sent? Requests of former epochs are left out."""
+        """Check that a delivered message is the next that the peer sent. Requests for earlier epochs are skipped."""
         assert payload.split()[0].decode() == mine.session, "of another session"
         theirs = other.accounts.get(mine.session) if other is not None else None
         if theirs is None:
@@ -208,7 +208,7 @@ class SessionWorld:
         theirs.taken += 1
 
     def sender_of(self, session: str) -> Gateway | None:
-        """The gateway process that made this session, if it is there yet."""
+        """The gateway process that opened this session, if it still exists."""
         return next((each for each in self.gateways if session.startswith(each.identity.instance + "-")), None)
 
     def on_ended(self, process: Process, event: Ended) -> None:
@@ -235,7 +235,7 @@ class SessionWorld:
             assert event.kind == "left", event
         connection.ended = True
 
-    # -- what happens
+    # -- load and faults
 
     def change(self, gateway: Gateway) -> None:
         """The group's next state: it crashes, or is ready again in its next epoch."""
@@ -366,7 +366,7 @@ class SessionWorld:
             if connection is not None:
                 connection.die_up(self.now)
 
-    # -- what is judged
+    # -- invariants
 
     def judge(self, passed: float) -> None:
         for process in [*self.frontends, *self.gateways]:

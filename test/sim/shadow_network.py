@@ -1,4 +1,4 @@
-"""Between the ranks of `shadow_sim`: clock, sockets and windows that do all that real ones may do, and worse."""
+"""The clock, sockets and transfer windows between the ranks of `shadow_sim`, with all real faults and worse."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from forged import BYTES, with_the_same_crc
 from sglang_kevlar.kv.replication.sockets import is_network
 from sglang_kevlar.kv.transport import Incoming, Outgoing, TransportError
 
-#: messages that a socket keeps for a reader that does not read
+#: messages that a socket queues for a stalled reader
 HIGH_WATER = 12
 
 
@@ -38,10 +38,10 @@ class Network:
     def __init__(self, faults: Faults, clock: Clock) -> None:
         self.faults, self.clock = faults, clock
         self.stores: dict[str, StoreSocket] = {}
-        #: pairs (from, to) of groups between which nothing passes; one way
+        #: one-way partitions, as pairs (from, to) of groups
         self.cut: set[tuple[int, int]] = set()
         self._way: list[tuple[float, int, Callable[[], None]]] = []
-        #: when the last message of a way arrives, if it was held up
+        #: for each direction, when its last delayed message arrives
         self._last: dict[tuple[int, int], float] = {}
         self._order = itertools.count()
         self.names = itertools.count()
@@ -75,7 +75,7 @@ class Network:
         heapq.heappush(self._way, (self.clock.now + late, next(self._order), arrive))
 
     def in_order(self, way: tuple[int, int], late: float, arrive: Callable[[], None]) -> None:
-        """A delay holds up what comes behind it on the same way, too."""
+        """A delay also holds up later messages in the same direction."""
         at = max(self.clock.now + late, self._last.get(way, 0.0))
         if at > self.clock.now:
             self._last[way] = at
@@ -109,7 +109,7 @@ class StoreSocket:
         return [zmq.Frame(frame) for frame in frames]
 
     def send_multipart(self, frames: list[bytes], flags: int) -> None:
-        """Like ZMQ's: what cannot be sent is dropped without a word."""
+        """As in ZMQ, a message that cannot be sent is dropped silently."""
         name = frames[0]
         peer = self.peers.get(name)
         if peer is None or peer.closed or peer.name != name:
@@ -121,16 +121,16 @@ class StoreSocket:
 
 
 class SourceSocket:
-    """DEALER: a source's end. Over TCP its connection may break; then it has another one, and another name."""
+    """DEALER: a source's end. Over TCP its connection may break; it then reconnects under a new identity."""
 
     def __init__(self, network: Network, group: int, endpoint: str) -> None:
         self.network, self.group, self.endpoint = network, group, endpoint
         self.name = self._new_name()
-        #: what went along with the last parcel
+        #: the KV bytes that accompanied the last message
         self._along: list[bytes] = []
         self.inbox: deque[bytes] = deque()
         self.closed = False
-        #: sent and not read over there
+        #: messages that were sent and that the store has not read
         self.unread = 0
 
     def _new_name(self) -> bytes:
@@ -148,7 +148,7 @@ class SourceSocket:
         faults, name = self.network.faults, self.name
         if is_network(self.endpoint):
             if faults.strike("connection broken", 0.006):
-                # In the middle of this message. What else is on its way, either way, is lost, too.
+                # The connection breaks during this message. All messages in flight in either direction are lost too.
                 self.name = self._new_name()
                 return
             if len(message) > 1 and self._along and faults.strike("bytes of an older parcel", 0.006):
@@ -214,7 +214,7 @@ class Windows:
         return OutgoingWindow(self, name, size)
 
     def take(self, descriptor: str, size: int) -> IncomingWindow:
-        # The memory of an earlier session, to which something may still be on its way.
+        # Reuse the memory of an earlier session, to which a write may still be in flight.
         memory = self._spare.pop() if self._spare else np.zeros(size, np.uint8)
         self._taken[descriptor] = memory
         return IncomingWindow(self, descriptor, memory)

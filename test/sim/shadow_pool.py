@@ -1,6 +1,6 @@
 """What a rank's shadow needs of SGLang: the KV pool, its allocator and the radix tree, in a few lines each.
 
-The KV of a token is a hash over everything it depends on, so that any of it that is found can be judged.
+The KV of a token is a hash of everything that it depends on, so any KV that a lookup finds can be verified.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LAYOUT = Layout(
 
 
 def kv_of(before: bytes, token: int, weights: int) -> bytes:
-    """KV of one token, behind the token whose KV is ``before``."""
+    """The KV of a token that follows the token whose KV is ``before``."""
     return blake2b(b"%b %d %d" % (before, token, weights), digest_size=2 * ROW).digest()
 
 
@@ -36,7 +36,7 @@ def first_kv(origin: Origin) -> bytes:
 
 
 def as_block(kv: list[bytes]) -> bytes:
-    """A block as the store has it: what is in one buffer behind what is in the other."""
+    """A block in the store's layout: the rows of the first buffer, then the rows of the second."""
     return b"".join(row[:ROW] for row in kv) + b"".join(row[ROW:] for row in kv)
 
 
@@ -106,7 +106,7 @@ class Tree:
         return found
 
     def add(self, tokens: array[int], origin: Origin, slots: list[int], own_from: int) -> None:
-        """Keep whole blocks; of ``slots`` those from token ``own_from`` on are the caller's, and not any more."""
+        """Cache the full blocks. The caller owns ``slots`` from token ``own_from`` on, and gives up that ownership."""
         chain = KeyChain(root_key("", *origin), BLOCK)
         chain.grow(tokens[: len(tokens) // BLOCK * BLOCK])
         parent = None
@@ -164,7 +164,7 @@ class Tree:
         found = self.match(params.key.token_ids, (params.key.extra_key, params.key.cache_salt))
         last = found[-1] if found else None
         slots = self.collect_full_device_indices(found, None)
-        # What holds the slots depends on the version.
+        # The field that holds the slots depends on SGLang's version.
         return SimpleNamespace(
             device_indices=slots, device_prefix_len=len(slots), last_device_node=last, host_hit_length=0
         )

@@ -30,7 +30,7 @@ _DECODE = SimpleNamespace(is_decode=lambda: True, is_extend=lambda: False)
 
 @dataclass(eq=False)
 class Request:
-    """What the exporter sees of SGLang's Req, and what it runs on."""
+    """The fields of SGLang's Req that the exporter reads, and the state that the simulation needs."""
 
     rid: str
     origin_input_ids: array[int]
@@ -131,7 +131,7 @@ class SimRank:
             self.judge_cached(promote.tokens, (promote.extra_key, promote.cache_salt))
 
     def judge_cached(self, tokens: array[int], origin: Origin) -> list[Node]:
-        """What the tree has of a sequence is what this rank's weights would make of it."""
+        """Check that the cached KV of a sequence is what this rank's weights would compute."""
         found = self.tree.match(tokens, origin)
         kv = first_kv(origin)
         for i, slot in enumerate(slot for node in found for slot in node.slots):
@@ -140,7 +140,7 @@ class SimRank:
         return found
 
     def control(self, what: str, weights: int) -> None:
-        """The cache is flushed, and the weights may change. Upstream does it only while nothing runs."""
+        """Flush the cache, and possibly change the weights. SGLang does this only while no request runs."""
         if what == "weights":
             self.weights = weights
             for req in self.running:
@@ -187,7 +187,7 @@ class SimRank:
         return True
 
     def decode(self) -> None:
-        # As upstream has it when the result of a step comes: all but the token just sampled have KV.
+        # As in SGLang when a step's result arrives: all tokens have KV except the one just sampled.
         ready = []
         for req in list(self.running):
             if self.extend(req, len(req.tokens)):
@@ -206,7 +206,7 @@ class SimRank:
                 if len(req.output_ids) < req.max_new and len(req.tokens) < LONGEST:
                     req.output_ids.append(self.world.next_token(req))
             if len(req.output_ids) >= req.max_new:
-                # Several tokens a step stand for several steps: of all but the last, the KV is there.
+                # Several tokens in one step stand for several steps: all tokens but the last have KV.
                 whole = self.extend(req, len(req.tokens) - 1) if len(req.slots) < len(req.tokens) - 1 else True
                 req.done = True
                 if not whole:
@@ -226,7 +226,7 @@ class SimRank:
         self.pool.free += req.slots
 
     def abort(self, req: Request) -> None:
-        """It vanishes where no result is processed."""
+        """The request disappears outside result processing."""
         if req in self.running:
             self.running.remove(req)
         req.__dict__.pop("kevlar_sequence", None)

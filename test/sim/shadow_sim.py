@@ -1,10 +1,9 @@
-"""The shadow between the ranks of three groups: the real `kv.replication.rank.RankShadow` of each, with its sender,
-store, exporter, lookups and promoter, stepped by hand over a network, windows and a clock that fail
-(`test_shadow_sim`).
+"""KV cache replication among three groups (`test_shadow_sim`). Each has the real `kv.replication.rank.RankShadow` with
+its sender, store, exporter, lookups and promoter, stepped manually over a faulty network, transfer windows and clock.
 
-What is judged: KV in a store or a cache is that of the tokens it is found under, in every bit, whatever has happened.
-And when nothing fails any more, a shadow becomes whole within a bound, and a source believes of no key that it is held
-where it is not.
+Invariants: after any fault, KV in a store or a cache is bit for bit the KV of the tokens under which it is found. Once
+faults stop, each shadow becomes complete in bounded time, and no source believes that its target holds a key that the
+target lacks.
 """
 
 from __future__ import annotations
@@ -35,7 +34,8 @@ from sglang_kevlar.kv.transport import choose
 
 GROUPS = 3
 STEPS = 300
-#: virtual seconds after which a shadow is whole once nothing fails: a silent session, and a pause for a refused one
+#: virtual seconds within which a shadow is complete once faults stop: a silent session's timeout, and the reconnect
+#: delay after a refusal
 QUIET = 3 * (sender.ACK_TIMEOUT_S + sender.RECONNECT_DELAY_S)
 #: steps between two checks of all stored KV
 LOOK = 8
@@ -48,7 +48,7 @@ class Stepped(sender.ShadowSender):
 
 class SteppedServer(server.ShadowServer):
     def start(self) -> None:
-        """The same."""
+        """No thread: the world calls `_step`."""
 
 
 class ShadowWorld:
@@ -80,7 +80,7 @@ class ShadowWorld:
         self.down: dict[int, int] = dict.fromkeys(range(GROUPS), 1)
         #: bytes of every block that was ever computed, by key
         self.truth: dict[bytes, bytes] = {}
-        #: the group that starts or whose threads run just now
+        #: the group that is starting, or whose threads are running, at the moment
         self.stepped = 0
         self.requests = self.promotions = 0
         self.trace: list[str] = []
@@ -112,7 +112,7 @@ class ShadowWorld:
         return Place(str(group), "far" if far else "", not far, endpoints=(endpoint,) if self.far else ())
 
     def learn(self, weights: int, req: Request) -> None:
-        """KV of one weight version alone has been computed."""
+        """Record the true KV of a request that was computed with a single weight version."""
         chain = req.__dict__.setdefault("learned", KeyChain(root_key(str(weights), *req.origin), BLOCK))
         done, blocks = len(chain.keys), len(req.truth) // BLOCK
         chain.grow(req.tokens[done * BLOCK : blocks * BLOCK])
@@ -120,10 +120,10 @@ class ShadowWorld:
             self.truth[chain.keys[i]] = as_block(req.truth[i * BLOCK : (i + 1) * BLOCK])
 
     def next_token(self, req: Request) -> int:
-        """Few different ones, so that sequences share beginnings."""
+        """There are few distinct tokens, so that sequences share prefixes."""
         return zlib.crc32(repr((len(req.output_ids), req.origin_input_ids[-1])).encode()) % 2
 
-    # -- what happens
+    # -- load and faults
 
     def say(self, what: str) -> None:
         self.trace.append(f"{self.faults.step:5d} {self.clock.now:9.2f} {what}")
@@ -259,7 +259,7 @@ class ShadowWorld:
         else:
             rank.shadow._server._step()
 
-    # -- what must hold
+    # -- invariants
 
     def check(self) -> None:
         for rank in self.ranks.values():
@@ -275,7 +275,7 @@ class ShadowWorld:
             self.look()
 
     def look(self) -> None:
-        """Everything that a lookup could find."""
+        """Check every block that a lookup could find."""
         for rank in self.ranks.values():
             check_books(rank.store)
             for key, block in rank.store._index._blocks.items():

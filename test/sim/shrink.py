@@ -8,14 +8,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-#: raises, with the world in the error's ``world``: (seed, events that may happen, steps)
+#: (seed, events that may happen, steps); a failing run raises, with the world in the error's ``world``
 Simulate = Callable[[int, frozenset[str] | None, int], Any]
 
 
 @dataclass
 class Failure:
     error: BaseException
-    #: where it was noticed
+    #: the file and line that raised the error
     place: str
     world: Any
 
@@ -25,7 +25,7 @@ class Failure:
 
 
 def attempt(simulate: Simulate, seed: int, only: frozenset[str] | None, steps: int) -> Any:
-    """A failure, or the world."""
+    """Run one simulation. Returns a `Failure`, or the world if the run passes."""
     try:
         return simulate(seed, only, steps)
     except Exception as error:
@@ -36,7 +36,7 @@ def attempt(simulate: Simulate, seed: int, only: frozenset[str] | None, steps: i
 def shrink(
     simulate: Simulate, seed: int, first: Failure, steps: int, seconds: float
 ) -> tuple[Failure, frozenset[str], int]:
-    """The failure, what may happen, and the steps, as small as was found in ``seconds`` of the processor's time."""
+    """The smallest failure found in ``seconds`` of CPU time, with its allowed events and its number of steps."""
     end = time.process_time() + seconds
 
     def fails(events: list[str], limit: int) -> Failure | None:
@@ -52,7 +52,7 @@ def shrink(
         for start in range(0, len(events), size):
             rest = events[:start] + events[start + size :]
             if (failure := fails(rest, steps)) is not None:
-                # What did not happen any more is not needed either.
+                # Events that no longer happened are not needed either.
                 best, events = failure, [name for name in failure.happened if name in rest]
                 steps = min(steps, failure.world.faults.step)
                 share = max(2, share - 1)
@@ -63,7 +63,7 @@ def shrink(
             if size == 1:
                 break
             share *= 2
-    # The last step in which anything happens, and few more: the quiet end of a run is not counted.
+    # Try to stop at the last step with an event, or halfway. The fault-free end of a run is not counted.
     for limit in (int(events[-1].split(":")[0]) if events else 1, steps // 2):
         if limit < steps and (failure := fails(events, limit)) is not None:
             best, steps = failure, limit

@@ -15,7 +15,7 @@ from sglang_kevlar.core.group_source import GroupSource, Place, QueuedChannel
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 
 ARGS = KevlarArgs()
-#: seconds between two tokens, and until a group that has ended begins again
+#: seconds between two tokens, and until a group restarts
 TOKEN, RESTART = 0.01, 0.5
 
 

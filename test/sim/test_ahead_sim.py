@@ -52,7 +52,7 @@ def test_shutdown_completes_at_any_moment():
             world.ends_when_told()
 
 
-def test_a_killed_process_that_does_not_end_is_named():
+def test_a_killed_process_that_does_not_exit_is_reported_and_blocks_promotion():
     """The process is blocked in the kernel. Until it is gone, the warm standby must not be promoted."""
     world = World(Faults(2, only=frozenset()))
     world.run_until_complete()
@@ -88,7 +88,7 @@ def test_a_standby_that_hangs_during_startup_blocks_nothing():
     assert world.now - killed_at < 20.0, "it waits for one that hangs"
 
 
-# What the invariants are worth: each of these is broken in one place, and must be found out.
+# Mutation tests: each plants one bug in the supervisor, and the invariants must catch it.
 
 
 def caught(match: str, group_class: type[Group], **search: Any) -> None:
@@ -135,7 +135,7 @@ def test_a_failed_standby_that_ends_the_serving_epoch_is_noticed():
 
 
 def test_a_slowly_exiting_standby_that_ends_the_serving_epoch_is_noticed():
-    """SGLang's scheduler asks for the end of all when it cannot start."""
+    """SGLang's scheduler sends SIGQUIT to end all processes when it cannot start."""
 
     class Deaf(Group):
         def _on_status(self, member: Any, message: dict[str, object]) -> None:
@@ -188,7 +188,7 @@ def test_an_ignored_sigquit_is_noticed():
     caught("asked for does not come", Deaf)
 
 
-# The frontend, too, has to notice what is broken, and nothing else.
+# The frontend must detect real failures, and raise no false alarm.
 
 
 def test_a_hang_that_the_frontend_does_not_see_is_noticed(monkeypatch):

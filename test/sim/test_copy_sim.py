@@ -19,7 +19,7 @@ SEEDS = 10
 
 @pytest.fixture(autouse=True)
 def a_page_at_a_time(monkeypatch):
-    """So that the other rank may write between any two of them."""
+    """Copy one page at a time, so that the source rank may write between any two pages."""
     monkeypatch.setattr(reader, "_STEP_BYTES", 1)
 
 
@@ -41,7 +41,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
     simulate_from_run_seed(simulate_request_copies, 5)
 
 
-# What the judgement is worth: each of these leaves one check out, and must be found out.
+# Mutation tests: each omits one check, and the invariants must catch it.
 
 
 def test_skipping_the_hash_recheck_is_noticed(monkeypatch):
@@ -63,7 +63,7 @@ def test_a_reused_page_with_the_same_hash_is_noticed(monkeypatch):
 
 
 def test_unverified_hashes_are_noticed(monkeypatch):
-    """Along the pages of a request, which may be those of another one by now."""
+    """The hashes are read from the pages of a request, which may belong to another request by now."""
     held = PageHashTable.written
 
     def as_wanted(table, pages):

@@ -76,7 +76,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
     simulate_from_run_seed(simulate, 4)
 
 
-# What the invariants are worth: each of these frontends is broken in one place, and must be found out.
+# Mutation tests: each plants one bug in the frontend, and the invariants must catch it.
 
 
 def caught(match: str, actor: type[SglangFailover] = SglangFailover, **search: Any) -> None:
@@ -104,7 +104,7 @@ def test_a_message_handled_twice_is_noticed(monkeypatch):
         await real(self, channel, event)
 
     monkeypatch.setattr(SglangFailover, "_fail_over", lost)
-    # The ids of the first handling are in the message already: the second must be under the wire ids again.
+    # The first delivery rewrites the ids in the message; the second delivery needs the wire ids again.
     original = OutputProcessor._deliver
 
     async def deliver(self: OutputProcessor, channel: Any, batch: Any) -> None:
@@ -127,7 +127,7 @@ def test_a_resume_one_token_late_is_noticed(monkeypatch):
     caught("is not continued where its client is")
 
 
-def test_a_hand_over_that_leaks_its_load_is_noticed(monkeypatch):
+def test_a_handoff_that_leaks_its_load_is_noticed(monkeypatch):
     def hand_over(self: Dispatcher, request: InFlight, group: int) -> None:
         self.abort_attempt(request)
         self.journal.hand_over(request.entry)
@@ -147,7 +147,7 @@ def test_a_forgotten_request_is_noticed(monkeypatch):
     caught("are forgotten")
 
 
-def test_a_message_overtaken_at_a_loss_is_noticed(monkeypatch):
+def test_a_message_overtaken_by_a_failover_is_noticed(monkeypatch):
     class TakesFirst(SglangFailover):
         async def _receive(self, channel: Any) -> None:
             while not channel.closed:
@@ -163,12 +163,12 @@ def test_a_message_overtaken_at_a_loss_is_noticed(monkeypatch):
     caught("other t", TakesFirst)
 
 
-def test_text_that_is_sent_again_is_noticed(monkeypatch):
+def test_text_that_is_delivered_twice_is_noticed(monkeypatch):
     monkeypatch.setattr(SglangRequest, "new_text", lambda self, text, delivered: text)
     caught("other text")
 
 
-def test_new_requests_before_redirected_ones_are_noticed(monkeypatch):
+def test_dispatching_new_requests_before_migrated_ones_is_noticed(monkeypatch):
     def first(self: HoldQueue, served: Any) -> Any:
         everybody = (held for queue in self._queues.values() for held in queue.values())
         return max(everybody, key=lambda held: held.place, default=None)
@@ -201,7 +201,7 @@ def test_a_response_from_two_weight_versions_is_noticed(monkeypatch):
     caught("continues across weights|continues with other weights", first=8)
 
 
-def test_a_request_that_waits_for_ever_is_noticed(monkeypatch):
+def test_a_held_request_that_never_times_out_is_noticed(monkeypatch):
     monkeypatch.setattr(HoldQueue, "expired", lambda self, now: [])
     caught("beyond its time")
 

@@ -27,7 +27,7 @@ def test_each_client_gets_one_response_whichever_frontend_crashes() -> None:
         ends += world.ends
         counts += world.faults.counts
         if world.gentle:
-            # A kill while the others have everything is no reason to refuse anybody.
+            # A kill while the peers have all records must not cause any client to be refused.
             assert set(world.ends) == {"done"}
     assert {"kill", "partition", "pause", "connection", "reconnect", "alone", "taken up", "abandoned"} <= set(counts)
     assert ends["done"] > 4 * ends["refused"]
@@ -42,7 +42,7 @@ def test_invariants_hold_for_the_seeds_of_this_run() -> None:
     simulate_from_run_seed(simulate, 3)
 
 
-# What the invariants are worth: each of these is broken in one place, and must be found out.
+# Mutation tests: each plants one bug, and the invariants must catch it.
 
 
 def caught(first: int = 0) -> None:
@@ -74,7 +74,7 @@ def test_starting_without_waiting_for_peer_records_is_noticed(monkeypatch: pytes
 
 
 def test_streams_are_adopted_before_their_clients_reconnect(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Requests of a lost frontend run on before their clients are back."""
+    """The requests of a lost frontend resume before their clients reconnect."""
     taken = [world.faults.counts["taken up"] for world in map(simulate, range(2))]
     assert all(taken)
     monkeypatch.setattr(Directory, "lost", _lost_and_leave_it(Directory.lost))

@@ -32,7 +32,7 @@ def test_invariants_hold_for_the_seeds_of_this_run(simulate):
     simulate_from_run_seed(simulate, 12)
 
 
-# What the judgement is worth: each of these leaves one step of the order out, and must be found out.
+# Mutation tests: each omits or reorders one step of the write protocol, and the invariants must catch it.
 
 
 def test_hashes_that_outlive_an_allocation_are_noticed(monkeypatch):
@@ -96,7 +96,7 @@ def test_unchecked_page_numbers_are_noticed(monkeypatch):
 
 
 def test_a_page_number_written_after_the_kv_is_noticed(monkeypatch):
-    """As if another stream than that of the passes wrote it."""
+    """As if a stream other than the forward stream wrote the number."""
     launch, put = DeviceRank._launch, DeviceRank._put
 
     def put_later(rank, array, slot, value):
@@ -126,7 +126,7 @@ def test_a_hash_for_a_pass_that_has_not_ended_is_noticed(monkeypatch):
 
 
 def test_ranks_agree_on_the_parent_of_each_page():
-    """On one rank alone, page 2 got its hash again, behind a page with the same KV as that of the first time."""
+    """On only one rank, page 2 was hashed again, with a different parent page that holds the same KV."""
     namespace, tokens = bytes([1]) * HASH_BYTES, np.arange(3)[:, None]
     tables = [PageHashTable(lambda size, _: bytearray(size), 6, 1) for _ in range(2)]
     for table in tables:

@@ -52,7 +52,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
     simulate_from_run_seed(simulate, 5)
 
 
-# What the invariants are worth: each of these is broken in one place, and must be found out.
+# Mutation tests: each plants one bug in the supervisor, and the invariants must catch it.
 
 
 def caught(match: str, group_class: type[Group] = Group, **search: Any) -> None:
@@ -120,7 +120,7 @@ def test_a_weight_preload_that_is_never_blamed_after_one_success_is_noticed():
     caught("does not serve again|not loaded as they must be", Trusting)
 
 
-def test_a_forgotten_process_is_noticed():
+def test_an_untracked_process_is_noticed():
     class Forgetful(Group):
         def _keep_member(self, member: Process) -> None:
             super()._keep_member(member)
@@ -168,7 +168,7 @@ def test_reusing_the_faulty_rank_is_noticed():
     caught("must not be used again", Forgiving)
 
 
-def test_old_ranks_after_an_operators_restart_are_noticed():
+def test_reusing_ranks_after_an_operator_restart_is_noticed():
     class Sparing(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             if end.planned:
@@ -221,7 +221,7 @@ def test_a_start_without_a_backoff_is_noticed():
     caught("before its time", Eager)
 
 
-# What fails is set aside, and comes back.
+# Circuit breakers: a failing restart method is suspended, and retried later.
 
 
 def test_endless_retries_of_failing_reforms_are_noticed():

@@ -36,7 +36,7 @@ def test_invariants_hold_for_the_seeds_of_this_run() -> None:
     simulate_from_run_seed(simulate, 8)
 
 
-def test_a_seed_replays_and_its_schedule_does() -> None:
+def test_a_run_replays_from_its_seed_and_from_its_fault_schedule() -> None:
     first, second = simulate(7), simulate(7)
     assert first.trace == second.trace and first.faults.happened == second.faults.happened
     again = simulate(7, frozenset(first.faults.happened))

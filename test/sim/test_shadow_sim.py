@@ -31,7 +31,7 @@ def quiet_log():
     logging.disable(logging.NOTSET)
 
 
-def test_what_is_found_is_true_and_a_shadow_becomes_whole():
+def test_replicated_kv_is_correct_and_every_shadow_becomes_complete():
     worlds = [simulate(seed) for seed in range(SEEDS)]
     assert all(world.faults.counts.total() for world in worlds)
     assert sum(world.promotions for world in worlds) > 6 * SEEDS, "what is judged"
@@ -42,7 +42,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
     simulate_from_run_seed(simulate, 3)
 
 
-def test_a_seed_replays_and_its_schedule_does():
+def test_a_run_replays_from_its_seed_and_from_its_fault_schedule():
     first, second = simulate(7), simulate(7)
     assert first.trace == second.trace and first.faults.happened == second.faults.happened
     again = simulate(7, frozenset(first.faults.happened))
@@ -50,7 +50,7 @@ def test_a_seed_replays_and_its_schedule_does():
     assert not simulate(7, frozenset()).faults.counts
 
 
-# What the invariants are worth: each of these shadows is broken in one place, and must be found out.
+# Mutation tests: each plants one bug in KV cache replication, and the invariants must catch it.
 
 
 def caught(match: str, **search: Any) -> None:
@@ -58,7 +58,7 @@ def caught(match: str, **search: Any) -> None:
 
 
 class Whatever(int):
-    """A checksum that is any other."""
+    """A checksum that equals every other checksum."""
 
     def __eq__(self, other: object) -> bool:
         return True
@@ -70,7 +70,7 @@ class Whatever(int):
 
 
 class Anything(bytes):
-    """A digest that is any other."""
+    """A digest that equals every other digest."""
 
     def __eq__(self, other: object) -> bool:
         return True
@@ -97,25 +97,25 @@ def test_an_acknowledgement_before_storing_is_noticed(monkeypatch):
     caught(NOT_WHOLE)
 
 
-def test_a_checksum_that_is_not_looked_at_is_noticed(monkeypatch):
+def test_an_unverified_checksum_is_noticed(monkeypatch):
     monkeypatch.setattr(store, "checksum", lambda data: Whatever())
     caught("cached KV is not")
 
 
-def test_a_digest_that_is_not_looked_at_is_noticed(monkeypatch):
+def test_an_unverified_digest_is_noticed(monkeypatch):
     monkeypatch.setattr(store, "digest", lambda block: Anything())
     caught(OTHER_KV, first=4)
 
 
-def test_bytes_of_another_parcel_that_nobody_compares_are_noticed(monkeypatch):
-    """They come along with a message that is right."""
+def test_accepting_kv_without_checksum_or_digest_is_noticed_in_the_cache(monkeypatch):
+    """The KV bytes of an older message may accompany a valid message."""
     monkeypatch.setattr(store, "digest", lambda block: Anything())
     monkeypatch.setattr(store, "checksum", lambda data: Whatever())
     monkeypatch.setattr(ShadowWorld, "look", lambda self: None)
     caught(OTHER_KV)
 
 
-def test_a_broken_connection_that_nobody_is_told_of_is_noticed(monkeypatch):
+def test_a_reconnect_that_hides_lost_frames_from_the_sender_is_noticed(monkeypatch):
     """Frames continue under another identity, and their sender assumes that they were accepted."""
     real = ShadowServer._in_session
 
@@ -130,12 +130,12 @@ def test_a_broken_connection_that_nobody_is_told_of_is_noticed(monkeypatch):
     caught(NOT_WHOLE, first=53)
 
 
-def test_a_sequence_number_that_is_not_counted_up_is_noticed(monkeypatch):
+def test_a_sequence_number_that_is_not_incremented_is_noticed(monkeypatch):
     monkeypatch.setattr(ShadowSender, "_next_sequence", lambda self: self._sent_sequence)
     caught("does not become whole", first=35)
 
 
-def test_a_lost_frame_that_nobody_misses_is_noticed(monkeypatch):
+def test_a_store_that_ignores_a_sequence_gap_is_noticed(monkeypatch):
     real = ShadowServer._in_session
 
     def in_session(self: ShadowServer, peer: Any, message: Any, *along: Any) -> None:
@@ -148,24 +148,24 @@ def test_a_lost_frame_that_nobody_misses_is_noticed(monkeypatch):
     caught(NOT_WHOLE, first=4)
 
 
-def test_a_lost_acknowledgement_that_nobody_misses_is_noticed(monkeypatch):
+def test_a_sender_that_ignores_a_lost_acknowledgement_is_noticed(monkeypatch):
     never_missing = property(lambda self: Whatever(), lambda self, value: None)
     monkeypatch.setattr(ShadowSender, "_acknowledgements", never_missing, raising=False)
     caught(NOT_WHOLE, first=79, often={"answer lost": 15.0})
 
 
-def test_keys_that_are_gone_and_believed_to_be_held_are_noticed(monkeypatch):
+def test_a_sender_that_ignores_reported_evictions_is_noticed(monkeypatch):
     real = ShadowLink.acknowledge
     monkeypatch.setattr(ShadowLink, "acknowledge", lambda self, sequence, gone: real(self, sequence, ()))
     caught(NOT_WHOLE, first=4)
 
 
-def test_a_store_that_does_not_say_what_it_evicted_is_noticed(monkeypatch):
+def test_a_store_that_does_not_report_evictions_is_noticed(monkeypatch):
     monkeypatch.setattr(ShadowStore, "take_dropped", lambda self: [])
     caught(NOT_WHOLE)
 
 
-def test_a_session_with_a_target_that_was_started_anew_is_noticed(monkeypatch):
+def test_a_sender_that_ignores_the_restart_of_its_target_is_noticed(monkeypatch):
     real = ShadowSender._step
 
     def step(self: ShadowSender) -> None:
@@ -177,15 +177,15 @@ def test_a_session_with_a_target_that_was_started_anew_is_noticed(monkeypatch):
     caught(NOT_WHOLE, first=22)
 
 
-def test_weights_that_are_not_part_of_a_name_are_noticed(monkeypatch):
+def test_block_keys_that_omit_the_weight_version_are_noticed(monkeypatch):
     for module in (link_state, lookup):
         monkeypatch.setattr(module, "root_key", lambda content, *origin: root_key("", *origin))
-    monkeypatch.setattr(ShadowWorld, "look", lambda self: None)  # at what is called how
+    monkeypatch.setattr(ShadowWorld, "look", lambda self: None)  # this check depends on the block keys
     monkeypatch.setattr(ShadowWorld, "quiet", lambda self: None)
     caught("cached KV is not", first=6)
 
 
-def test_tenants_that_are_not_part_of_a_name_are_noticed(monkeypatch):
+def test_block_keys_that_omit_the_tenant_are_noticed(monkeypatch):
     for module in (link_state, lookup):
         monkeypatch.setattr(module, "root_key", lambda content, *origin: root_key(content, None, None))
     caught(OTHER_KV)
@@ -193,7 +193,7 @@ def test_tenants_that_are_not_part_of_a_name_are_noticed(monkeypatch):
 
 def test_kv_of_two_weight_versions_is_noticed(monkeypatch):
     def set_content(self: exporter.Exporter, content: str) -> None:
-        self.content = self.content or content  # and never another
+        self.content = self.content or content  # the weight version never changes again
 
     monkeypatch.setattr(exporter.Exporter, "set_content", set_content)
     caught(OTHER_KV, first=9)

@@ -1,4 +1,4 @@
-"""A failing run becomes a short one that can be replayed."""
+"""A failing run shrinks to a short run that can be replayed."""
 
 from __future__ import annotations
 

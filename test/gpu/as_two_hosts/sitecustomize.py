@@ -1,4 +1,4 @@
-"""Each process is a host of its own to NCCL, which refuses two ranks of one host on one device; so do its forks."""
+"""Makes NCCL treat each process and fork as a separate host: NCCL refuses two ranks of one host on one device."""
 
 import os
 
