@@ -1,4 +1,4 @@
-"""One HTTP request to an ASGI app, of which the client can be slow, and can leave at any moment."""
+"""One HTTP request to an ASGI app, whose client can read slowly or disconnect at any moment."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 class Exchange:
-    """``read`` bounds how many body messages are taken before the server has to wait; None: no bound."""
+    """``read``: how many body messages the client accepts before the server blocks; None for no limit."""
 
     def __init__(
         self,
@@ -21,7 +21,7 @@ class Exchange:
         read: int | None = None,
         root: str = "",
     ) -> None:
-        """``root``: what --fastapi-root-path puts in front of each path."""
+        """``root``: the prefix that --fastapi-root-path adds to each path."""
         path, _, query = path.partition("?")
         sent = {"host": "x", "content-type": "application/json", **(headers or {})}
         self.sent: list[dict[str, Any]] = []
@@ -68,7 +68,7 @@ class Exchange:
         self._has_room.set()
 
     async def until(self, condition: Any, timeout: float = 20.0) -> Exchange:
-        """Waits until ``condition(self)``, which must come true before the response ends or with its end."""
+        """Wait for ``condition(self)``, which must become true by the end of the response."""
         async with asyncio.timeout(timeout):
             while not condition(self):
                 assert not self.task.done(), f"it ended first: {self.status} {self.body!r} {self.task}"
@@ -77,7 +77,7 @@ class Exchange:
         return self
 
     async def end(self, timeout: float = 20.0) -> Exchange:
-        """Raises what the app raised: a server would close the connection."""
+        """Wait for the app, and raise its exception, on which a real server would close the connection."""
         await asyncio.wait_for(asyncio.shield(self.task), timeout)
         return self
 
@@ -112,7 +112,7 @@ class Exchange:
 
     @property
     def events(self) -> list[bytes]:
-        """Whole events so far."""
+        """The complete events received so far."""
         return [event + b"\n\n" for event in self.body.split(b"\n\n")[:-1]]
 
     @property
@@ -124,7 +124,7 @@ class Exchange:
 
     @property
     def message(self) -> str:
-        """Of an error."""
+        """The message of an error response."""
         body = self.json()
         error = body.get("error", body)
         return error if isinstance(error, str) else error["message"]

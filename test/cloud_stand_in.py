@@ -1,4 +1,4 @@
-"""A server on loopback that stands for the instance metadata of a cloud."""
+"""A mock of a cloud's instance metadata service, on loopback."""
 
 from __future__ import annotations
 

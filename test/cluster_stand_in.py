@@ -1,4 +1,4 @@
-"""A stand-in for a Kubernetes API server: it lists and watches pods, as the API's documentation says."""
+"""A mock Kubernetes API server that lists and watches pods, following the API's documentation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from aiohttp import web
 
 
 class ClusterStandIn:
-    """``account``: the folder of a service account, which is filled."""
+    """``account``: the service account's folder, into which the certificate and the token are written."""
 
     def __init__(self, account: Path) -> None:
         self.account = account
@@ -25,7 +25,7 @@ class ClusterStandIn:
         self._tls.load_cert_chain(*paths)
         self.change_token("first")
         self._version = 100
-        #: the oldest version from which on changes are known
+        #: the oldest resource version from which a watch can resume
         self._oldest = 100
         self._pods: dict[str, dict[str, Any]] = {}
         self._changes: list[tuple[int, dict[str, Any]]] = []
@@ -50,12 +50,12 @@ class ClusterStandIn:
         await self._runner.cleanup()
 
     def change_token(self, token: str) -> None:
-        """The old one is worth nothing from now on."""
+        """Rotate the token; the old token becomes invalid."""
         self._token = token
         (self.account / "token").write_text(f"{token}\n")
 
     def cut(self) -> None:
-        """All watches lose their connection."""
+        """Break the connections of all watches."""
         for request in self._watches:
             if request.transport is not None:
                 request.transport.abort()
@@ -78,7 +78,7 @@ class ClusterStandIn:
         return str(self._version)
 
     async def pod(self, name: str, address: str, ready: bool = True, **metadata: str) -> None:
-        """A pod with this name is like that from now on."""
+        """Add or modify the pod with this name."""
         conditions = [{"type": "PodScheduled", "status": "True"}, {"type": "Ready", "status": str(ready)}]
         status = {"phase": "Running", "podIP": address, "conditions": conditions}
         known = {"name": name, "namespace": "models", "labels": {"app": "engine"}, **metadata}
@@ -86,7 +86,7 @@ class ClusterStandIn:
         await self._tell(kind, {"kind": "Pod", "metadata": known, "spec": {}, "status": status})
 
     async def delete(self, name: str) -> None:
-        """Its processes have ended."""
+        """Delete a pod whose processes have exited."""
         what = self._pods[name]
         await self._tell("DELETED", what)
         del self._pods[name]
@@ -111,7 +111,7 @@ class ClusterStandIn:
             for version, change in self._changes:
                 if version > told:
                     line = json.dumps(change).encode() + b"\n"
-                    await response.write(line[:50])  # in pieces, as a network has them
+                    await response.write(line[:50])  # fragmented, as on a real network
                     await response.write(line[50:])
                     told = version
                     if change["type"] == "BOOKMARK":

@@ -23,8 +23,8 @@ sys.path.insert(0, str(REPOSITORY / "test"))
 # SGLang 1.0 then checks in every step that each request is in exactly one of the scheduler's lists.
 os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
 
-# `httpx.get` reads the certificates of all authorities anew, which takes 75 ms of a core. Tests do it several times a
-# second while they wait for a server, and speak to none by TLS.
+# `httpx.get` reloads all CA certificates, which takes 75 ms of CPU time. Tests call it several times a second while
+# they wait for a server, and never use it with TLS.
 httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache(httpx.create_ssl_context)
 
 
@@ -35,7 +35,8 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Test modules import SGLang. Imports make no garbage, but a search for it would take a third of their time."""
+    """Test modules import SGLang. Imports create no garbage, but garbage collection would take a third of their
+    time."""
     gc.disable()
     try:
         return (yield)
@@ -67,7 +68,7 @@ DIRECTORY = Path(os.environ.get("KEVLAR_TEST_MODELS", REPOSITORY / "models"))
 
 
 def make_models(directory: Path, *arguments: str) -> None:
-    """One after the other, for two workers of pytest may ask for the same."""
+    """Generate test models under a lock, because two pytest workers may need the same model."""
     script = REPOSITORY / "tools" / "tiny_models" / "make_models.py"
     directory.mkdir(parents=True, exist_ok=True)
     with open(directory / ".lock", "w") as lock:

@@ -1,7 +1,8 @@
-"""Two processes with SGLang's groups; one is killed while the other waits for it, which then meets a new one.
+"""Two ranks with SGLang's process groups. One is killed while the other waits for it; the survivor then re-forms the
+group with a new rank.
 
-The same with gloo, as if that were on a device, and with NCCL: torch's group, SGLang's PyNCCL, and that in a captured
-graph.
+The scenario runs with gloo, treated as a device backend, and with NCCL: through torch's group, through SGLang's PyNCCL,
+and through PyNCCL in a captured CUDA graph.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Left(BaseException):
 
 
 class Sums:
-    """Over the ranks, by each way that there is."""
+    """All-reduce over the ranks, with every available method."""
 
     def __init__(self, rank: int, port: int, backend: str) -> None:
         self.rank, self.backend = rank, backend
@@ -67,7 +68,7 @@ class Sums:
         assert self._sum(lambda each: dist.all_reduce(each, group=self.group.device_group)) == expected
 
     def tokens(self) -> None:
-        """A prefill with a grammar, as far as the ranks have to do with each other: logits, then which tokens."""
+        """The collectives of a prefill with a grammar: gather the logits, then synchronize the sampled tokens."""
         logits = torch.ones(8, 256, device=self.group.device)
         gathered = [torch.empty_like(logits) for _ in range(2)]
         dist.all_gather(gathered, logits, group=self.group.device_group)
@@ -80,7 +81,7 @@ class Sums:
         assert counts.sum() == 16
 
     def request(self) -> None:
-        """What the first rank has for the others, when there is a request."""
+        """The first rank's broadcast of a new request."""
         dist.broadcast_object_list([None], src=0, group=self.group.cpu_group)
 
     def nothing(self) -> None:
@@ -144,7 +145,7 @@ def member(rank: int, backend: str, pipe: Any, peers: Any) -> None:
 
 
 class Pair:
-    """Of such processes, from outside."""
+    """Controls two such rank processes."""
 
     def __init__(self, backend: str) -> None:
         # Never a fork of the test's own process: earlier tests may have left threads, locks or a GPU driver in it.
@@ -177,7 +178,8 @@ class Pair:
         assert pipe.recv() == word
 
     def lose(self, rank: int, waits_for: str) -> None:
-        """The other one waits for it, leaves, and is there for the next `meet` with a new one."""
+        """Kill a rank while its peer waits for it. The peer leaves the group, and joins a new rank at the next
+        `meet`."""
         other = 1 - rank
         pid = self._members[other][0].pid
         self._members[other][1].send(waits_for)

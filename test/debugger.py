@@ -1,4 +1,4 @@
-"""What a debugger does to a process."""
+"""Stops a process with ptrace, as a debugger does."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ATTACH, _DETACH, _WALL = 16, 17, 0x40000000
 
 @contextmanager
 def stopped_by_a_debugger(pid: int) -> Iterator[None]:
-    """Stop the first thread of a process, as ``gdb -p`` does with all. One thread has to enter and leave this."""
+    """Stop the main thread of a process; ``gdb -p`` stops all threads. Enter and exit this context in one thread."""
     _ptrace(_ATTACH, pid)
     os.waitpid(pid, _WALL)
     try:

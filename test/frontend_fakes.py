@@ -1,4 +1,4 @@
-"""What the frontend's actor (`core.failover.Failover`) needs around it, in memory and in virtual time."""
+"""In-memory fakes and virtual time for the frontend's actor (`core.failover.Failover`)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
 
 
 class _Skip(selectors.SelectSelector):
-    """Waits for nothing: the clock jumps to the next timer."""
+    """A selector that never blocks: the clock jumps to the next timer."""
 
     loop: VirtualLoop
 
@@ -48,7 +48,7 @@ class _Skip(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop whose time passes only while nothing is to be done."""
+    """An event loop whose time advances only while the loop is idle."""
 
     def __init__(self) -> None:
         selector = _Skip()
@@ -65,7 +65,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def run_virtual(loop: VirtualLoop, main: Coroutine[Any, Any, Any]) -> Any:
-    """Run ``main`` in the time of ``loop``, in which the actor and its helpers live, too."""
+    """Run ``main`` in the virtual time of ``loop``, which the actor and its helpers also use."""
     with contextlib.ExitStack() as patches:
         for module in (
             drain,
@@ -148,7 +148,7 @@ class FakeGroups:
 
 
 class FakeChannel(QueuedChannel):
-    """A channel without sockets. The world it is made for sees what is sent and puts what arrives."""
+    """A channel without sockets. Its ``world`` records the sent messages and supplies the received ones."""
 
     def __init__(self, world: Any, lifecycle: GroupLifecycle, place: Place) -> None:
         super().__init__(lifecycle, place)

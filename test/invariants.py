@@ -1,4 +1,4 @@
-"""What must hold between any two calls of the books that `sglang_kevlar.core` keeps."""
+"""Invariants of the bookkeeping in `sglang_kevlar`, which must hold between any two calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sglang_kevlar.streams.peers.replication import Replication, _bytes
 
 @singledispatch
 def check_books(store: Any) -> None:
-    """Those of a shadow store, which other threads may use meanwhile."""
+    """Check a shadow store under its lock, because other threads may be using the store."""
     with store._lock:
         check_books(store._index)
 

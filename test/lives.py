@@ -1,4 +1,4 @@
-"""Lives of worker groups for tests, in any state."""
+"""Builds a worker group's lifecycle in any state."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ARGS = KevlarArgs()
 
 
 def begin(known: KnownGroup, epoch: int = 1, state: State = "joining", weights: str = "") -> GroupLifecycle:
-    """The next life of a group, up to this state."""
+    """Start a new epoch of a group, and advance its lifecycle to ``state``."""
     lifecycle = known.lifecycle = GroupLifecycle(known, epoch, EpochWatch(ARGS, 0.0))
     lifecycle.weights = weights
     for wanted, step in (

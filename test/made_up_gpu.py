@@ -1,4 +1,4 @@
-"""A GPU that is not there: the command and the library by which programs find out about its driver."""
+"""A fake GPU: the `nvidia-smi` command and the `libcuda` library through which programs query the driver."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ esac
 
 
 def put_gpu(folder: Path, cuda: int) -> None:
-    """``cuda``: the newest version that the driver runs, such as 12040 for 12.4; 0 if its library is missing."""
+    """``cuda``: the newest CUDA version that the driver supports, such as 12040 for 12.4; 0 omits the library."""
     (folder / "nvidia-smi").write_text(_COMMAND)
     (folder / "nvidia-smi").chmod(0o755)
     if cuda:

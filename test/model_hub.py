@@ -1,4 +1,4 @@
-"""A mirror of the Hugging Face hub on 127.0.0.1 that has one model. Like some mirrors it lists no trees of files."""
+"""A mock Hugging Face Hub mirror on 127.0.0.1 with one model. Like some real mirrors, it has no file tree API."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ COMMIT = hashlib.sha1(b"a commit").hexdigest()
 
 @contextlib.contextmanager
 def serving(name: str, folder: Path, withheld: str = "") -> Iterator[str]:
-    """The address for HF_ENDPOINT. ``folder`` has the files of the model ``name``.
+    """Yield the address for HF_ENDPOINT. ``folder`` has the files of the model ``name``.
 
-    Of the file ``withheld`` only the first half comes, and the connection stays open.
+    The download of the file ``withheld`` stalls halfway, with the connection open.
     """
     ended = threading.Event()
 

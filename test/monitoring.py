@@ -1,4 +1,4 @@
-"""What the files in `docker/monitoring` ask of Prometheus: their expressions, and the metrics and labels in these."""
+"""Parses the PromQL expressions in `docker/monitoring`, and the metrics and labels that they use."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def dashboard() -> dict[str, Any]:
 
 
 def expressions() -> list[tuple[str, str]]:
-    """Of alerts and panels: where, and PromQL without Grafana's variables."""
+    """The location and the PromQL of each alert and panel, with Grafana's variables substituted."""
     found = [(rule["alert"], rule["expr"]) for rule in alerts()]
     board = dashboard()
     for panel in board["panels"]:
@@ -44,7 +44,7 @@ def expressions() -> list[tuple[str, str]]:
 
 
 def used(expression: str) -> Iterator[tuple[str, set[str]]]:
-    """Each metric in it, with the labels by which it is selected or grouped."""
+    """Each metric in the expression, with the labels by which it is selected or grouped."""
     grouping = {label.strip() for labels in _GROUPING.findall(expression) for label in labels.split(",")}
     for name, matchers in _METRIC.findall(expression):
         yield name, grouping | set(_MATCHER.findall(matchers))
@@ -56,7 +56,7 @@ def legend_labels(panel: dict[str, Any]) -> Iterator[tuple[str, set[str]]]:
 
 
 def exposed(text: str) -> dict[str, set[str]]:
-    """All that a /metrics has: name of the samples, and the labels of any of them."""
+    """The sample names in a /metrics response, each with all labels that occur on it."""
     found: dict[str, set[str]] = defaultdict(set)
     for line in text.splitlines():
         if match := _SAMPLE.fullmatch(line):
@@ -65,7 +65,7 @@ def exposed(text: str) -> dict[str, set[str]]:
 
 
 def missing(text: str) -> list[str]:
-    """What the files ask for and a server with that /metrics does not have."""
+    """The metrics and labels that the monitoring files use and that this /metrics response lacks."""
     have = exposed(text)
     problems = []
     for where, expression in expressions():

@@ -1,6 +1,6 @@
-"""A stand-in for plain SGLang servers: their HTTP API over a model of one line, in this process and without SGLang.
+"""A mock external worker: SGLang's HTTP API over a one-line model, in this process and without SGLang.
 
-Each next token depends on all tokens before it, so an answer is right only if it went on behind the right ones.
+Each token depends on all earlier tokens, so a response is correct only if it resumed from the correct prefix.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 from aiohttp import web
 
 VOCABULARY = 200
-#: what `Letters` decodes them to
+#: the code point to which `Letters` decodes token 0
 FIRST_LETTER = 0x4E00
 
 
@@ -37,12 +37,12 @@ class Letters:
 
 
 def next_token(context: Sequence[int], other: bool = False) -> int:
-    """``other``: of another model."""
+    """``other``: return the token of a different model."""
     return zlib.crc32(bytes(context), int(other)) % VOCABULARY
 
 
 def answer(prompt: Sequence[int], count: int) -> list[int]:
-    """What an undisturbed server answers."""
+    """The output of a failure-free run."""
     context = list(prompt)
     for _ in range(count):
         context.append(next_token(context))
@@ -50,7 +50,7 @@ def answer(prompt: Sequence[int], count: int) -> list[int]:
 
 
 class Room:
-    """Where the two servers of a pair meet for one request."""
+    """The bootstrap room in which a prefill and a decode worker meet for one request."""
 
     def __init__(self) -> None:
         self.computed = self.taken = False
@@ -60,7 +60,7 @@ _ROOMS: dict[int, Room] = collections.defaultdict(Room)
 
 
 class StandIn:
-    """One server. It ends as a killed process does: all connections break, and nobody listens any more."""
+    """One server. It crashes like a killed process: all connections break, and the port closes."""
 
     def __init__(
         self,
@@ -76,10 +76,10 @@ class StandIn:
         half: str = "",
         refuses: Callable[[Mapping[str, Any]], bool] = lambda body: False,
     ) -> None:
-        """``step``: seconds for a pass. ``per_token``: seconds for each token of a prompt that is not cached, in which
-        nobody gets a token. ``repeats``: events repeat the answer. ``poison``: requests of which the server dies, some
-        passes after it has taken them in. ``half``: what the server does in one of SGLang's pairs. Without the other
-        half it waits, as SGLang does for minutes. ``refuses``: requests that are too long for it."""
+        """``step``: seconds per forward pass. ``per_token``: prefill seconds per uncached prompt token, during which no
+        request gets a token. ``repeats``: whether stream events are cumulative. ``poison``: selects requests that crash
+        the server a few passes after their arrival. ``half``: the role in PD disaggregation; without its counterpart
+        the server waits, as SGLang does for minutes. ``refuses``: selects requests to reject as too long."""
         self._half, self._refuses = half, refuses
         self.port, self._host = port, host
         self._step, self._per_token, self._repeats, self._key, self.poison = step, per_token, repeats, key, poison
@@ -88,24 +88,24 @@ class StandIn:
         self._info |= {"enable_deterministic_inference": True, **info}
         if half:
             self._info |= {"disaggregation_mode": half, "disaggregation_bootstrap_port": 8998}
-        #: whether no KV gets here
+        #: whether KV transfers to this server stall
         self.unreached = False
         #: bodies of all requests to /generate, the tokens that were computed for prompts, and the ids that were aborted
         self.asked: list[dict[str, Any]] = []
         self.computed = 0
         self.aborted: list[str] = []
-        #: while it is set, the scheduler stands still; with ``silent`` HTTP does, too
+        #: while set, the scheduler stalls; with ``silent``, HTTP stalls too
         self.hangs = False
         self.silent = False
-        #: whether it comes to other tokens than the rest, as a GPU may
+        #: whether this server generates different tokens than the others, as a GPU may
         self.differs = False
-        #: whether it says that it is not ready, and whether because it was told to end; it takes requests all the same
+        #: whether the server reports not ready, and whether it is shutting down; it still accepts requests
         self.unready = self.ends = False
-        #: whether it refuses requests because its queue is full
+        #: whether the server rejects requests because its queue is full
         self.full = False
         #: whether generation is paused: requests and health checks wait
         self.paused = False
-        #: the status with which a proxy in front of it answers requests to /generate, if it does
+        #: if set, the status with which a proxy in front of the server responds to /generate
         self.proxy_status: int | None = None
         #: further fields of ``meta_info`` in streams, and the headers of each request to /generate
         self.more_meta: dict[str, Any] = {}
@@ -189,7 +189,7 @@ class StandIn:
         return web.Response()
 
     def break_answers(self) -> None:
-        """As a proxy may do."""
+        """Break the connections of all responses, as a proxy may."""
         for request in self._answers:
             if request.transport is not None:
                 request.transport.abort()
@@ -222,14 +222,14 @@ class StandIn:
             self._running -= 1
 
     async def _until(self, request: web.Request, what: Callable[[], bool]) -> None:
-        """Wait for the other half of a pair. Raises ConnectionResetError when nobody waits for the answer any more."""
+        """Wait for the other worker in PD disaggregation. Raises ConnectionResetError if the client disconnects."""
         while not what():
             if request.transport is None:
                 raise ConnectionResetError
             await asyncio.sleep(0.002)
 
     async def _compute(self, request: web.Request, body: Mapping[str, Any]) -> web.Response:
-        """Half of a request: the prompt."""
+        """Run the prefill of a disaggregated request."""
         if self.poison(body):
             asyncio.get_running_loop().call_soon(lambda: asyncio.ensure_future(self.die()))
             await asyncio.sleep(3600)
@@ -282,7 +282,7 @@ class StandIn:
         context = bytearray(prompt)
         with contextlib.suppress(ConnectionError):
             while len(made) < params["max_new_tokens"]:
-                async with self._computing:  # so nobody gets a token while a prompt is computed
+                async with self._computing:  # so that a prefill stalls all decoding
                     pass
                 while self.hangs or self.paused:
                     await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Counts the lines of Python that a call runs: how its work grows, whatever else the machine does."""
+"""Counts the lines of Python that a call runs, to measure how its work scales regardless of the machine's load."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def steps(function: Callable[[], Any]) -> int:
 
 
 def exponent(work: Callable[[int], Callable[[], Any]], small: int, large: int) -> float:
-    """The power of the size with which the steps of ``work(size)()`` grow: 0 if they do not, 1 if in proportion."""
+    """The growth exponent of the steps of ``work(size)()``: 0 for constant, 1 for linear."""
     return growth({size: steps(work(size)) for size in (small, large)})
 
 
 def growth(costs: dict[int, float]) -> float:
-    """The power of the size with which the cost grows, from the first size to the last one."""
+    """The growth exponent of the cost, between the first and the last size."""
     (small, few), *_, (large, many) = costs.items()
     return math.log(many / few) / math.log(large / small)

@@ -1,7 +1,7 @@
-"""Two workers of pytest-xdist share out the files of a whole run.
+"""Distributes the test files of a run over two pytest-xdist workers.
 
-One begins at the last, which wait for engines, and the other at the first, which compute. So both cores are busy, and
-engines of two files run side by side only when nothing else is left.
+One worker starts with the last files, which wait for engines, and the other with the first files, which are CPU-bound.
+So both cores are busy, and engines of two files run concurrently only when no other file is left.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from xdist.scheduler import LoadFileScheduling
 
 
 class FromBothEnds(LoadFileScheduling):
-    """Of any number of workers the first begins at the end."""
+    """The first worker takes files from the end of the queue; all others take them from the front."""
 
     def __init__(self, config: Any, log: Any) -> None:
         super().__init__(config, log)

@@ -1,4 +1,4 @@
-"""Waits for what has to happen at some time, or to be gone."""
+"""Polling helpers that wait, with a timeout, for a condition."""
 
 from __future__ import annotations
 
@@ -18,5 +18,5 @@ def eventually(condition: Callable[[], Any], seconds: float = 30.0, said: Callab
 
 
 def gone(find: Callable[[], Any], seconds: float = 30.0) -> None:
-    """Once it finds nothing."""
+    """Wait until ``find`` returns nothing."""
     eventually(lambda: not find(), seconds, find)

@@ -1,4 +1,4 @@
-"""The frontend's actor over channels in memory and in virtual time, with groups that do nothing by themselves."""
+"""The frontend's actor with in-memory channels, virtual time, and groups that act only when the test says so."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ LENGTH = {"type": "length"}
 
 
 class World(ResponseSink):
-    """Groups that do nothing by themselves, and the clients' side."""
+    """Passive fake groups, and a record of what clients receive."""
 
     def __init__(self, loop: VirtualLoop, args: KevlarArgs) -> None:
         self.loop = loop
@@ -57,7 +57,7 @@ class World(ResponseSink):
         self.unprepared: str | None = None
         self.connects = True
         self.copies_kv = True
-        #: whether SGLang's transfer takes KV from the first group to the others
+        #: whether SGLang's KV transfer copies KV from the first group to the others
         self.transfers = False
         self.hook: Callable[[], None] | None = None
         self.serving: dict[int, bool] = {}
@@ -147,7 +147,7 @@ class World(ResponseSink):
         self.actor.on_event(GroupTrusted(group, lifecycle.epoch))
 
     def drain(self, *groups: int, moves_at: float = math.inf) -> None:
-        """Of all groups, these are drained now."""
+        """Mark exactly these groups as draining."""
         for known in self.known:
             known.moves_at = moves_at if known.id in groups else None
 

@@ -55,7 +55,7 @@ class FakeServer:
         self.tie_at: int | None = None
         #: seconds between two tokens
         self.pace = 0.002
-        #: seconds for a response with log-probabilities, which `chaos` requests before the faults
+        #: seconds for a response with log-probabilities, which `chaos` requests as a baseline before the faults
         self.thinking = 0.0
         self.moved = 0
         self._epochs = [1, 1]

@@ -20,7 +20,7 @@ from sglang_kevlar.config import keys
 from sglang_kevlar.config.configuration import Configuration
 
 LEASE = 3.0
-#: seconds in which what must happen happens, on a machine that is busy
+#: timeout in seconds for an expected event, long enough for a busy machine
 PATIENCE = 20.0
 SAME = Configuration(
     version="9.8.7", upstream="0.5.21", model="llama", model_digest="abc", tp=1, pp=1, dtype="float32",
@@ -67,7 +67,7 @@ def listening(key: keys.ClusterKey | None, lease: float = LEASE) -> Iterator[tup
 def dialling(
     address: str, key: keys.ClusterKey | None, name: str = "group", *, instance: str = "", **changes: Any
 ) -> Iterator[tuple[Dialler, Heard]]:
-    """``changes``: of the configuration."""
+    """``changes``: overrides of the configuration's fields."""
     heard = Heard()
     configuration = SAME.__class__(**{field: getattr(SAME, field) for field in SAME.__struct_fields__} | changes)
     identity = Identity(name=name, host="host", instance=instance or f"i-{name}")

@@ -83,13 +83,13 @@ def detokenizer(kind: type[DetokenizerManager], tokenizer: Any, one_by_one: bool
 
 
 class Answering:
-    """A group's part in one request: from a token to what the group sends, if it sends anything then."""
+    """A group's handling of one request: takes a token, and returns the group's output, if there is any."""
 
     def __init__(
         self, detokenizer: DetokenizerManager, prompt: Sequence[int], sampling: dict[str, Any], interval: int | None,
         delivered: Sequence[int] = (),
     ) -> None:  # fmt: skip
-        """``interval`` None: SGLang sends the response as a whole."""
+        """With ``interval`` None, the response is not streamed."""
         params = SamplingParams(max_new_tokens=1 << 20, stream_interval=interval, **sampling)
         params.normalize(detokenizer.tokenizer)
         self._detokenizer = detokenizer
@@ -100,7 +100,7 @@ class Answering:
         self.req.send_token_offset = len(delivered)
 
     def say(self, token: int, last: bool) -> tuple[list[int], str, bool] | None:
-        """New tokens, new text, and whether it was the end."""
+        """Return the new tokens, the new text, and whether the request finished."""
         self.req.output_ids.append(token)
         if last:
             self.req.sampling_params.max_new_tokens = len(self.req.output_ids)
@@ -131,7 +131,7 @@ def _accumulator() -> _GenerationStreamAccumulator:
 
 
 def stock(tokenizer: Any, prompt: Sequence[int], answer: Sequence[int], **sampling: Any) -> str:
-    """What SGLang gives for a response that it sends as a whole."""
+    """The text of SGLang's own non-streaming response."""
     group = Answering(detokenizer(DetokenizerManager, tokenizer), prompt, sampling, interval=None)
     for i, token in enumerate(answer):
         sent = group.say(token, i == len(answer) - 1)

@@ -1,4 +1,4 @@
-"""A small endpoint of our own under the middleware that keeps requests."""
+"""A small test endpoint behind the resumable stream middleware."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class World:
         self.aborted = 0
         self.ended = 0
         self.queue: asyncio.Queue[Any] = asyncio.Queue()
-        #: events that the endpoint got rid of
+        #: the number of events that the middleware has consumed
         self.taken = 0
         self.app = FastAPI()
         self.app.user_middleware.append(
@@ -94,7 +94,7 @@ class World:
         return Exchange(self.app, "POST", "/generate", body, headers, read)
 
     def closed(self) -> bool:
-        """Whether request r runs and cannot be taken up."""
+        """Whether request r is running but can no longer be resumed."""
         run = self.runs.find_rid("", "r")
         return isinstance(run, Run) and run.retained.closed is not None
 

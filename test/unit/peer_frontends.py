@@ -1,4 +1,4 @@
-"""Frontends with nothing but their sessions with each other, over loopback."""
+"""Minimal frontends that have only their peer sessions, over loopback."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Handler:
 
 
 class Frontend:
-    """On the running event loop."""
+    """One frontend, on the running event loop."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ async def until_joined(frontends: Iterable[Frontend]) -> None:
 
 
 def play(script: Callable[[list[Frontend]], Any], *frontends: Callable[[], Frontend]) -> None:
-    """Runs ``script(frontends)``; it may add to them, and all are closed."""
+    """Run ``script(frontends)``, then close all frontends, including any that the script added."""
 
     async def main() -> None:
         made: list[Frontend] = []

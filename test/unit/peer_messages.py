@@ -1,4 +1,4 @@
-"""Records of requests for tests, with what does not matter filled in."""
+"""Builders of stream records, with defaults for the fields that do not matter to a test."""
 
 from __future__ import annotations
 

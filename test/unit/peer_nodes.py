@@ -34,7 +34,7 @@ class Node:
     def __init__(self, name: str, names: str, instance: str = "1", retention: float = 60.0) -> None:
         self.name = name
         self.runs = ResumableStreams(retention, 1 << 24)
-        #: what the endpoint is to say, by the "prompt" of the request; None: the end
+        #: the words that the endpoint generates, by the request's "prompt"; None ends the response
         self.say: dict[str, asyncio.Queue[str | None]] = defaultdict(asyncio.Queue)
         self.started: list[str] = []
         self.gone = False
@@ -65,7 +65,7 @@ class Node:
         self.runs.recorder, self.runs.elsewhere = self.records, self.peers
 
     def hangs(self) -> None:
-        """For its peers it is gone, and its connections stay open and say nothing."""
+        """Close the peer sessions, but leave the HTTP connections open and silent."""
         self.gone = True
         self.frontend.close()
 
@@ -79,7 +79,7 @@ class Node:
         await self.stop_http()
 
     async def dies(self) -> None:
-        """Without a farewell: connections of clients are cut first."""
+        """Crash without a graceful shutdown: client connections are cut first."""
         for connection in list(self.server.server_state.connections):
             connection.transport.abort()
         self.records.close()
@@ -148,7 +148,7 @@ class Cluster:
         addresses = {name: node.frontend.address for name, node in self.nodes.items()}
         for node in self.nodes.values():
             node.link(addresses)
-        # As it is when the lifespan of the application begins.
+        # The endpoints are set when the application's lifespan starts.
         await eventually(lambda: all(node.runs.endpoints is not None for node in self.nodes.values()))
         await self.whole()
 
@@ -171,7 +171,7 @@ class Cluster:
     def post(
         self, name: str, prompt: str = "p", key: str = "k", path: str = "/generate", body: Any = None, **headers: str
     ) -> Any:
-        """A response as it comes; to be used as a context."""
+        """A context manager for a streaming response."""
         named = {each.replace("_", "-"): value for each, value in headers.items()}
         return self.client.stream(
             "POST",
@@ -205,7 +205,7 @@ def play(script: Callable[[Cluster], Awaitable[None]], names: str = "ab", **opti
 
 
 class Events:
-    """Of a response, one after the other."""
+    """Reads the events of a response one at a time."""
 
     def __init__(self, response: httpx.Response) -> None:
         self._chunks = response.aiter_raw()

@@ -1,4 +1,4 @@
-"""A server that stands for a plain SGLang server, and answers each request with the bytes that it is told."""
+"""A mock external worker that responds to each request with bytes that the test chooses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Write = Callable[[bytes], Awaitable[None]]
 
 
 def head(length: int | None = None, kind: str = "application/json", status: str = "200 OK") -> bytes:
-    """``length``: None if the connection's end is the end of the answer, too."""
+    """``length``: None if closing the connection ends the response."""
     lines = [f"HTTP/1.1 {status}", f"Content-Type: {kind}", "X-Own: 1", "Access-Control-Allow-Origin: *"]
     lines += ["Connection: close", *([] if length is None else [f"Content-Length: {length}"])]
     return ("\r\n".join(lines) + "\r\n\r\n").encode()
@@ -36,7 +36,7 @@ def chunk(data: bytes) -> bytes:
 
 
 class PlainHttp:
-    """``answer`` gets what was asked, and a function that writes to the client. A ConnectionError of it breaks the
+    """``answer`` gets the request and a function that writes to the client. It can raise ConnectionError to break the
     connection."""
 
     def __init__(self, answer: Callable[[Asked, Write], Awaitable[None]]) -> None:
@@ -94,6 +94,6 @@ async def plain_http(answer: Callable[[Asked, Write], Awaitable[None]]) -> Async
 
 
 def dead_url() -> str:
-    """Of a port where nobody listens."""
+    """The URL of a closed port."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return f"http://127.0.0.1:{listener.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""The frontend's actor before stand-ins for plain servers, in real time."""
+"""The frontend's actor in front of mock external workers, in real time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from sglang_kevlar.router.external.source import ExternalWorkers
 from sglang_kevlar.router.external.table import addresses_from_flags
 from sglang_kevlar.server.failover import ResponseSink
 
-#: what `PlainWorld.ask` takes that is no sampling parameter
+#: the keywords of `PlainWorld.ask` that are not sampling parameters
 _FIELDS = (
     "stream", "return_hidden_states", "return_logprob", "logprob_start_len", "routed_dp_rank", "disagg_prefill_dp_rank"
 )  # fmt: skip
@@ -51,7 +51,7 @@ class Client:
 
 
 class ExternalGroups(WorkerGroups):
-    """The groups of a router, with their only source at hand."""
+    """A router's groups, with direct access to their only source."""
 
     def __init__(self, plain: ExternalWorkers) -> None:
         super().__init__([plain])
@@ -63,10 +63,10 @@ class PlainWorld(ResponseSink):
         args = KevlarArgs(worker_groups=0, worker_urls=tuple(server.url for server in servers), **flags)
         self.args = args
         self.clients: dict[str, Client] = {}
-        #: what SGLang's endpoint has made of each request
+        #: the request object that SGLang's endpoint would have built
         self.original: Any = None
         metrics = NoMetrics()
-        #: how many answers went on, but not exactly
+        #: how many responses were resumed approximately
         self.approximate = 0
         metrics.approximate = self._count_approximate  # type: ignore[method-assign]
         self.events = FailoverEvents(metrics)
@@ -106,7 +106,7 @@ class PlainWorld(ResponseSink):
         for i, rid in enumerate(batch.rids):
             client = self.clients.get(rid)
             if client is None:
-                continue  # of a fenced attempt
+                continue  # output of a fenced attempt
             client.tokens += tokens_of(batch)[i]
             client.text += batch.output_strs[i]
             client.times += [now] * len(tokens_of(batch)[i])
@@ -164,9 +164,10 @@ def play(
     named: int | None = None,
     **flags: Any,
 ) -> None:
-    """Runs ``script(world, servers)``. ``how``: how each stand-in is made, or a list of that.
+    """Run ``script(world, servers)``. ``how``: the keyword arguments of every mock server, or a list with one set per
+    server.
 
-    ``named``: how many of them the world knows from the start, if not all.
+    ``named``: how many servers are registered at the start; all by default.
     """
 
     async def main() -> None:

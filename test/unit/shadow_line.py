@@ -1,4 +1,4 @@
-"""A line from sources to stores, over each transport: what its tests are made of."""
+"""Shared setup for tests of KV replication from senders to stores, over each transport."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TRANSPORTS = ("shm", "tcp", "mooncake")
 WINDOW = 8 * LAYOUT.block_bytes
 
 
-#: engines of Mooncake last as long as the process does
+#: transports to reuse, because a Mooncake engine lives as long as its process
 SPARE: list[Transport] = []
 
 

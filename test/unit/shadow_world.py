@@ -61,7 +61,7 @@ LAYOUT = Layout(
 
 
 def content(key: bytes) -> np.ndarray:
-    """The bytes of a block, as the store has them: those of one buffer behind those of the other."""
+    """The bytes of a block in the store's layout: one buffer after the other."""
     return np.random.default_rng(zlib.crc32(key)).integers(0, 256, LAYOUT.block_bytes, dtype=np.uint8)
 
 
@@ -85,7 +85,7 @@ def tokens_of(keys: list[bytes]) -> bytes:
 
 
 def sequence(name: int, blocks: int, shared: int = 0) -> list[bytes]:
-    """Keys of a sequence; the first ``shared`` blocks are those of every other."""
+    """The block keys of a sequence; the first ``shared`` blocks are a prefix common to all sequences."""
     tokens = array("q", [0] * shared * TOKENS + [name] * (blocks - shared) * TOKENS)
     chain = KeyChain(root_key("weights", None, None), TOKENS)
     chain.grow(tokens)
@@ -120,14 +120,14 @@ class Source:
             self.counters,
             harm,
         )
-        #: the longest that the scheduler was held up, in CPU time: others use this machine too
+        #: the longest that the scheduler was blocked, in CPU time because the machine is shared
         self.slowest = 0.0
         self.most_staged = 0
         self.sender.start()
 
     @property
     def windows(self) -> int:
-        """How many there were."""
+        """How many windows the sender has created."""
         return self.sender._last_window
 
     def transport_to(self, endpoint: str) -> Transport:
@@ -135,7 +135,7 @@ class Source:
         return self._transport
 
     def to(self, store: Store | Proxy | None, epoch: int = 1, endpoint: str = "") -> Source:
-        """``endpoint``: another way to the store."""
+        """``endpoint``: an alternative address of the store."""
         target = None if store is None else StoreAddress("9", epoch, endpoint or store.endpoint)
         self.sender.retarget(target)
         return self
@@ -187,7 +187,7 @@ class Store:
         start: bool = True,
         network: Network | None = None,
     ) -> None:
-        """``network``: also over TCP, and reached there; ``file`` is where ranks of its launch do."""
+        """With ``network`` the store also listens on TCP, at ``endpoint``. Ranks of the same launch use ``file``."""
         self.counters = ShadowCounters()
         self.file = self.endpoint = f"ipc://{directory}/{name}"
         ports = [Port(listen(self.file), [transport])]
@@ -244,7 +244,7 @@ class Peer:
         self.session = window_name(launch, group, epoch, 0, time.monotonic_ns())
         self.window = transport.offer(self.session, size)
         self._accepted = False
-        #: by parcel: what goes along with it
+        #: the payload that is sent with each parcel, by sequence number
         self._along: dict[int, bytes] = {}
         self.hello = HelloMessage(
             session=self.session,
@@ -280,7 +280,7 @@ class Peer:
         return answer
 
     def parcel(self, keys: list[bytes], number: int, offset: int = 0, **changes: Any) -> ParcelMessage:
-        """A good one, with its bytes in the window, but for ``changes``."""
+        """A valid parcel, with its bytes in the window; ``changes`` overrides its fields."""
         for position, key in enumerate(keys):
             start = offset + position * LAYOUT.block_bytes
             self.window.bytes[start : start + LAYOUT.block_bytes] = content(key)
@@ -306,14 +306,14 @@ class Peer:
 
 
 class Proxy:
-    """Stands between sources and a store, and passes on what ``harm`` makes of each message to the store."""
+    """A proxy between sources and a store, which passes each message to the store through ``harm``."""
 
     def __init__(self, directory: Any, store: Store) -> None:
         self.endpoint = f"ipc://{directory}/proxy"
         self._behind = store.file
-        #: message, and as it came; returns what is passed on
+        #: takes the decoded and the raw message; returns the frames to forward
         self.harm: Callable[[Any, bytes], list[bytes]] = lambda message, data: [data]
-        #: what came along with a parcel; returns what goes along with it
+        #: takes a parcel's payload; returns the payload frames to forward
         self.harm_along: Callable[[bytes], list[bytes]] = lambda along: [along]
         self.seen: list[Any] = []
         self._stopping = False
@@ -321,7 +321,8 @@ class Proxy:
         self._thread.start()
 
     def once(self, kind: type, harm: Callable[[Any, bytes], list[bytes]], after: int = 0) -> threading.Event:
-        """Do harm to one message of a kind, when ``after`` others of it have passed. The event: it was done."""
+        """Apply ``harm`` to one message of this type, after ``after`` others. The returned event is set at that
+        point."""
         done = threading.Event()
         passed = 0
 

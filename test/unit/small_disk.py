@@ -1,4 +1,4 @@
-"""Disks that a test can fill. Only its own processes see them."""
+"""Small disks that a test can fill. Only the test's own processes see them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import pytest
 
 
 def with_small_disk(place: Path | str, kib: int) -> list[str]:
-    """What stands in front of a command that is to find a disk of this size at ``place``. Skips the test if there
-    cannot be one here."""
+    """A command prefix that mounts a disk of this size at ``place``. Skips the test if mounting is not possible."""
     front = ["unshare", "--mount", "sh", "-c", f'mount -t tmpfs -o size={kib}k none "{place}" && exec "$@"', "sh"]
     try:
         why_not = subprocess.run([*front, "true"], capture_output=True, text=True, timeout=60).stderr

@@ -21,7 +21,7 @@ from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage
 
 PROGRAMS = Path(__file__).with_name("programs")
-#: of this process: others may run such tests at the same time
+#: unique to this process, because other processes may run these tests at the same time
 LAUNCH_ID = f"{os.getpid():07x}b"
 
 
@@ -45,7 +45,7 @@ class Group:
         self.context = zmq.Context()
         self.listen()
         self.process: Any = None
-        #: what it and its members write to standard error
+        #: the standard error of the supervisor and its members
         self.errors: Any = None
         self.pids: set[int] = set()
 
@@ -133,7 +133,7 @@ class Group:
         for name in os.listdir("/dev/shm"):
             if LAUNCH_ID in name:
                 os.unlink(f"/dev/shm/{name}")
-        # What members started and noted there, of which this supervisor's successor would have made an end.
+        # Kill the children that members started and recorded. The next supervisor would have killed them.
         for noted in self.run_dir.glob("child*"):
             for pid in map(int, noted.read_text().split()):
                 if alive(pid):

@@ -1,4 +1,5 @@
-"""Limits of CPU time and memory that systemd, Slurm and container engines set, and what is decided by them."""
+"""CPU and memory limits from systemd, Slurm and container engines, and the thread counts and capacity derived from
+them."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ GIB = 1 << 30
 
 
 class Limits:
-    """Files of the kernel, for a process in the group /slice/job."""
+    """Fake /proc and cgroup files for a process in the cgroup /slice/job."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -51,13 +52,13 @@ def seen() -> tuple[int, int, float]:
     return threads.compute_threads(1), room.cores, room.memory / GIB
 
 
-def test_without_limits_the_machine_counts(limits: Limits) -> None:
+def test_without_limits_all_cores_and_memory_of_the_host_are_used(limits: Limits) -> None:
     assert seen() == (15, 16, 64)
     limits.set(cpu__max="max 100000", memory__max="max", memory__high="max", memory__current=GIB)
     assert seen() == (15, 16, 64)
 
 
-def test_the_least_limit_of_all_parents_counts(limits: Limits) -> None:
+def test_the_tightest_limit_in_the_cgroup_hierarchy_applies(limits: Limits) -> None:
     limits.set(cpu__max="800000 100000", memory__max=32 * GIB, memory__current=GIB)
     assert seen() == (7, 8, 31)
     limits.set_parent(cpu__max="450000 100000", memory__max=20 * GIB, memory__current=6 * GIB)
@@ -68,12 +69,12 @@ def test_the_least_limit_of_all_parents_counts(limits: Limits) -> None:
     assert seen() == (3, 4, 7)
 
 
-def test_less_than_a_core_and_no_memory_left(limits: Limits) -> None:
+def test_a_fractional_core_rounds_up_to_one_and_free_memory_is_never_negative(limits: Limits) -> None:
     limits.set(cpu__max="50000 100000", memory__max=GIB, memory__current=2 * GIB)
     assert seen() == (1, 1, 0)
 
 
-def test_the_first_version_of_cgroups(limits: Limits) -> None:
+def test_cgroup_v1_limits_are_read(limits: Limits) -> None:
     limits.set(cpu__cfs_quota_us=-1, cpu__cfs_period_us=100000, memory__limit_in_bytes=9223372036854771712)
     for controllers in ("cpu,cpuacct", "memory"):
         limits.mounted(f"4:{controllers}:/slice/job", "/", f"cgroup cgroup rw,{controllers}")
@@ -86,12 +87,14 @@ def test_the_first_version_of_cgroups(limits: Limits) -> None:
 
 
 @pytest.mark.parametrize(("membership", "group"), [("0::/docker/1", "/docker/1"), ("0::/../other", "/")])
-def test_a_container_that_sees_only_its_own_group(limits: Limits, membership: str, group: str) -> None:
+def test_cpu_limit_is_read_in_a_container_that_sees_only_its_own_cgroup(
+    limits: Limits, membership: str, group: str
+) -> None:
     limits.mounted(membership, group, "cgroup2 cgroup rw")
     (limits.root / "cgroups" / "cpu.max").write_text("200000 100000\n")
     assert seen()[:2] == (2, 2)
 
 
-def test_no_cgroups_at_all(limits: Limits) -> None:
+def test_without_cgroups_all_cores_and_memory_of_the_host_are_used(limits: Limits) -> None:
     (limits.root / "mountinfo").unlink()
     assert seen() == (15, 16, 64)

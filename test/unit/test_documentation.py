@@ -30,13 +30,13 @@ READ_BY_USERS = [
 
 
 def anchors(page: Path) -> set[str]:
-    """As GitHub makes them of headings."""
+    """The anchors that GitHub generates for the page's headings."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(), flags=re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_relative_links_and_anchors_resolve(page: Path) -> None:
     for path, anchor in re.findall(r"\]\(([^)#\s]*)(?:#([^)\s]*))?\)", page.read_text()):
         if path.startswith(("http:", "https:")):
             continue
@@ -47,7 +47,7 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_tables_have_no_gaps(page: Path) -> None:
-    """Rows behind an empty line are shown as text."""
+    """Table rows after an empty line are rendered as text."""
     rows_alone = re.findall(r"^\|.*\n\n+(\|.*)\n(?!\| ?-)", page.read_text(), flags=re.MULTILINE)
     assert not rows_alone
 

@@ -60,14 +60,14 @@ def test_one_request_costs_the_same_beside_ten_thousand_others() -> None:
     assert {what: round(growth({100: few[what], 10_000: many[what]}), 1) for what in few} == dict.fromkeys(few, 0.0)
 
 
-def test_with_two_hundred_groups_a_token_costs_the_same_and_a_request_in_proportion() -> None:
+def test_with_two_hundred_groups_token_cost_is_constant_and_request_cost_is_linear() -> None:
     few, many = costs_of(20, groups=20), costs_of(20, groups=200)
     grown = {what: growth({20: few[what], 200: many[what]}) for what in few}
     assert grown.pop("request") < 1.05
     assert max(grown.values()) < 0.1, grown
 
 
-def test_events_of_many_groups_give_way_to_streams() -> None:
+def test_actor_yields_to_the_event_loop_after_each_group_event() -> None:
     async def script(world: World) -> None:
         await world.ready(*range(50))
         for group in range(50):
@@ -81,7 +81,7 @@ def test_events_of_many_groups_give_way_to_streams() -> None:
     play(script, KevlarArgs(worker_groups=50))
 
 
-def test_a_message_beside_suspects_does_not_look_at_all_streams_for_each() -> None:
+def test_an_output_does_not_scan_all_streams_for_each_suspect() -> None:
     def message(suspects: int) -> int:
         costs = []
 
@@ -109,7 +109,7 @@ def test_a_message_beside_suspects_does_not_look_at_all_streams_for_each() -> No
     assert growth({suspects: message(suspects) for suspects in (20, 200)}) < 0.7
 
 
-def test_a_message_beside_held_requests_does_not_look_at_all_of_them() -> None:
+def test_an_output_or_a_new_request_does_not_scan_all_held_requests() -> None:
     """During a rolling update each weight version has too few groups, and thousands of requests may wait for
     capacity."""
 
@@ -134,7 +134,7 @@ def test_a_message_beside_held_requests_does_not_look_at_all_of_them() -> None:
     assert growth({held: message(held) for held in (20, 2000)}) < 0.1
 
 
-def test_a_look_for_requests_that_waited_too_long_does_not_look_at_all() -> None:
+def test_hold_timeout_check_does_not_scan_all_held_requests() -> None:
     def look(held: int) -> Any:
         queue = HoldQueue(KevlarArgs(hold_queue=held))
         for number in range(held):

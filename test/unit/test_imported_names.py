@@ -46,14 +46,14 @@ def imports(tree: ast.AST) -> Iterator[tuple[str, str]]:
 
 
 def parts(path: str) -> tuple[str, str]:
-    """The module in a path such as that of a patched method, and the name behind it."""
+    """Split a dotted path, such as that of a patched method, into the module and the next name."""
     module, _, name = path.rpartition(".")
     while names_in(module) is None and "." in module:
         module, _, name = module.rpartition(".")
     return module, name
 
 
-def test_they_exist() -> None:
+def test_every_name_imported_from_the_package_exists() -> None:
     files = [
         file for part in ("python", "test", "scripts", "tools", "benchmark") for file in (ROOT / part).rglob("*.py")
     ]

@@ -15,7 +15,7 @@ SCRIPT = Path(__file__).parents[1] / "conformance/kill_busiest.py"
 
 
 class Liar(FakeServer):
-    """Not ours: it names processes of which no run directory knows."""
+    """A foreign server, whose status names pids that the run directory does not record as those processes."""
 
     async def _status(self, _: web.Request) -> web.Response:
         pids = {"supervisor": self.pid("g0.detokenizer"), "ranks": [self.pid("g1.rank0")]}
@@ -33,7 +33,7 @@ def kill_at(port: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, SCRIPT, port], capture_output=True, text=True, timeout=60)
 
 
-def test_the_rank_that_works_is_killed_and_named(server: FakeServer) -> None:
+def test_the_busiest_groups_rank_is_killed_and_reported(server: FakeServer) -> None:
     idle, busy = server.pid("g0.rank0"), server.pid("g1.rank0")
     done = kill_at(server.url.rpartition(":")[2])
     assert done.returncode == 0, done.stderr
@@ -42,13 +42,13 @@ def test_the_rank_that_works_is_killed_and_named(server: FakeServer) -> None:
 
 
 @pytest.mark.parametrize("server", [Liar], indirect=True)
-def test_what_is_no_rank_lives(server: FakeServer) -> None:
+def test_a_pid_that_is_not_a_recorded_rank_is_not_killed(server: FakeServer) -> None:
     done = kill_at(server.url.rpartition(":")[2])
     assert done.returncode == 1 and done.stderr.startswith("nothing was killed: g0.rank0"), done.stderr
     assert all(child.poll() is None for child in server._children.values())
 
 
-def test_another_server_is_told_apart(server: FakeServer) -> None:
+def test_a_url_without_a_kevlar_server_is_reported(server: FakeServer) -> None:
     done = subprocess.run(
         [sys.executable, SCRIPT, "--url", f"{server.url}/elsewhere"], capture_output=True, text=True, timeout=60
     )

@@ -1,6 +1,6 @@
-"""The dashboard and the alerts: well-formed, and the check of their metrics finds what is not there.
+"""The dashboard and the alerts are well-formed, and the check of their metrics detects missing ones.
 
-Against the metrics of a real server they are checked in `test/e2e/test_operation.py`.
+`test/e2e/test_operation.py` checks them against the metrics of a real server.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from test_observability_metrics import values as samples
 import monitoring
 
 
-def test_every_alert_says_what_and_how_bad() -> None:
+def test_every_alert_has_a_unique_name_a_severity_and_a_description() -> None:
     rules = monitoring.alerts()
     assert len({rule["alert"] for rule in rules}) == len(rules) > 5
     for rule in rules:
@@ -26,18 +26,18 @@ def test_every_alert_says_what_and_how_bad() -> None:
         assert rule["annotations"]["summary"] and rule["annotations"]["description"]
 
 
-def test_ranges_of_the_dashboard_fit_the_scrapes() -> None:
-    """Grafana's `$__interval` can be shorter than the time between two scrapes: then there is no increase to see."""
+def test_dashboard_ranges_cover_the_scrape_interval() -> None:
+    """Grafana's `$__interval` can be shorter than the scrape interval, and then no increase is visible."""
     board = monitoring.dashboard()
     targets = [target for panel in board["panels"] for target in panel.get("targets", [])]
     asked = [one["expr"] for one in (*targets, *board["annotations"]["list"])]
     ranges = {found for expression in asked for found in re.findall(r"\[([^\]]*)\]", expression)}
     assert ranges == {"$__rate_interval", "$__range"}
-    # Of a query over time the last point is older than the last events.
+    # The last point of a range query is older than the latest events.
     assert all(target.get("instant") for target in targets if "$__range" in target["expr"])
 
 
-def test_legends_name_labels_that_are_left() -> None:
+def test_legends_use_only_labels_that_survive_aggregation() -> None:
     for panel in monitoring.dashboard()["panels"]:
         for expression, labels in monitoring.legend_labels(panel):
             if " by (" in expression or expression.startswith(("sum (", "histogram_quantile")):
@@ -54,8 +54,8 @@ def test_panels_do_not_overlap() -> None:
         taken |= cells
 
 
-def test_what_is_not_exposed_is_found() -> None:
-    """Tests the check itself: it reports a missing metric or label."""
+def test_a_missing_metric_or_label_is_reported() -> None:
+    """Tests the check itself."""
     lines = []
     for _, expression in monitoring.expressions():
         for metric, labels in monitoring.used(expression):
@@ -68,8 +68,8 @@ def test_what_is_not_exposed_is_found() -> None:
     assert any("has no label kind" in one for one in monitoring.missing(unlabelled))
 
 
-def test_prometheus_takes_the_files(tmp_path: Path) -> None:
-    """Also the dashboard's expressions, as rules."""
+def test_promtool_accepts_the_alerts_and_the_config(tmp_path: Path) -> None:
+    """The dashboard's expressions are checked too, as recording rules."""
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("no promtool (Debian: apt-get install prometheus)")
@@ -84,7 +84,8 @@ def test_prometheus_takes_the_files(tmp_path: Path) -> None:
 
 
 def check_alerts(directory: Path, series: list[dict[str, str]], cases: list[tuple[str, str, dict[str, str] | None]]):
-    """``cases``: time, alert, and the labels with which it fires then; None: it does not. ``series``: by the minute."""
+    """``cases``: a time, an alert, and the labels with which it fires, or None if it does not fire. ``series`` has one
+    sample per minute."""
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("no promtool (Debian: apt-get install prometheus)")
@@ -108,8 +109,8 @@ def check_alerts(directory: Path, series: list[dict[str, str]], cases: list[tupl
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
-    """Groups 0 and 1 serve, 2 stands by. Then 2 takes the place of 0; then 1 is lost too; then all are."""
+def test_alerts_fire_on_lost_groups_and_crash_loops_but_not_on_scale_down(tmp_path: Path) -> None:
+    """Groups 0 and 1 serve, and 2 is a standby. Group 2 replaces 0; then 1 is lost too; then all groups are lost."""
 
     def group(number: int, values: str) -> dict[str, str]:
         return {"series": f'sglang_kevlar_group_ready{{instance="a",group="{number}"}}', "values": values}
@@ -119,7 +120,7 @@ def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
         group(1, "1x40 0x60"),
         group(2, "0x20 1x40 0x40"),
         {"series": 'sglang_kevlar_wanted_groups{instance="a"}', "values": "2x100"},
-        # It was scaled down.
+        # Instance b was scaled down.
         {"series": 'sglang_kevlar_group_ready{instance="b",group="0"}', "values": "1x100"},
         {"series": 'sglang_kevlar_group_ready{instance="b",group="1"}', "values": "1x20 0x1 _x80"},
         {"series": 'sglang_kevlar_wanted_groups{instance="b"}', "values": "2x20 1x80"},
@@ -138,7 +139,7 @@ def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
 
 
 def test_first_events_of_a_server_fire_alerts(tmp_path: Path) -> None:
-    """With what a frontend exposes before and after them, ten minutes each."""
+    """Uses a frontend's real metrics, for ten minutes before and ten minutes after the events."""
     (tmp_path / "before").mkdir()
     before = samples(["start"], tmp_path / "before")
     after = samples(["start", "record_alarming_events"], tmp_path)
@@ -155,6 +156,6 @@ def test_first_events_of_a_server_fire_alerts(tmp_path: Path) -> None:
     check_alerts(tmp_path, series, cases)
 
 
-def test_the_job_is_the_one_of_the_alerts() -> None:
+def test_prometheus_scrapes_a_single_job_named_sglang_kevlar() -> None:
     config = yaml.safe_load((monitoring.DIRECTORY / "prometheus.yml").read_text())
     assert [job["job_name"] for job in config["scrape_configs"]] == ["sglang-kevlar"]

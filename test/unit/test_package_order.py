@@ -88,6 +88,6 @@ def test_packages_import_without_sglang(missing, packages):
     assert result.returncode == 0, result.stderr
 
 
-def test_sglang_on_a_cpu_stands_alone():
+def test_sglang_cpu_imports_only_sglang_torch_and_the_standard_library():
     names = {name.split(".")[0] for file in Path(sglang_cpu.__file__).parent.rglob("*.py") for name in imported(file)}
     assert names - sys.stdlib_module_names == {"sglang", "sglang_cpu", "torch"}

@@ -7,8 +7,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2] / "python"
 READERS = {
-    "sglang_kevlar/weights/update_log.py",  # changes.pickle and changes.pickle.corpora, written by the frontend before
-    "sglang_kevlar/rollouts/verl_replica.py",  # weights, as verl's own ranks have given them to each other
+    "sglang_kevlar/weights/update_log.py",  # changes.pickle and changes.pickle.corpora, from the previous frontend
+    "sglang_kevlar/rollouts/verl_replica.py",  # weights that verl's own ranks sent to each other
     "sglang_kevlar/upstream/saved_args.py",  # server_args.pickle, written by the launcher
 }
 
@@ -18,5 +18,5 @@ def reads_pickles(file: Path) -> bool:
     return any(ast.unparse(call) in ("pickle.load", "pickle.loads", "pickle.Unpickler") for call in calls)
 
 
-def test_pickles_are_read_where_the_documentation_says_so() -> None:
+def test_only_the_documented_modules_unpickle() -> None:
     assert {str(file.relative_to(ROOT)) for file in ROOT.rglob("*.py") if reads_pickles(file)} == READERS

@@ -1,4 +1,4 @@
-"""``scripts/test --quick`` runs the tests that one asks for, and nothing else."""
+"""``scripts/test --quick`` runs only the requested tests."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def test_the_quick_tier_collects_without_sglang() -> None:
     assert files == set((ROOT / "test/quick_tier.txt").read_text().split())
 
 
-def test_a_word_chooses_files() -> None:
+def test_a_word_selects_test_files_by_name() -> None:
     done = quick("transfer_paths", "--collect-only")
     assert done.returncode == 0 and "test_transfer_paths.py" in done.stdout, done.stderr
     files = {line.partition("::")[0] for line in done.stdout.splitlines() if "::" in line}
     assert files == {"test/unit/kv/test_transfer_paths.py"}
 
 
-def test_a_word_that_no_file_has_is_told() -> None:
+def test_a_word_that_matches_no_file_is_an_error() -> None:
     done = quick("no-such-word")
     assert done.returncode == 2 and "no test file has 'no-such-word' in its name" in done.stderr

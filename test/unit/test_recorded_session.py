@@ -26,7 +26,7 @@ def _piece(column: int, text: str, color: str = "default") -> Piece:
 
 
 def _session() -> list[Frame]:
-    """Two panes above a shell; a line that moves up, one that stays, one that is there again."""
+    """Two panes above a shell; one line scrolls up, one stays, and one reappears."""
     border, line = _piece(10, "│"), _piece(0, "─" * 20)
     prompt, output = (_piece(0, "$", "green"), _piece(2, "ls <&>")), (_piece(0, "a"), _piece(8, "b"))
     return [
@@ -37,7 +37,7 @@ def _session() -> list[Frame]:
 
 
 def _read(picture: ET.Element) -> list[Shown]:
-    """What is seen in each step of the animation."""
+    """The text that is visible in each step of the animation."""
     parts = {part.get("id"): part for part in picture.iterfind(f"{SVG}defs/{SVG}g")}
     texts: Shown = set()
 
@@ -69,7 +69,7 @@ def test_each_step_shows_what_the_terminal_showed() -> None:
     ]
 
 
-def test_each_step_lasts_as_long_as_it_was_seen() -> None:
+def test_each_step_lasts_as_long_as_its_frame() -> None:
     animation = _animation(ET.fromstring(draw(_session(), 20, "title")))
     seconds = 2.0 + FINAL_PAUSE_S
     assert animation["dur"] == f"{seconds:.2f}s" and animation["calcMode"] == "discrete"
@@ -116,7 +116,7 @@ def _wait_for(recording: Recording, text: str) -> None:
 
 
 def test_the_readme_svg_is_self_contained() -> None:
-    """Pages show it as an image: without scripts, and without whatever it would load."""
+    """Pages embed the SVG as an image, so it cannot run scripts or load other resources."""
     text = (ROOT / "docs/img/kill.svg").read_text()
     assert len(text) < 400_000
     elements = list(ET.fromstring(text).iter())

@@ -1,9 +1,9 @@
-"""Frontends and groups of different versions understand each other as long as `CLUSTER_VERSION` is the same.
+"""Frontends and groups of different versions are compatible as long as `CLUSTER_VERSION` is the same.
 
-Each message is listed here with its fields, as the first version with this number has them. A message of the first kind
-is sent with the names of its fields, and unknown ones are refused: a new field may only be sent where it differs from
-its default (`omit_defaults`), or needs another number. One of the second kind is sent by the positions of its fields: a
-new one comes last and has a default.
+Each message is listed here with the fields that it had when this protocol version was introduced. A message in
+`BY_NAME` is sent with its field names, and unknown fields are rejected: a new field may only be sent when it differs
+from its default (`omit_defaults`), or else needs a new protocol version. A message in `BY_POSITION` is sent as an
+array: a new field must come last and have a default.
 """
 
 from __future__ import annotations
@@ -65,14 +65,14 @@ def messages_by_name() -> dict[str, list[str]]:
 
 
 def messages_by_position() -> dict[str, list[str]]:
-    """Ours. Those of SGLang have its version, which is the same."""
+    """Only our messages. SGLang's messages depend on the SGLang version, which is the same on both sides."""
     kinds = [kind for kind in (*wire._TO_GROUP, *wire._FROM_GROUP) if kind.__module__.startswith("sglang_kevlar")]
     return {kind.__name__: list(getattr(kind, "__annotations__", {})) for kind in kinds} | {
         kind.__name__: list(kind.__struct_fields__) for kind in (resume_state.ResumeState, shadow.ShadowTarget)
     }
 
 
-def test_no_message_has_changed() -> None:
+def test_wire_messages_are_compatible_with_cluster_version_1() -> None:
     assert protocol.CLUSTER_VERSION == 1, "write the new messages down here"
     assert messages_by_name() == listed(BY_NAME)
     now = messages_by_position()

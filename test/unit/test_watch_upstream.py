@@ -16,14 +16,14 @@ from sglang_kevlar.upstream import releases
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 BASE = releases.tested_version()
-#: of SGLang, in which seams are
+#: the SGLang packages that contain seams
 PARTS = ("srt", "kernels", "lang", "cli")
 MOVED = "sglang/srt/managers/communicator.py"
 
 
 @pytest.fixture(scope="module")
 def sources():
-    """(name, content) of the installed SGLang's files, which hold what is declared for it."""
+    """(name, content) of the installed SGLang's files, which satisfy the declared seams."""
     spec = importlib.util.find_spec("sglang")
     assert spec is not None and spec.origin is not None
     package = Path(spec.origin).parent
@@ -59,7 +59,7 @@ def test_each_newer_release_is_checked_and_reported(tmp_path, sources):
     assert (done.returncode, done.stdout) == (0, "SGLang 91.0: no changes found\n"), done.stderr
     assert [file.name for file in reports.iterdir()] == ["91.0.md"]
 
-    checked.unlink()  # to read a release takes seconds
+    checked.unlink()  # reading a release takes seconds
     make_wheel(tmp_path, "91.1", [(name, content) for name, content in sources if name != MOVED])
     make_wheel(tmp_path, "91.2rc1", [])  # not a release
     done = run("watch_upstream.py", "--base", BASE, "--reports", str(reports), index=tmp_path)

@@ -12,7 +12,7 @@ from unittest.mock import MagicMock
 
 from sglang_kevlar.upstream import patches
 
-patches.install()  # before anything imports what they change
+patches.install()  # before the patched modules are imported
 
 from sglang_cpu import torchvision_shim  # noqa: E402
 from sglang_kevlar.core.failure import Failure  # noqa: E402
@@ -40,9 +40,9 @@ class StubManager:
         self.fail_after: int | None = None
         #: how the request fails: as the manager records it, or with an unexpected exception
         self.failure: Failure | Exception = FAILURE
-        #: requests that were begun
+        #: the number of requests started
         self.started = 0
-        #: the routing key of each
+        #: the routing key of each request
         self.keys: list[str | None] = []
         self.config: dict[str, Any] = {}
         self.tokenizer = MagicMock(is_fast=False)
@@ -102,7 +102,7 @@ class StubManager:
 
 @contextlib.contextmanager
 def serving(manager: StubManager, runs: ResumableStreams) -> Iterator[Any]:
-    """The app with our middleware in it. There is one per process: it is as it was afterwards."""
+    """SGLang's app with our middleware. The app is global to the process, so it is restored afterwards."""
     from sglang.srt.entrypoints import http_server
     from sglang.srt.entrypoints.anthropic.serving import AnthropicServing
     from sglang.srt.entrypoints.ollama.serving import OllamaServing

@@ -1,4 +1,4 @@
-"""Checks that a template sees its children on a kernel that does not list them in /proc."""
+"""Checks that a fork server sees its children on a kernel that does not list them in /proc."""
 
 import builtins
 import os

@@ -1,4 +1,4 @@
-"""A template that forks fake members, after running the behavior that the test assigned."""
+"""A fork server that forks fake members, after running the behavior that the test assigned."""
 
 import importlib
 import os

@@ -1,4 +1,4 @@
-"""Starts a frontend, and ends it with the GPUs that are visible when it first imports torch."""
+"""Starts a frontend; at its first import of torch, prints the visible GPUs and exits."""
 
 import os
 import runpy

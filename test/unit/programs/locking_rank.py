@@ -1,4 +1,4 @@
-"""A rank that needs a kernel: it takes the file lock, and runs the compiler that it is given while it has the lock."""
+"""A rank that needs a kernel: it takes the file lock, and runs the given compiler while holding the lock."""
 
 import fcntl
 import subprocess

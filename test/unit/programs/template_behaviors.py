@@ -1,4 +1,4 @@
-"""What a fake template does in place of its imports. See fake_template.py."""
+"""What a fake fork server does in place of its imports. See fake_template.py."""
 
 import gc
 import os

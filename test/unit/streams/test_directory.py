@@ -89,7 +89,7 @@ def test_stream_is_unknown_until_all_peers_have_synced() -> None:
     assert find(one, now=10.0) == NotFound(), "c is not coming"
 
 
-# ---- frontends that are lost
+# ---- lost frontends
 
 
 def test_successor_adopts_unfinished_streams() -> None:

@@ -261,7 +261,7 @@ def test_corrupt_record_fails_only_its_request(recorded: bytes):
     play(script)
 
 
-# ---- what is recorded here
+# ---- recording on this frontend
 
 
 def test_batch_is_not_recorded_and_restarts_entirely():
@@ -312,7 +312,7 @@ def test_unencodable_output_stops_the_recording_but_not_the_frontend():
     play(script)
 
 
-# ---- the endpoint's side of it
+# ---- the endpoint's side
 
 
 def output(tokens: int, index: int = 0) -> dict[str, Any]:

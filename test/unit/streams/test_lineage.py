@@ -31,7 +31,7 @@ def test_shares_agrees_with_the_tokens(hands: list[tuple[int, int]]) -> None:
     for tag, theirs in had.items():
         for offset in range(len(theirs) + 1):
             shares = lineage.shares(EventId(tag, offset))
-            # It never resumes after different tokens. It need not recognize tokens that it did not adopt.
+            # A frontend never resumes after different tokens. It need not recognize tokens that it did not adopt.
             assert not shares or theirs[:offset] == tokens[:offset]
             if theirs[:offset] and theirs[offset - 1] == tag and theirs[:offset] == tokens[:offset]:
                 assert shares

@@ -58,7 +58,7 @@ def test_service_name_resolves_to_all_peers(monkeypatch: pytest.MonkeyPatch):
         a.links.send("c", [CompleteMessage()])
         c.links.send("a", [opened("r")])
         await eventually(lambda: c.handler.messages and a.handler.messages)
-        await asyncio.sleep(1.0)  # they ask again which frontend is at each address that they do not dial
+        await asyncio.sleep(1.0)  # the frontends ask again which peer is at each address that they do not dial
         assert all([what for what, _ in f.handler.log] == ["joined", "joined"] for f in fs)
 
     play(script, *(functools.partial(Frontend, name, KEY, address=f"{host}:{port}") for host, name in there.items()))
@@ -70,7 +70,7 @@ def test_messages_arrive_in_order_in_both_directions():
         await until_joined(fs)
         a, b = fs
         for number in range(200):
-            # One of its pieces is as large as several others.
+            # The records grow, so that a late one is as large as several early ones.
             records = [yielded("r", number, number, b"x" * (number * 100)), CompleteMessage()]
             a.links.send("b", records)
             b.links.send("a", [*records, opened(f"r{number}")])
@@ -111,7 +111,7 @@ def test_peer_with_another_cluster_key_is_rejected():
 
 @pytest.mark.parametrize("listens", ["a", "b"])
 def test_unexpected_peer_is_rejected(listens: str):
-    """Whichever of the two dials."""
+    """The peer is rejected whichever side dials."""
 
     async def script(fs: list[Frontend]) -> None:
         known, stranger = fs
@@ -171,7 +171,7 @@ def test_frontends_of_other_models_do_not_join(caplog: pytest.LogCaptureFixture)
 @pytest.mark.parametrize("speaker", [0, 1])
 @pytest.mark.parametrize("payload", [b"", b"\xc1\xc1", b"\x92\x01\x02", msgspec.msgpack.encode([{"type": "new"}])])
 def test_undecodable_payload_restarts_the_session(speaker: int, payload: bytes):
-    """Whichever of them dials."""
+    """The session restarts whichever side sends the payload."""
 
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
@@ -193,7 +193,7 @@ def test_undecodable_payload_restarts_the_session(speaker: int, payload: bytes):
 
 @pytest.mark.parametrize("speaker", [0, 1])
 def test_handler_error_ends_the_session(speaker: int):
-    """It would wait for ever for the word that this was taken in."""
+    """Otherwise the sender would wait forever for an acknowledgement."""
 
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)

@@ -31,7 +31,7 @@ K = (P, "k")
 
 
 class World:
-    """One frontend; what it sends to its peers, and what is done with runs."""
+    """One frontend, with a log of its messages to peers and of its adopted and abandoned runs."""
 
     def __init__(self, name: str = "a", retention: float = 60.0, memory: int = 1 << 20) -> None:
         self.records = PeerRecords(name, f"{name}1", (), memory, retention)
@@ -49,14 +49,14 @@ class World:
         self.sent.setdefault(name, []).extend(messages)
 
     def reject(self, name: str, problem: str) -> None:
-        """As of a session that this frontend dialled: it is over at once."""
+        """Ends the session immediately, as for a session that this frontend dialled."""
         self.rejected.append((name, problem))
         self.records.left(name)
 
     # what tests do
 
     async def join(self, name: str = "b", tag: str | None = None, *records: Any) -> None:
-        """With everything taken in that there was."""
+        """Connect a peer that has acknowledged all records so far."""
         self.sent[name] = []
         self.records.joined(
             Identity(kind="frontend", name=name, host="h", instance=tag or f"{name}1", url=f"http://{name}")
@@ -77,7 +77,7 @@ class World:
 
 
 def play(script: Callable[[World], Awaitable[None]], **bounds: Any) -> None:
-    """On the event loop that a frontend runs on."""
+    """Run ``script`` on uvloop, as in a real frontend."""
 
     async def main() -> None:
         async with asyncio.timeout(30):
@@ -159,7 +159,7 @@ def test_contradiction_ends_the_session_and_releases_waiters(messages: list[Any]
         w.records.arrived("b", messages)
         assert [name for name, _ in w.rejected] == ["b"]
         await task
-        await w.join()  # and it begins anew
+        await w.join()  # the peer can join again
 
     play(script)
 
@@ -195,7 +195,7 @@ async def forgotten(w: World) -> None:
     for _ in range(1000):
         if w.find() == NotFound():
             return
-        await asyncio.sleep(0.0097)  # never twice at the same part of a millisecond
+        await asyncio.sleep(0.0097)  # never twice at the same fraction of a millisecond
     raise AssertionError("not forgotten")
 
 
@@ -213,7 +213,7 @@ def test_records_of_a_lost_peer_are_adopted_and_later_expire():
 
 
 def test_records_expire_even_if_the_timer_fires_early():
-    """uvloop counts in whole milliseconds: a third of its calls comes before their time."""
+    """uvloop rounds to whole milliseconds, so a third of its timers fire early."""
 
     async def script(w: World) -> None:
         for n in range(30):

@@ -33,7 +33,7 @@ def say(cluster: Cluster, name: str, *words: str | None, prompt: str = "p") -> N
         cluster[name].say[prompt].put_nowait(word)
 
 
-# ---- read at another
+# ---- forwarding
 
 
 def test_request_is_forwarded_to_the_frontend_that_runs_it():
@@ -165,7 +165,7 @@ def test_forwarded_request_is_not_forwarded_again():
         assert there.status_code == 503 and "frontend a has this request" in there.text
         new = await c.answer("b", key="new", **{FORWARDED: "c"})
         assert new.status_code == 404 and not c["b"].started
-        # Of two that each take the other for the one that has it.
+        # Two frontends each believe that the other owns the request.
         source = c["a"].records.directory._peers["b"]
         record = next(iter(c["b"].records.directory._peers["a"].records.values()))
         c["a"].runs.abandon("", record.opened.rid, "a test")
@@ -319,12 +319,12 @@ def test_adoption_without_capacity_is_refused_and_succeeds_on_retry(monkeypatch:
     play(script)
 
 
-# ---- peers that are not well
+# ---- hung and unreachable peers
 
 
 @pytest.mark.parametrize("begun", [True, False])
 def test_hung_peer_does_not_block_clients(begun: bool):
-    """Its session ends, with the lease; its connections stay open."""
+    """The hung peer's session ends when the lease expires, but its HTTP connections stay open."""
 
     async def script(c: Cluster) -> None:
         if begun:
@@ -366,7 +366,7 @@ def test_unreachable_peer_gives_a_retryable_503():
 
 
 def test_peer_certificate_may_be_issued_for_another_name(tmp_path: Path):
-    """Clients may know only the name of a balancer. A host without that certificate is no peer."""
+    """Clients may know only the name of a load balancer. A host without the peer's certificate is rejected."""
     port, files = free_port(), certificate(tmp_path)
     launch = msgspec.structs.replace(plan(KevlarArgs(frontend_name="a", listen="127.0.0.1:1")), port=port)
     identity = identity_of(launch, SimpleNamespace(ssl_certfile=files[0], enable_ssl_refresh=False))
@@ -412,7 +412,7 @@ def test_forwarder_does_not_reuse_connections():
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
-        await reader.read(1)  # it has been idle for too long
+        await reader.read(1)  # then close the connection, as after an idle timeout
         writer.close()
 
     async def main() -> None:
@@ -441,7 +441,7 @@ def test_client_disconnect_ends_the_forwarded_request():
     play(script)
 
 
-# ---- begun twice, and ends
+# ---- duplicate starts, and shutdown
 
 
 def test_request_started_on_two_frontends_at_once_is_served_by_one():
@@ -449,7 +449,7 @@ def test_request_started_on_two_frontends_at_once_is_served_by_one():
 
     async def script(c: Cluster) -> None:
         a, b = c["a"], c["b"]
-        # Held back: what is sent to the other.
+        # Delay the messages between the two frontends.
         sends = {}
         for node in (a, b):
             sends[node.name], node.frontend.links.send = node.frontend.links.send, lambda *_: None

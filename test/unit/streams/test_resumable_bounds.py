@@ -18,7 +18,7 @@ def test_request_is_aborted_if_no_client_reconnects() -> None:
         world.put("a")
         await first.until(events(1))
         await asyncio.sleep(0.3)
-        assert world.aborted == 0  # as long as its client is there
+        assert world.aborted == 0  # while its client is connected
         await first.leave()
         await until(lambda: world.aborted == 1)
         for gone in (world.get("r"), world.get("r/stream"), world.post(b'{"rid": "r"}')):
@@ -84,7 +84,7 @@ def test_stalled_client_does_not_pin_a_finished_log_forever(monkeypatch: pytest.
 
 
 def big(number: int) -> str:
-    """20 kB that have nothing in common with others."""
+    """20 kB of random text, which delta encoding cannot shrink."""
     return random.Random(number).randbytes(10_000).hex()
 
 
@@ -99,7 +99,7 @@ def test_request_whose_log_does_not_fit_continues_but_is_not_resumable() -> None
         assert late.status == 410 and "--stream-memory" in late.message
         new = await world.post(headers={"Idempotency-Key": "new"}).end()
         assert new.status == 503 and new.headers["retry-after"] and "--stream-memory" in new.message
-        # It waits for its slowest client, and so holds no more than what is on its way.
+        # The request waits for its slowest client, so only the undelivered events are buffered.
         assert world.runs.requests.used < 250_000 and not slow.task.done()
         before = world.taken
         await asyncio.sleep(0.05)
@@ -108,7 +108,7 @@ def test_request_whose_log_does_not_fit_continues_but_is_not_resumable() -> None
         await fast.end()
         await slow.end()
         assert fast.complete and slow.body == fast.body
-        # Ids are those of any other stream: one event for odd outputs, two for even ones, and the last.
+        # Ids are as in any other stream: two events for odd outputs, one for even outputs, and the final event.
         expected = [f"r:{n}.{part}" for n in range(1, 41) for part in range(1 + n % 2)] + ["r:40.1"]
         assert fast.ids == expected
         await until(lambda: len(world.runs.requests) == 0)
@@ -135,7 +135,7 @@ def test_request_body_size_is_bounded() -> None:
     async def test(world: World) -> None:
         large = await world.post(b"x" * (100_001 - REQUEST_OVERHEAD_BYTES)).end()
         assert large.status == 413 and "--stream-memory" in large.message
-        assert world.runs.requests.reserve(50_000)  # as of another request that is being read
+        assert world.runs.requests.reserve(50_000)  # as if another request were being read
         full = await world.post(b"x" * 50_000).end()
         assert full.status == 503 and full.headers["retry-after"]
         world.runs.requests.release(50_000)

@@ -130,7 +130,7 @@ def test_quoted_and_unquoted_key_are_the_same(forms: list[str], runs: int) -> No
 
 
 def test_event_source_that_has_all_events_gets_204() -> None:
-    """It connects again after the end of a stream, with the last id that it had, until it gets a 204."""
+    """An EventSource reconnects after the end of a stream, with its last event id, until it gets a 204."""
 
     async def test(world: World) -> None:
         first = world.post(b'{"rid": "r"}')
@@ -167,7 +167,7 @@ def test_errors_have_the_openai_format_and_disable_client_retries() -> None:
             "error": {"message": message, "type": "invalid_request_error", "param": None, "code": 404}
         }
         assert missing.headers["x-should-retry"] == "false"
-        # The clients of OpenAI and Anthropic repeat a 409 of their own accord.
+        # The OpenAI and Anthropic clients retry a 409 by default.
         world.put("a", None)
         rid = (await world.post().end()).rid
         taken = await world.post(headers={**KEY, "X-Kevlar-Request-Id": "other"}).end()

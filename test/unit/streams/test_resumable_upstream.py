@@ -138,7 +138,7 @@ class Speaker(StubManager):
 
 
 class Replayer(StubManager):
-    """Gives an endpoint what another one had."""
+    """Replays the outputs that another endpoint received."""
 
     def __init__(self, recorded: list[bytes]) -> None:
         super().__init__()
@@ -210,7 +210,7 @@ DRAWN = re.compile(rb"\b(msg|resp|call|toolu|rs|fc)_[0-9a-f]{8,32}\b")
 
 
 def timeless(body: bytes) -> bytes:
-    """With the drawn ids numbered as they come."""
+    """Zero the timestamps, and number the random ids in order of appearance."""
     numbers: dict[bytes, int] = {}
     body = TIMES.sub(rb'"\1":0', body)
     return DRAWN.sub(lambda m: m[1] + b"_%d" % numbers.setdefault(m[0], len(numbers)), body)
@@ -279,7 +279,8 @@ class Silent(StubManager):
 @pytest.mark.parametrize("path", REQUESTS)
 @pytest.mark.parametrize("stream", [True, False])
 def test_endpoint_is_ended_if_no_client_reconnects(path: str, stream: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each by the way it deals with a client that leaves; or, where the stub has no such way, in the end by force."""
+    """Each endpoint ends through its own disconnect handling, or is cancelled later if the stub has no such
+    handling."""
     monkeypatch.setattr(registry, "ABORT_GRACE_S", 0.2)
     monkeypatch.setattr(registry, "SWEEP_INTERVAL_S", 0.05)
 
@@ -302,7 +303,7 @@ def test_endpoint_is_ended_if_no_client_reconnects(path: str, stream: bool, monk
 
 
 class Broken(Recording):
-    """A record that does not take what it is given, from the ``fails``-th on."""
+    """A record that fails at output number ``fails``."""
 
     def __init__(self, fails: int) -> None:
         super().__init__()

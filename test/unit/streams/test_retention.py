@@ -159,7 +159,7 @@ def test_streams_expire_after_the_retention_time() -> None:
     requests.attach(one)
     assert requests.expire(1011) == []
     requests.end(one, 1012)
-    # Also with a client that has stopped reading.
+    # A finished stream expires even if a stalled client is still attached.
     assert requests.expire(1021) == [] and requests.expire(1022) == [one]
     found = requests.find("", "one")
     assert isinstance(found, Gone) and found == requests.find_rid("", "one") and "10 s" in found.reason

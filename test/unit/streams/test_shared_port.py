@@ -50,7 +50,7 @@ def siblings_of(paths: Paths, frontends: int, journal: Any = None) -> SiblingFro
 
 @pytest.mark.parametrize("rid", ["r", "~1~", "~x", "", "~", "~-1~"])
 @pytest.mark.parametrize("number", [0, 1, 15])
-def test_a_wire_id_names_its_frontend_whatever_the_client_chose(rid: str, number: int) -> None:
+def test_a_wire_id_names_its_frontend_for_any_client_rid(rid: str, number: int) -> None:
     journal = Journal(KevlarArgs(), "i", mark_of(number))
     attempt = journal.begin_attempt(journal.open(rid, 1, 1), 0, 1)
     assert frontend_of(attempt.wire_rid) == number and attempt.wire_rid.startswith(mark_of(number))
@@ -65,7 +65,7 @@ def test_a_request_is_poison_when_no_other_frontend_has_a_suspect() -> None:
         entry.started = True
         assert journal.fence(0, epoch) == [entry] and journal.blamed[0] == (epoch, [entry])
         assert journal.refusal(entry) is None
-    entry.sole_suspect_confirmed = True  # the others were asked
+    entry.sole_suspect_confirmed = True  # the other frontends reported no suspect
     journal.begin_attempt(entry, 0, 4)
     entry.started = True
     journal.fence(0, 4)
@@ -237,7 +237,7 @@ def test_calls_return_results_raise_errors_and_release_contexts() -> None:
         holding = during(path, "hold", False)
         await holding.__aenter__()
         _, writer = await asyncio.open_unix_connection(path)
-        writer.close()  # another caller that ends before it has called anything
+        writer.close()  # another caller, which disconnects before it sends a call
         await holding.__aexit__(None, None, None)
         assert held == [True, False] * 2
         server.close()

@@ -1,4 +1,4 @@
-"""Orders to a rank: what is one is obeyed, what is none changes nothing, and harmed frames are found out."""
+"""A rank executes valid fault injection commands and rejects invalid ones; corrupted frames are detected."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     yield from make_world("shm", tmp_path, monkeypatch)
 
 
-def test_the_loop_raises_once_and_only_when_it_was_ordered_to(endpoint: str) -> None:
+def test_raise_and_hang_commands_take_effect_and_an_error_is_raised_only_once(endpoint: str) -> None:
     orders = FaultInjectionServer(endpoint)
     orders.obey()
     send_command(endpoint, RaiseCommand())
@@ -58,7 +58,7 @@ def test_the_loop_raises_once_and_only_when_it_was_ordered_to(endpoint: str) -> 
         b"\xff\xfe",
     ],
 )
-def test_what_is_no_order_is_refused_and_changes_nothing(endpoint: str, message: bytes) -> None:
+def test_an_invalid_command_is_rejected_and_has_no_effect(endpoint: str, message: bytes) -> None:
     orders = FaultInjectionServer(endpoint)
     with zmq.Context.instance().socket(zmq.REQ) as socket:
         socket.setsockopt(zmq.LINGER, 0)
@@ -70,15 +70,17 @@ def test_what_is_no_order_is_refused_and_changes_nothing(endpoint: str, message:
     assert send_command(endpoint, ReportCommand()).to_harm == 0
 
 
-def test_nobody_there(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_without_a_listening_rank_times_out(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sglang_kevlar.chaos.processes.REPLY_TIMEOUT_MS", 50)
     with pytest.raises(InjectionError, match="no reply"):
         send_command(endpoint, RaiseCommand())
 
 
 @pytest.mark.parametrize("harm", [*HARMS, "any"])
-def test_harmed_frames_never_become_kv(world: World, endpoint: str, harm: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every kind of harm happens as often as it was ordered, and all KV arrives in the end as it was sent."""
+def test_corrupted_frames_never_reach_the_store(
+    world: World, endpoint: str, harm: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each kind of corruption is injected as often as requested, and all KV eventually arrives intact."""
     monkeypatch.setattr(
         "sglang_kevlar.kv.replication.sender.ACK_TIMEOUT_S", 0.3
     )  # only the sender notices a dropped frame
@@ -95,7 +97,7 @@ def test_harmed_frames_never_become_kv(world: World, endpoint: str, harm: str, m
 
     name = 8
     while not _within(2.0, all_harmed_and_sent):
-        keys.append(sequence(name, 4))  # something has to be sent for harm to be done
+        keys.append(sequence(name, 4))  # corruption needs more frames to act on
         name += 1
         assert name < 20, send_command(endpoint, ReportCommand())
     eventually(lambda: all(source.offer(one) for one in keys) and source.sender.waiting_tokens == 0)

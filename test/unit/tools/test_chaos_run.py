@@ -157,7 +157,7 @@ def test_kills_are_counted_take_effect_and_spare_one_group(server: FakeServer, t
             assert not down, "a fault while a group was down"
 
 
-def test_choices_come_from_the_seed(server: FakeServer, tmp_path: Path) -> None:
+def test_the_same_seed_gives_the_same_faults(server: FakeServer, tmp_path: Path) -> None:
     kill = {"every": 0.05, "jitter": 0.5, "do": "kill", "group": "random", "process": ["rank", "detokenizer"]}
     chosen = []
     for _ in range(2):
@@ -274,7 +274,7 @@ def test_an_interrupted_run_still_gives_a_verdict(server: FakeServer, tmp_path: 
 def test_slow_baselines_do_not_delay_the_faults_beyond_their_budget(
     server: FakeServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """This also holds if responses are so slow that all baselines would take many times as long."""
+    """The budget holds even if responses are so slow that all baselines together would take many times as long."""
     monkeypatch.setattr(run_module, "MIN_BASELINE_BUDGET_S", 0.5)
     monkeypatch.setattr(run_module, "PROGRESS_INTERVAL_S", 0.15)
     server.thinking = 0.2

@@ -51,7 +51,7 @@ def test_built_in_scenarios_are_valid_and_have_descriptions() -> None:
         ("duration: 10", "duration: 10\nspeed: 2", "the whole file"),
         ("duration: 10", "", "the whole file"),
         ("do: kill", "do: burn", "faults[0]"),
-        ("do: kill", "do: stop", "faults[0]"),  # for how long?
+        ("do: kill", "do: stop", "faults[0]"),  # the duration is missing
         ("do: kill, group: random", "do: kill, group: most", "faults[0].group"),
         ("do: kill, group: random", "do: kill, group: all", "faults[0].group"),
         ("do: kill", "do: kill, loops: 3", "faults[0]"),

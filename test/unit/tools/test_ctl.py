@@ -140,7 +140,7 @@ def ctl(fake: Fake | str, *words: str, **environment: str) -> subprocess.Complet
 
 
 def moves(fake: Fake, lines_logged: list[str], timeout: float = 5.0, force: bool = False) -> Maintenance:
-    """In virtual time."""
+    """A `Maintenance` object that runs in virtual time."""
     now = [0.0]
 
     def sleep(seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""How a server finds the compiler for its kernels: the machine's own, or that of pip's packages."""
+"""How a server finds the CUDA compiler for its kernels: the system toolkit, or the toolkit from pip packages."""
 
 from __future__ import annotations
 
@@ -49,18 +49,18 @@ def test_an_environment_without_nvcc_has_no_toolkit(of_pip: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")
-def test_kernels_link_with_what_pips_packages_lack(of_pip: Path) -> None:
+def test_completed_pip_toolkit_has_libcudart_and_a_linkable_libcuda_stub(of_pip: Path) -> None:
     for _ in range(2):
         toolkit.complete(of_pip)
     assert os.readlink(of_pip / "lib64/libcudart.so") == "libcudart.so.13"
     program = "int cuInit(unsigned), cuMemAlloc_v2(void); int main() { return cuInit(0) + cuMemAlloc_v2(); }"
     command = ["gcc", "-x", "c", "-", f"-L{of_pip}/lib64/stubs", "-lcuda", "-o", str(of_pip / "linked")]
     subprocess.run(command, input=program, text=True, check=True, timeout=60)
-    # It runs with the driver's own library.
+    # At run time the program loads the driver's own library.
     assert b"libcuda.so.1\0" in (of_pip / "linked").read_bytes()
 
 
-def test_the_machines_own_toolkit_goes_first_if_its_release_fits(of_pip: Path, tmp_path: Path) -> None:
+def test_the_system_toolkit_is_preferred_if_its_release_matches(of_pip: Path, tmp_path: Path) -> None:
     environment = {"PATH": str(tmp_path / "own/bin")}
     ours = {"CUDA_HOME": str(of_pip)}
     assert toolkit.variables(environment) == ours

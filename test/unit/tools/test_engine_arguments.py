@@ -1,4 +1,4 @@
-"""What the offline Engine makes of its arguments."""
+"""How the offline Engine converts its arguments."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_keyword_arguments_become_flags(monkeypatch: pytest.MonkeyPatch) -> None
     ]
 
 
-def test_cpu_tensors_travel_by_value_so_that_every_group_can_read_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_tensors_are_serialized_by_value_so_that_every_group_can_read_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GroupsEngine, "plan", plan(KevlarArgs()), raising=False)
     engine = Engine.__new__(Engine)
     weight = torch.arange(6.0).reshape(2, 3)

@@ -1,4 +1,4 @@
-"""The installer's own decisions: which packages, and what it makes of pip's log."""
+"""Which packages the installer selects, and how it interprets pip's log."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from sglang_kevlar.upstream.releases import SUPPORTED
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 REPOSITORY = Path(__file__).parents[3]
-#: what SGLang pins otherwise, or what belongs to another PyTorch
+#: packages whose CUDA pins differ: SGLang pins another version, or they belong to another PyTorch build
 DIFFERENT = {"compressed-tensors", "numpy", "openai", "sentencepiece", "soundfile", "torch", "torchvision", "triton"}
 DIFFERENT |= {"torchaudio"}
 
 
-def test_the_versions_are_those_that_are_supported() -> None:
+def test_pins_exist_for_exactly_the_supported_versions() -> None:
     assert sorted(pins.versions()) == sorted(SUPPORTED)
 
 
-def test_the_cuda_extra_keeps_every_release_that_starts() -> None:
+def test_the_cuda_extra_allows_supported_and_newer_sglang_releases() -> None:
     extras = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     sglang, *others = extras["cuda"]
     assert others == pins.cuda_wanted(pins.default_version())[1:]
@@ -56,7 +56,7 @@ Collecting torch==2.13.0
 """
 
 
-def test_what_pip_does_is_told_in_a_few_words() -> None:
+def test_pip_progress_is_summarized_from_its_log() -> None:
     assert activity("") == "pip starts"
     assert activity(LOG) == "Downloading torch-2.13.0-cp311-cp311-linux_x86_64.whl (191.8 MB)"
     assert activity(LOG + "Installing collected packages: a, b, c\n") == "Installing 3 packages"
@@ -91,13 +91,15 @@ def test_a_failure_shows_the_end_of_pips_log(monkeypatch: pytest.MonkeyPatch, ca
     assert capfd.readouterr().err == "    a package\n"
 
 
-def test_what_is_there_already_takes_one_line_and_leaves_no_log(capfd: pytest.CaptureFixture) -> None:
+def test_an_already_installed_package_prints_only_start_and_end_lines(capfd: pytest.CaptureFixture) -> None:
     pip_install("msgspec", ["--no-index", "msgspec"])
     first, last = capfd.readouterr().err.splitlines()
     assert first == "    msgspec" and last.startswith("    msgspec: installed in ")
 
 
-def test_outside_of_a_virtual_environment_it_says_what_to_do(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_install_outside_a_virtual_environment_is_refused_with_advice(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setattr(sys, "base_prefix", str(tmp_path))
     with pytest.raises(host.CannotInstallError, match="python3 -m venv"):
@@ -107,7 +109,7 @@ def test_outside_of_a_virtual_environment_it_says_what_to_do(monkeypatch: pytest
     host.check("cpu", system=False)
 
 
-def test_the_hook_does_nothing_where_the_package_is_gone(tmp_path: Path) -> None:
+def test_the_pth_hook_does_nothing_if_the_package_is_uninstalled(tmp_path: Path) -> None:
     (tmp_path / "hook.pth").write_text(torchvision_hook.LINE)
     for options, hooked in ((["-I", "-S"], False), ([], True)):
         command = [sys.executable, *options, PROGRAMS / "print_import_hooks.py", tmp_path]
@@ -115,14 +117,14 @@ def test_the_hook_does_nothing_where_the_package_is_gone(tmp_path: Path) -> None
         assert done.stderr == "" and ("torchvision_shim" in done.stdout) is hooked
 
 
-def test_what_older_versions_have_written_into_an_environment_still_works() -> None:
-    """An update of the package alone leaves their hook there, and that of a checkout its entry points."""
+def test_hooks_and_entry_points_of_older_versions_still_resolve() -> None:
+    """Upgrading only the package leaves the old .pth hook in place, and updating a checkout leaves old entry points."""
     for name in ("activate", "torchvision_shim"):
         assert getattr(importlib.import_module("sglang_kevlar.platform"), name) is getattr(sglang_cpu, name)
     assert importlib.import_module("sglang_kevlar.platform.torchvision_shim") is sglang_cpu.torchvision_shim
 
 
-def test_the_status_is_that_of_a_wrong_configuration() -> None:
+def test_a_missing_engine_uses_the_exit_status_of_a_configuration_error() -> None:
     assert engine_required.EXIT_CONFIG == EXIT_CONFIG
 
 
@@ -159,12 +161,12 @@ def test_packages_for_cuda_are_pinned_like_those_for_a_cpu(version: str) -> None
     assert cpu.keys() <= cuda.keys()
     assert {name for name in cpu if cpu[name] != cuda[name]} <= DIFFERENT
     assert cuda["sglang"] == version and f"sglang=={version}" in pins.cuda_wanted(version)
-    # One release, or the compiler refuses the headers.
+    # All CUDA packages must be of one release, or the compiler rejects the headers.
     release = pins.cuda_release(version)
     for package in ("cuda-nvcc", "cuda-crt", "nvvm", "cuda-cccl", "cuda-runtime", "cuda-nvrtc"):
         assert cuda[f"nvidia-{package}"].startswith(f"{release}."), package
 
 
-def test_pytorch_for_cpus_is_no_pytorch_for_cuda() -> None:
+def test_a_cpu_build_of_pytorch_does_not_satisfy_the_cuda_pin() -> None:
     (torch,) = (Requirement(pin) for pin in pins.cuda_pins("0.5.21") if pin.startswith("torch=="))
     assert torch.specifier.contains("2.13.0") and not torch.specifier.contains("2.13.0+cpu")

@@ -201,7 +201,7 @@ def answer(
         return got
 
     if mode == "async":
-        # SGLang sets uvloop, which does not connect by Python's sockets, see `to_itself`.
+        # SGLang installs uvloop, which does not connect through Python's sockets; see `to_itself`.
         with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
             return runner.run(run())
     got = b""

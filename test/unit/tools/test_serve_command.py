@@ -41,7 +41,7 @@ def test_a_model_alone_gets_the_flags_of_the_cookbook(dry_run):
 
 
 @pytest.mark.parametrize("argv", [["org/model", "--port", "1"], ["--model-path", "org/model"], ["other/model"]])
-def test_any_other_command_gets_none(dry_run, argv):
+def test_other_commands_get_no_cookbook_flags(dry_run, argv):
     printed = dry_run(*argv)
     assert shlex.split(printed.out)[2:] == serve_command.launch_flags(argv) and not printed.err
 

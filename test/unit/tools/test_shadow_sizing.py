@@ -1,4 +1,4 @@
-"""The calculator agrees with what the pools of real models hold."""
+"""The shadow sizing calculator matches the KV pool sizes of real models."""
 
 from __future__ import annotations
 

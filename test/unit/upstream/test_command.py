@@ -56,13 +56,13 @@ def test_sglang_server_commands_are_detected(argv: list[str], original: list[str
 
 @pytest.fixture
 def run(tmp_path: Path):
-    """Python with a ``.pth`` file as of an image, beside packages that only say which of them was started."""
+    """Runs Python with the image's ``.pth`` file, and with fake packages that only print which one was started."""
     site = tmp_path / "site"
     command = REPOSITORY / "python/sglang_kevlar/upstream/command.py"
     for name, text in {**FAKES, "sglang_kevlar/upstream/command.py": command.read_text()}.items():
         (site / name).parent.mkdir(parents=True, exist_ok=True)
         (site / name).write_text(text)
-    # Only those of site-packages are run by themselves.
+    # Python runs .pth files automatically only in site-packages.
     (site / "sitecustomize.py").write_text(f"import site; site.addsitedir({str(site)!r})")
     line = re.search(r"echo '(.*)' >\S*_command\.pth", (REPOSITORY / "docker/install.sh").read_text())
     assert line is not None

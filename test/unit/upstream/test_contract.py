@@ -108,19 +108,20 @@ def test_a_changed_seam_is_named(source, target, expected, said):
 
 
 @pytest.mark.parametrize("role", ["prepare", "frontend", "rank", "detokenizer"])
-def test_the_installed_version_holds(role):
+def test_the_installed_version_satisfies_the_contract(role):
     contract.check(role)
 
 
-def test_the_installed_version_holds_for_the_cpu_platform():
-    """In a process of its own: importing what the others use applies what that platform changes."""
+def test_the_installed_version_satisfies_the_cpu_platforms_contract():
+    """Runs in a separate process, because importing the modules of the other roles applies the CPU platform's
+    changes."""
     done = warm.python(PROGRAMS / "check_cpu_contract.py")
     assert done.returncode == 0, done.stderr[-3000:]
 
 
 @pytest.fixture(scope="module")
 def tree():
-    """Of the installed SGLang, which takes seconds to read."""
+    """The source tree of the installed SGLang, which takes seconds to read."""
     import sglang
 
     return SourceTree(Path(sglang.__file__).parents[1])
@@ -135,7 +136,7 @@ def test_a_mismatch_aborts_startup_and_lists_every_change(monkeypatch):
     monkeypatch.setattr(contract, "declarations", lambda version: gone)
     with pytest.raises(UpstreamMismatchError, match=r"(?s)Gone0: does not exist.*Gone1: does not exist"):
         contract.check("rank")
-    contract.check("frontend")  # nothing of it is this role's
+    contract.check("frontend")  # none of the missing seams belongs to this role
 
 
 def test_the_installed_version_has_every_optional_feature():
@@ -178,7 +179,7 @@ def test_an_untested_release_is_checked_against_the_nearest_supported_one(monkey
 
 
 @pytest.mark.parametrize("found", ["0.5.20", "0.5.22", "0.5.21.post1", "0.0.0"])
-def test_another_version_is_refused_by_name(monkeypatch, found):
+def test_an_unsupported_older_version_is_refused_by_name(monkeypatch, found):
     monkeypatch.setattr(releases, "version", lambda name: found)
     with pytest.raises(UpstreamMismatchError, match=f"SGLang {found} is installed"):
         contract.check("rank")
@@ -377,7 +378,7 @@ def test_only_adapters_read_sglangs_attributes_with_a_default():
     assert [(file, name) for file, name in reads if name not in NOT_OF_SGLANG and not name.startswith(ours)] == []
 
 
-def test_what_the_newest_adapter_reads_with_a_default_is_a_declared_seam():
+def test_attributes_that_the_newest_adapter_reads_with_a_default_are_declared_seams():
     seams = contract.declarations(SUPPORTED[-1])
     declared = {name for seam in seams for name in (seam.name.rpartition(".")[2], *seam.fields, *seam.passes)}
     reads = reads_with_default(file for file in FILES if file.parent.name == releases.line_of(SUPPORTED[-1]))

@@ -32,12 +32,12 @@ def test_each_suppressed_line_exists_in_sglang(name: str, line: str) -> None:
     sglang = find_spec("sglang")
     assert sglang is not None and sglang.submodule_search_locations is not None
     source = Path(sglang.submodule_search_locations[0]).joinpath(*name.split(".")[1:]).with_suffix(".py")
-    # Up to the first value that SGLang puts in, or that is ours.
+    # Compare up to the first interpolated value, or the first text of our own.
     said = re.split(r"sglang\.|signum=|this server", line)[0]
     assert len(said) > 10 and said.strip() in source.read_text()
 
 
-def test_only_these_lines_are_hidden() -> None:
+def test_a_known_warning_is_suppressed_and_another_is_not() -> None:
     program = PROGRAMS / "log_rlimit_warnings.py"
     done = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=60)
     assert done.stderr == "Fail to set RLIMIT_STACK: why\n", done.stderr

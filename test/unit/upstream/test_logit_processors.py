@@ -1,4 +1,4 @@
-"""An error in a custom logit processor concerns only the requests that cause it."""
+"""An error in a custom logit processor affects only the requests that cause it."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ def mirror(monkeypatch: pytest.MonkeyPatch) -> Iterator[huggingface_hub.HfApi]:
     server.server_close()
 
 
-def test_a_file_that_a_mirror_lacks_is_missing(mirror: huggingface_hub.HfApi) -> None:
+def test_a_bare_404_from_a_mirror_means_the_file_is_missing(mirror: huggingface_hub.HfApi) -> None:
     with pytest.raises(HfHubHTTPError):
         mirror.file_exists("some/model", "missing")
     missing_files.accept_bare_404()

@@ -33,7 +33,7 @@ def test_a_process_that_sglang_starts_is_patched_by_its_plugin() -> None:
     assert json.loads(run("install_shim", "load_plugins", "print_ollama_events")) == [["one", " two"]] * 2
 
 
-def test_a_tool_call_that_comes_in_one_step_keeps_its_arguments() -> None:
+def test_a_tool_call_that_arrives_in_one_chunk_keeps_its_arguments() -> None:
     found = json.loads(run("install_patches", "install_shim", "print_tool_calls"))
     arguments = {"city": "Paris, France", "days": 3}
     arrays = [found.pop(name) for name in list(found) if name.startswith("array")]
@@ -50,11 +50,11 @@ def test_a_parser_that_never_stops_producing_output_is_an_error() -> None:
     )
 
 
-def test_a_patch_that_came_too_late_is_named() -> None:
+def test_a_patch_whose_module_was_already_imported_is_named_in_the_error() -> None:
     said = run("install_shim", "import_ollama", "load_plugins", "print_mismatch")
     assert said.startswith("refused:") and "0001-ollama-last-text.patch (sglang.srt.entrypoints.ollama.serving)" in said
 
 
 def test_a_start_without_the_patches_is_refused() -> None:
-    """As `server.main.load_upstream` would be with `install` left out, and the plugin restricted to others."""
+    """Simulates `server.main.load_upstream` without `install`, and with our plugin excluded."""
     assert "0001-ollama-last-text.patch" in run("install_shim", "disable_patches", "load_plugins", "print_mismatch")

@@ -103,7 +103,7 @@ def test_only_rows_without_a_valid_token_are_marked(hooked: upstream.Sampler, ho
     info = sampling(3, is_all_greedy=how == "greedy", need_top_p_sampling=how == "top_p")
     marker = sampling_guard.IMPOSSIBLE if bad == [NOTHING] * VOCABULARY else sampling_guard.NON_FINITE
     assert run(hooked, [sure, bad, sure], info) == [5, marker, 5]
-    assert run(hooked, [sure, sure], sampling(2)) == [5, 5]  # nothing is left of the step before
+    assert run(hooked, [sure, sure], sampling(2)) == [5, 5]  # no state is left from the previous step
 
 
 def test_the_next_pass_gets_no_markers() -> None:
@@ -142,7 +142,7 @@ def test_only_the_invalid_token_of_a_draft_path_is_marked() -> None:
 
 
 class Orchestrator(SimpleNamespace):
-    """Unlike its base it can be referred to weakly."""
+    """Unlike SimpleNamespace, this class supports weak references."""
 
 
 def penalize_early_end(req: Any, end: int, logits: list[torch.Tensor]) -> None:
@@ -164,7 +164,7 @@ def penalize_early_end(req: Any, end: int, logits: list[torch.Tensor]) -> None:
 
 
 @pytest.mark.parametrize("temperature", [1e-6, 1.0, 1e300])
-def test_a_text_that_a_grammar_has_completed_ends_in_spite_of_min_new_tokens(temperature: float) -> None:
+def test_a_completed_grammar_allows_eos_despite_min_new_tokens(temperature: float) -> None:
     end = 2
     tokenizer = SimpleNamespace(eos_token_id=end, additional_stop_token_ids=None)
     params = SamplingParams(min_new_tokens=5, temperature=temperature, repetition_penalty=1e-300)
@@ -222,7 +222,7 @@ def test_nan_is_reported_as_such_whatever_restricts_the_request(params: dict[str
 
 @pytest.mark.parametrize(("allowed", "kept"), [((3, 4), [3, 4, sampling_guard.IMPOSSIBLE]), ((3,), [3])])
 def test_a_marker_is_not_passed_to_the_grammar(allowed: tuple[int, ...], kept: list[int]) -> None:
-    """But if it has refused a token before that, this is why the request ends."""
+    """If the grammar rejected an earlier token, that rejection is why the request ends."""
     req = SimpleNamespace(grammar=SimpleNamespace(is_terminated=lambda: False))
 
     def result(tokens: list[int]) -> Any:

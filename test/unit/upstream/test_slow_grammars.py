@@ -21,7 +21,7 @@ VOCABULARY = ["", "a", "b"]
 
 
 def steps_until_end(regex: str, most: int) -> tuple[int, Any]:
-    """How many tokens of a text of the letter a come until the request is ended, and why it is."""
+    """How many tokens "a" are generated until the request is aborted, and the finish reason."""
     info = xgrammar.TokenizerInfo(VOCABULARY, vocab_size=len(VOCABULARY), stop_token_ids=[0])
     compiled = xgrammar.GrammarCompiler(info).compile_regex(regex)
     grammar = XGrammarGrammar(xgrammar.GrammarMatcher(compiled), len(VOCABULARY), compiled, None)

@@ -37,7 +37,7 @@ def with_pool(batch: Batch, pool: Any) -> Batch:
 
 
 def random_trees(generator: random.Random) -> tuple[Any, list[list[list[int]]]]:
-    """Draft trees, and for each of their nodes the nodes on the way to it."""
+    """Random draft trees, and the path from the root to each node."""
     paths = []
     for _ in range(REQUESTS):
         way = [[0]]
@@ -63,13 +63,13 @@ def random_trees(generator: random.Random) -> tuple[Any, list[list[list[int]]]]:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_each_node_has_the_penalties_of_its_own_step(seed: int) -> None:
-    """Over two steps: what the first one accepts counts in the second."""
+    """Runs two steps: tokens accepted in the first step are penalized in the second."""
     generator = random.Random(seed)
     outputs = [[generator.randrange(VOCAB) for _ in range(generator.choice([0, 1, 30]))] for _ in range(REQUESTS)]
     pool = SimpleNamespace(req_to_token=torch.zeros(8, 1))
     prefill = with_pool(batch_of(outputs), pool)
     penalties.after_build(None, prefill.sampling_info, prefill, VOCAB)
-    # An earlier request may have left something where these are now.
+    # An earlier request may have left stale state in these slots.
     stale = torch.full((REQUESTS, 3), 7)
     verification._paths(prefill).keep(prefill.req_pool_indices, stale, torch.full((REQUESTS,), 3))
     verification.count_accepted(prefill)
@@ -94,7 +94,7 @@ def test_each_node_has_the_penalties_of_its_own_step(seed: int) -> None:
 
 
 def test_a_module_that_was_imported_early_gets_the_replaced_sampling(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without that, a rank on a CPU would take the likeliest token whatever a request asks for."""
+    """Otherwise a CPU rank would sample greedily, whatever the request's sampling parameters are."""
     from sglang.srt.speculative import eagle_utils
 
     def upstreams() -> None: ...
@@ -110,9 +110,7 @@ def test_a_module_that_was_imported_early_gets_the_replaced_sampling(monkeypatch
 
 
 @pytest.mark.parametrize("marked", [False, True])
-def test_sglang_chooses_among_all_tokens_where_it_puts_a_watermark(
-    monkeypatch: pytest.MonkeyPatch, marked: bool
-) -> None:
+def test_watermarked_requests_are_left_to_sglangs_sampling(monkeypatch: pytest.MonkeyPatch, marked: bool) -> None:
     spec = SimpleNamespace(speculative_use_rejection_sampling=False)
     monkeypatch.setattr(verification, "get_spec", lambda: spec)
     one = torch.ones(1)
@@ -120,8 +118,8 @@ def test_sglang_chooses_among_all_tokens_where_it_puts_a_watermark(
     assert verification._is_sampled_here(info) is not marked
 
 
-def test_an_accepted_token_is_marked_if_its_node_had_none() -> None:
-    """Of two requests with three nodes each: node 1 of the first and node 2 of the second have no possible token."""
+def test_an_accepted_token_is_marked_if_its_node_had_no_valid_token() -> None:
+    """Two requests have three nodes each. Node 1 of the first and node 2 of the second have no valid token."""
 
     def apply(logits: torch.Tensor) -> None:
         logits[[1, 5]] = float("-inf")

@@ -31,7 +31,7 @@ def request(text: str, *expressions: str) -> Req:
     req.tokenizer = SimpleNamespace(decode=lambda tokens: "".join(map(chr, tokens)), encode=lambda text, **_: text)
     req.sampling_params = SamplingParams(stop_regex=[".*"])
     req.sampling_params.normalize(req.tokenizer)
-    # Past the check of SGLang 1.0, which refuses the worst expressions but guarantees no time.
+    # Bypass the check of SGLang 1.0, which rejects the worst expressions but does not bound the time.
     req.sampling_params.stop_regex_strs = list(expressions)
     req.finished_reason = req.finished_len = None
     return req
@@ -90,7 +90,7 @@ def test_many_slow_steps_exceed_the_total_limit() -> None:
 
 @pytest.mark.parametrize("first", ["too slow", "in time"])
 def test_all_ranks_adopt_the_decision_of_the_first(monkeypatch: pytest.MonkeyPatch, first: str) -> None:
-    """Both for a rank that was fast enough and for one that was not."""
+    """Covers a rank that met the time limit and a rank that exceeded it."""
     store = dist.HashStore()
     monkeypatch.setattr(dist, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "get_world_size", lambda: 2)

@@ -11,7 +11,7 @@ from test_config_prepare import CONFIG, Done, outcomes
 from sglang_kevlar.config import cli, removed_flags, support_matrix
 from sglang_kevlar.config.plan import EXIT_CONFIG
 
-#: GPUs of the host, and flags behind the model's
+#: the host's GPU count, and the flags after the model path
 CASES: dict[str, tuple[int, str]] = {
     "one": (1, ""),
     "eight": (8, ""),
@@ -47,7 +47,7 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Done]:
     )
     commands = {}
     for name, (gpus, flags) in CASES.items():
-        # SGLang does not divide the attention of Llama.
+        # SGLang has no data-parallel attention for Llama.
         model = "qwen" if "attention" in name else "model"
         argv = ["--model-path", str(top / model), "--device", "cuda", "--port", "0"]
         argv += flags.replace("FILE", str(top / "flags.yaml")).split()
@@ -94,12 +94,12 @@ def test_an_impossible_command_is_rejected_by_name(done: dict[str, Done], name: 
     assert said in done[name].stderr and "Traceback" not in done[name].stderr
 
 
-def test_requests_wait_longer_for_the_only_group(done: dict[str, Done]) -> None:
+def test_default_hold_timeout_is_longer_with_a_single_group(done: dict[str, Done]) -> None:
     waits = {name: done[name].plan.kevlar.hold_timeout for name in ("one", "eight", "patient", "frontend")}
     assert waits == {"one": 600, "eight": 60, "patient": 5, "frontend": 60}
 
 
-def test_the_log_says_what_was_chosen(done: dict[str, Done]) -> None:
+def test_the_log_explains_the_chosen_group_count(done: dict[str, Done]) -> None:
     assert "2 worker groups on 2 of 8 GPUs; a failed group's requests resume on the other." in done["eight"].stderr
     assert "1 worker group on 8 of 8 GPUs, because another would need 8 more GPU(s); if" in done["all in one"].stderr
 
