@@ -1,4 +1,4 @@
-"""What tiny models of many architectures need beside the fields that most config classes share."""
+"""Config fields that the tiny model of each architecture needs, in addition to the common fields."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _ROUTED_EXPERTS: Fields = {
     "norm_topk_prob": True,
     "routed_scaling_factor": 1.0,
 }
-#: On a CPU, SGLang takes MLA only with this scaling.
+#: On a CPU, SGLang supports MLA only with this RoPE scaling.
 _MLA: Fields = {
     "q_lora_rank": 64,
     "kv_lora_rank": 64,
@@ -48,7 +48,7 @@ _MLA: Fields = {
     },
 }
 
-#: by the name that transformers has for the type of model
+#: keyed by the `model_type` of transformers
 KNOWN: dict[str, Fields] = {
     "apertus": {"hidden_act": "xielu"},
     "arcee": {"hidden_act": "relu2"},
@@ -121,7 +121,7 @@ KNOWN: dict[str, Fields] = {
     "starcoder2": {"sliding_window": None},
 }
 
-#: by the name of SGLang's class. transformers has no class of them, or takes it from the model's folder.
+#: keyed by SGLang's model class. transformers has no class for these models, or loads it as remote code.
 REMOTE: dict[str, Fields] = {
     "BailingMoeV2ForCausalLM": _EXPERTS
     | {

@@ -1,6 +1,6 @@
-"""Breaks ranks on purpose.
+"""Fault injection for ranks.
 
-`warm` calls the function that KEVLAR_TEST_BROKEN names in the launcher, of which all ranks are forked.
+`warm` calls the function that KEVLAR_TEST_BROKEN names in the launcher, from which all ranks are forked.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def lively_dummies() -> None:
 
 
 def knows_no_qwen_tools() -> None:
-    """As before SGLang could read the tool calls of these models."""
+    """Simulate an SGLang version that has no tool call parser for Qwen models."""
     from sglang.srt.function_call.function_call_parser import FunctionCallParser
 
     for name in ("qwen", "qwen25"):

@@ -69,7 +69,7 @@ class Answer(wire.Answer):
 
 
 def check(expected: Iterable[tuple[Case, Answer]], answers: Iterable[Answer]) -> None:
-    """They are the same as those of before."""
+    """Assert that each response equals its baseline."""
     differences = [
         f"{case.name} ({answer.redirects} redirects): {difference}"
         for (case, reference), answer in zip(expected, answers, strict=True)
@@ -95,7 +95,7 @@ class Case:
         client: httpx.Client | None = None,
         events: list[dict[str, Any]] | None = None,
     ) -> Answer:
-        """``events``: an empty list, to which each event of a stream is added when it comes."""
+        """``events``: an empty list, to which each event of a stream is added when it arrives."""
         answer = Answer()
         with (client or httpx).stream("POST", url + self.path, json=self.body, timeout=timeout) as response:
             answer.status = response.status_code
@@ -126,7 +126,7 @@ def answered(url: str, cases: Sequence[Case]) -> list[tuple[Case, Answer]]:
 
 
 def _read(response: httpx.Response, events: list[dict[str, Any]]) -> bool:
-    """Add server-sent events, or JSON lines (Ollama), to ``events``. Whether the stream said it was complete."""
+    """Add server-sent events, or JSON lines (Ollama), to ``events``. Returns whether the end marker arrived."""
     done = False
     for line in response.iter_lines():
         assert not (done and line.strip()), f"something came after the end: {line}"

@@ -1,4 +1,4 @@
-"""Every control call that a server has, in good and in bad forms, and sequences of them in any order."""
+"""Every control call of a server, with valid and invalid bodies, and random sequences of these calls."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ class Call:
     path: str
     body: dict[str, Any] | None = None
     method: str = "POST"
-    #: whether it is meant to end running requests
+    #: whether the call is meant to abort running requests
     aborts: bool = False
 
     def send(self, url: str, patience: float = PATIENCE) -> int | None:
-        """The status, or None if there was none in time."""
+        """Returns the HTTP status, or None after a timeout."""
         try:
             return httpx.request(self.method, url + self.path, json=self.body, timeout=patience).status_code
         except httpx.TimeoutException:
@@ -36,7 +36,7 @@ class Call:
         return f"{self.path} {str(self.body or '')[:80]}"
 
 
-#: Routes that no sequence has. Those of clients are in `field_values`.
+#: Routes that no sequence calls. Client routes are covered by `field_values`.
 LEFT_OUT = {
     "/kevlar/groups/{group}/restart": "starts a group anew, as asked",
     "/init_weights_send_group_for_remote_instance": "waits for another server, which SGLang tells it to do",
@@ -46,7 +46,7 @@ TENSORS = "/update_weights_from_tensor"
 
 
 def every_call(model: Path, half: Path, adapter: Path) -> list[Call]:
-    """``half``: a copy of ``model`` whose weights are cut short."""
+    """``half``: a copy of ``model`` whose weight files are truncated."""
     norm = next(iter((model / "config.json").read_text().split('"hidden_size": ')[1:])).partition(",")[0]
     good = base64.b64encode(pickle.dumps([("model.norm.weight", torch.ones(int(norm)))])).decode()
     garbage = [base64.b64encode(b"no tensors").decode()]
@@ -117,7 +117,7 @@ def every_call(model: Path, half: Path, adapter: Path) -> list[Call]:
     return [*(Call(path, body) for path, bodies in loads for body in bodies), *aborts, *keyed]
 
 
-#: what an operator does after a call, to have a server that serves as before
+#: for each call, the call with which an operator restores normal serving
 AFTERWARDS = {
     "/pause_generation": Call("/continue_generation", {}),
     "/begin_weight_update": Call("/end_weight_update", {}),
@@ -134,9 +134,9 @@ def afterwards(calls: list[Call]) -> list[Call]:
 
 
 def sequences(calls: list[Call], seed: int, length: int = 8) -> Iterator[tuple[list[Call], int]]:
-    """Endlessly many, each with how many of its calls are made at the same time.
+    """Yield sequences without end, each with the number of its calls that are made concurrently.
 
-    A few calls come again and again in each, because most faults need two that belong together.
+    Each sequence repeats a few calls, because most bugs need two related calls.
     """
     chance = random.Random(seed)
     while True:

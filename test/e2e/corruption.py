@@ -1,4 +1,4 @@
-"""Silent corruption, written into a server's memory from outside, and clients that keep asking for one prefix."""
+"""Silent corruption, written into a server's memory from outside, and clients that keep requesting one prefix."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def paths_of(server: Server, group: int = 0) -> Paths:
 
 
 def inject(server: Server, group: int, command: Any) -> None:
-    """Needs --allow-chaos. A remote group must be in its first epoch, because its own launch numbers both anew."""
+    """Needs --allow-chaos. A remote group must be in its first epoch, because its own launcher numbers groups and
+    epochs independently."""
     status = server.group(group)
     place = (group, status["epoch"]) if status["link"] == "local" else (0, 1)
     send_command(paths_of(server, group).channel(*place, "chaos0"), command)
@@ -118,7 +119,7 @@ class Response:
     prompt: int
     began: float
     output_ids: list[int]
-    #: of the prompt's last tokens
+    #: logprobs of the prompt's last tokens
     logprobs: list[float]
     meta_info: dict
 
@@ -166,7 +167,7 @@ class Clients:
             self._errors.append(error)
 
     def next_responses(self, count: int) -> list[Response]:
-        """Wait for so many responses to requests that begin from now on."""
+        """Wait for ``count`` responses to requests that begin from now on."""
         since = time.monotonic()
         while len(later := [each for each in self.responses if each.began > since]) < count:
             assert not self._errors and time.monotonic() < since + TIMEOUT_S, self._errors

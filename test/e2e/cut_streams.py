@@ -92,7 +92,7 @@ class LiveWorker:
 
 
 class RecordingClient:
-    """`resume.stream.Client` that keeps what it receives."""
+    """`resume.stream.Client` that records what it receives."""
 
     #: the stream is cut without a router, so a resumed response has no mark and equals the failure-free one
     redirects = 0

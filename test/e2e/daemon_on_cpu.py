@@ -57,7 +57,7 @@ def main(path: str, flags: list[str]) -> None:
         def empty_cache(self) -> None: ...
 
     platform, daemon.current_platform = daemon.current_platform, Platform()
-    # What the weights take, as the pool's size goes by it.
+    # Report the size of the weights, because the size of the KV pool is derived from it.
     reserved = iter([0, sum(file.stat().st_size for file in Path(server_args.model_path).glob("*.safetensors"))])
     torch.cuda.memory_reserved = lambda _gpu_id: next(reserved)  # type: ignore[assignment]
     _configure_models_as_ranks_do()

@@ -38,7 +38,7 @@ def reference(model_path: Path, lengths: tuple[int, ...] = LENGTHS, **options: A
 
 
 def check_answers(engine: ResumeEngine, expected: dict[int, list[int]]) -> None:
-    """Alone, beside each other, and behind a cached prefix."""
+    """Check the outputs of a single request, of a batch, and with a cached prefix."""
     requests = [greedy(prompt(length, length)) for length in expected]
     alone = engine.run(requests[-1:])
     together = engine.run(requests)

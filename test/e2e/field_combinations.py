@@ -1,4 +1,4 @@
-"""Requests with two or three fields together that clients use together, each with a value that is fine by itself."""
+"""Requests that combine two or three fields as clients do, each field with a value that is valid by itself."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TAG = {
     "structures": [{"begin": "<f>", "schema": SCHEMA, "end": "</f>"}],
     "triggers": ["<f>"],
 }
-#: The last ones of each allow one text only, a long one, or none.
+#: The later grammars allow only one text, only a long text, or no text at all.
 GRAMMARS: list[dict[str, Any]] = [
     {"json_schema": '{"type": "object", "properties": {"a": {"type": "integer"}}}'},
     {"ebnf": 'root ::= "yes" | "no"'},
@@ -101,7 +101,7 @@ CHAT: list[dict[str, Any]] = [
 class Combination:
     path: str
     body: dict[str, Any]
-    #: what was put together
+    #: the combined fields
     fields: tuple[dict[str, Any], ...]
 
     def send(self, client: httpx.Client) -> httpx.Response:
@@ -112,7 +112,7 @@ class Combination:
 
 
 def every_combination() -> Iterator[Combination]:
-    """All pairs, and of each grammar all triples with two other fields."""
+    """All pairs of fields, and each grammar with every pair of other fields."""
     pairs = itertools.product(GRAMMARS, SAMPLING)
     triples = ((grammar, *two) for grammar in GRAMMARS for two in itertools.combinations(SAMPLING, 2))
     for fields in (*pairs, *itertools.combinations(SAMPLING, 2), *triples):
@@ -137,6 +137,6 @@ def _native(fields: tuple[dict[str, Any], ...], beside: dict[str, Any]) -> Combi
 
 
 def some_of(count: int, seed: int) -> list[Combination]:
-    """With those that once ended groups."""
+    """A random sample, plus the combinations that once crashed groups."""
     ended = [_native(({"max_new_tokens": 0},), {"return_logprob": True, "top_logprobs_num": 3})]
     return [*ended, *random.Random(seed).sample(list(every_combination()), count)]

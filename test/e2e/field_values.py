@@ -13,7 +13,7 @@ import httpx
 SAMPLING = {"max_new_tokens": 2, "temperature": 0}
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 2}
 
-#: a request of each route that the server serves as it is. A route that is not here gets its fields alone.
+#: a valid request for each route. An unlisted route gets a body with only the field under test.
 GOOD: dict[str, dict[str, Any]] = {
     "/generate": {"input_ids": [5, 6], "sampling_params": SAMPLING},
     "/encode": {"input_ids": [5, 6]},
@@ -39,7 +39,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "/slow_down": {"forward_sleep_time": None},
 }
 
-#: routes by which an operator changes what all clients get, as asked: not a mistake that the server could refuse
+#: operator routes that affect all clients by design, so the server cannot refuse such a call as a mistake
 OPERATORS = {
     "/abort_request": "ends the requests that it names, or all",
     "/pause_generation": "holds all requests up",
@@ -64,7 +64,7 @@ class FieldValue:
     method: str
     path: str
     body: dict[str, Any] | None
-    #: of the body, for the report
+    #: the body field under test, for failure messages
     field: str = ""
 
     def send(self, client: httpx.Client) -> int:
@@ -76,7 +76,7 @@ class FieldValue:
 
 
 def values(vocabulary: int, context: int) -> list[Any]:
-    """At and past every bound that a field may have, whatever it is."""
+    """Values at and past every bound that a field of any type may have."""
     numbers = [-(2**63), -100, -1, 0, 1, vocabulary - 1, vocabulary, context, 2**31, 2**63, 0.5, 1e308]
     lists = [[], [[]], [[5], []], [5, -100], [vocabulary], [vocabulary - 1], [2**63], ["a"], [None], [{}]]
     return [None, True, *numbers, "", "a", "\x00", *lists, {}, {"a": 1}, {"-1": 1.0}, {str(vocabulary): 1.0}]
@@ -87,7 +87,7 @@ def every_field(api: dict[str, Any], sampling: list[str], vocabulary: int, conte
     for path, operations in api["paths"].items():
         if path in OPERATORS or "{" in path:
             continue
-        # The other methods of a route are the same function.
+        # The other HTTP methods of a route share its handler.
         method = "post" if "post" in operations else next(iter(operations))
         good = GOOD.get(path, {})
         yield FieldValue(method, path, good or None)
@@ -101,7 +101,7 @@ def every_field(api: dict[str, Any], sampling: list[str], vocabulary: int, conte
 
 
 def sample(requests: list[FieldValue], share: float, seed: int) -> list[FieldValue]:
-    """A part of them, in random order; another seed takes another part."""
+    """A random sample of the requests, in random order; another seed selects another sample."""
     return random.Random(seed).sample(requests, round(len(requests) * share))
 
 
@@ -113,7 +113,7 @@ def _fields(api: dict[str, Any], operation: dict[str, Any]) -> list[str]:
 
 
 def _at(body: dict[str, Any], field: str, *value: Any) -> Any:
-    """What ``body`` has at ``field`` (``a.b``); with a value, it is put there."""
+    """Return the value of ``body`` at the path ``field`` (``a.b``). If ``value`` is given, set it first."""
     *outer, name = field.split(".")
     for part in outer:
         body = body[part]

@@ -1,4 +1,4 @@
-"""A worker group on another host: a launch of its own, that joins over loopback, or from a namespace (`net.hosts`)."""
+"""A remote worker group: a separate launch that joins over loopback, or from a network namespace (`net.hosts`)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cluster_key(directory: Path) -> Path:
 
 
 class Cluster:
-    """Flags of a server that others join, and of those. The server is to be on ``host``."""
+    """Flags for a server that accepts remote groups, and for those groups. The server must run on ``host``."""
 
     def __init__(self, directory: Path, host: Host | None = None) -> None:
         self.directory = directory
@@ -45,7 +45,7 @@ class Cluster:
         apart: bool = False,
         env: dict[str, str] | None = None,
     ) -> Joined:
-        """``apart``: with shared memory of its own, as another host has."""
+        """``apart``: use a private /dev/shm, as on another host."""
         command = ["--join", frontends or self.address, "--name", name, *self._key, *flags]
         if host is not None:
             command += ["--host-label", host.name, "--advertise", host.address]
@@ -67,7 +67,7 @@ class Joined:
         self.name = name
         self.log = log
         self._output = log.open("ab")
-        # Another path may lead to other modules, so that everything is imported anew.
+        # With ``env``, PYTHONPATH may select other modules, so a new interpreter imports everything again.
         start = functools.partial(warm.popen, apart=apart) if env is None else subprocess.Popen
         self.process = (start if host is None else functools.partial(host.popen, start=start))(
             [sys.executable, "-m", "sglang_kevlar.launch_worker_group", *flags],
@@ -93,7 +93,7 @@ class Joined:
         return pids["ranks"][0] if kind == "rank" else pids[kind]
 
     def end(self, timeout: float = 90.0) -> int:
-        """Its exit status, once it has ended by itself."""
+        """Wait until the process exits by itself, and return its exit status."""
         return self.process.wait(timeout)
 
     def stop(self, sig: int = signal.SIGTERM, timeout: float = 90.0) -> int:

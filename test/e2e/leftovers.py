@@ -1,4 +1,4 @@
-"""What a server leaves behind when it ends, which is to be nothing: no process, socket, shared memory."""
+"""Checks that a server leaks no process, socket or shared memory when it exits."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from waiting import gone
 
 
 class Leftovers:
-    """Of one server, with ``flags`` beside its own. Made before the server is started."""
+    """The leak check of one server. Create it before the server starts, and add ``flags`` to the server's flags."""
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
         self.flags = ("--run-dir", str(run_dir))
 
     def check_end(self, server: Server, how: signal.Signals) -> None:
-        """End it with a request in flight, and just after a rank was killed, which cannot clean up itself."""
+        """Stop the server with a request in flight, just after killing a rank, which cannot clean up after itself."""
         case = native("left", sampling={"max_new_tokens": 400})
         server.wait_ready(1)
         failovers = len(server.status()["failovers"])

@@ -1,4 +1,4 @@
-"""Groups that lose ranks under load, the same on CPUs and on GPUs (test/gpu)."""
+"""Scenarios in which groups lose ranks under load, shared by the CPU tests and the GPU tests (test/gpu)."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class World:
         assert self.server.group(group)["pids"]["ranks"] == [spare]
 
     def spare(self, group: int) -> int:
-        """The rank that serves in no epoch. It is started while the group serves."""
+        """The pid of the spare rank, which belongs to no epoch. The spare is started while the group serves."""
         deadline = time.monotonic() + 60
         while True:
             found = self.server.group(group)["pids"]
@@ -83,7 +83,7 @@ class World:
             time.sleep(0.2)
 
     def check_alone(self, group: int) -> None:
-        """All cases on this group, while the other one starts."""
+        """Run all cases on this group while the other group restarts."""
         other = self.server.group(1 - group)
         os.kill(other["pids"]["supervisor"], signal.SIGKILL)
         self.server.wait(lambda s: s["groups"][1 - group]["state"] != "ready", "the other group is down")

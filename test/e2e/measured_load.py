@@ -18,7 +18,7 @@ from streams import Repeated
 class Phase:
     """Measurements of the responses that finished during one phase."""
 
-    #: longest pause of each response, from its request to its end; ms
+    #: longest stall of each response, from its request to its last token, in ms
     stalls: list[float] = field(default_factory=list)
     moved: int = 0
 
@@ -36,17 +36,17 @@ class MeasuredLoad(Repeated):
         super().__init__(server.url, expected)
         self._lock = threading.Lock()
         self.phase = Phase()
-        #: of the responses, by weight version
+        #: the number of responses, by weight version
         self.versions: dict[str, int] = {}
 
     def take(self) -> Phase:
-        """What was measured since the last time."""
+        """Return the measurements since the last call, and begin a new phase."""
         with self._lock:
             taken, self.phase = self.phase, Phase()
         return taken
 
     def more(self, answers: int, timeout: float = 120.0) -> None:
-        """Wait until so many more have ended."""
+        """Wait until this many more responses have finished."""
         wanted, deadline = self.answers + answers, time.monotonic() + timeout
         while self.answers < wanted:
             self.check()

@@ -1,6 +1,6 @@
-"""Plain SGLang servers, as their users start them, but sooner.
+"""Unmodified SGLang servers, launched as their users launch them, but with a faster startup.
 
-They are forked of a process that has imported SGLang as it is, and their schedulers and detokenizers of them.
+Each server is forked from a process that has imported unmodified SGLang, and forks its scheduler and detokenizer.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import warm
 
 #: Upstream starts its processes with new interpreters, each of which would import SGLang again.
 _ORIGIN = Path(__file__).with_name("programs") / "fork_stock_servers.py"
-#: What the seeds of a request need, and tiny models with random weights, which fill JSON with white space.
+#: Flags for per-request seeds, and for tiny models with random weights, which would fill JSON with whitespace.
 USUAL = ("--enable-deterministic-inference", "--constrained-json-disable-any-whitespace", "--random-seed", "7")
 
 
@@ -67,7 +67,7 @@ class PlainServer:
         raise AssertionError(f"{self.url} is not ready:\n{self.log.read_text(errors='replace')[-5000:]}")
 
     def kill(self, sig: signal.Signals = signal.SIGKILL) -> None:
-        """All of its processes at once, as when its host dies."""
+        """Signal all processes of the server at once, as in a host failure."""
         if not self.lives():
             return
         for process in [self.process, *self.process.children(recursive=True)]:
@@ -83,7 +83,7 @@ class PlainServer:
 
 @functools.cache
 def _origin() -> str:
-    """The socket of the process that the servers are forked of. It ends with this one."""
+    """The socket of the process from which the servers are forked. That process exits with pytest."""
     directory = tempfile.mkdtemp(prefix="plain-")
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     address, log = f"{directory}/socket", Path(directory) / "log"

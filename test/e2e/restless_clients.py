@@ -35,7 +35,7 @@ class RestlessClients:
     def __init__(
         self, url: str, exact: Sequence[Case], others: Sequence[Case] = (), count: int = 8, salted: bool = False
     ) -> None:
-        """``others``: only the length of their responses stays the same. ``salted``: no prompt is found in a cache."""
+        """``others``: cases that are compared by length only. ``salted``: no prompt hits the prefix cache."""
         self._url, self._salted = url, salted
         self._expected = [(case, case.run(url), case in exact) for case in (*exact, *others)]
         self.results: Counter[str] = Counter()

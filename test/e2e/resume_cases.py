@@ -130,7 +130,7 @@ def check_resumes(
     cuts_of: Callable[[int], list[int]] | None = None,
     before_resume: Callable[[], Any] = lambda: None,
 ) -> int:
-    """Run ``tested`` whole and cut at several points, and compare. Returns the number of resumes."""
+    """Run ``tested`` uninterrupted, then resumed at several points, and compare. Returns the number of resumes."""
     whole = engine.run([case.request for case in tested])
     for case, answer in zip(tested, whole, strict=True):
         assert "error" not in answer, f"{case.name}: {answer}"
@@ -140,7 +140,7 @@ def check_resumes(
         for cut in (cuts_of or default_cuts)(len(answer["output_ids"]))
     ]
     before_resume()
-    # In another order, so that batches are put together differently from the whole runs.
+    # Shuffled, so that the batches differ from those of the baseline run.
     random.Random(0).shuffle(jobs)
     resumed = engine.run(
         [case.request for case, _, _ in jobs],

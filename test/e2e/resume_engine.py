@@ -34,7 +34,7 @@ from sglang_kevlar.worker.messages import StartedReqOutput, as_resumed, register
 
 
 class WithEnvironment:
-    """Runs a function in another process with the environment that this process has when it starts that one.
+    """Runs a function in another process with the environment that this process has when it starts the other.
 
     A fork server's children have the environment of the fork server, which is that of the first engine.
     """
@@ -66,7 +66,7 @@ def run_kevlar_scheduler(*args: Any, **kwargs: Any) -> None:
 
 
 def run_detokenizer(*args: Any, **kwargs: Any) -> None:
-    """Entry of the detokenizer process, with the class that a worker group's is made of."""
+    """Entry of the detokenizer process, with the detokenizer class that worker groups use."""
     from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
     run_detokenizer_process(*args, TextDetokenizer, **kwargs)
@@ -99,7 +99,7 @@ class Request:
 
 
 class ResumeEngine(Engine):
-    """Takes over requests at any token: see :meth:`run`."""
+    """An engine that resumes requests at any token: see :meth:`run`."""
 
     run_scheduler_process_func = WithEnvironment(run_kevlar_scheduler)
     run_detokenizer_process_func = WithEnvironment(run_detokenizer)
@@ -149,10 +149,10 @@ class ResumeEngine(Engine):
         return self._dispatch(message, *more, **options)
 
     def run(self, requests: list[Request], resumes: list[ResumeState | None] | None = None) -> list[dict[str, Any]]:
-        """Last chunks of concurrent requests, each from the start or behind its ``resumes`` entry.
+        """Run the requests concurrently, each from the start or from its ``resumes`` entry. Returns their last chunks.
 
-        Chunks are cumulative. That of a resumed request holds only its new ids and log-probs, but its whole text. An
-        response that is an error is returned as ``{"error": message}``.
+        Chunks are cumulative. The chunk of a resumed request holds only its new ids and log-probs, but its full text.
+        An error is returned as ``{"error": message}``.
         """
         return self.loop.run_until_complete(self._run(requests, resumes or [None] * len(requests)))
 
@@ -175,7 +175,7 @@ class ResumeEngine(Engine):
         arguments = request.extra | {"input_ids": request.prompt, "sampling_params": dict(request.params), "rid": rid}
         answer: dict[str, Any] = {}
         try:
-            # Streamed, as everything between frontend and groups: upstream then holds possible stop strings back.
+            # Streamed, like all requests from frontend to group: upstream then holds back possible stop strings.
             async for chunk in await self.async_generate(**arguments, stream=True):
                 answer = chunk
         except Exception as error:

@@ -27,7 +27,7 @@ START_TIMEOUT = 300.0
 RESTART = ("--restart-backoff-max", "0.5")
 
 
-#: At first those that browsers and Node refuse to connect to.
+#: Ports that must not be handed out (again). Initially those that browsers and Node refuse to connect to.
 _given = {3659, 4045, 4190, 5060, 5061, 6000, 6566, *range(6665, 6670), 6679, 6697}
 #: Not seeded: two test runs on one machine must not try the same ports in the same order.
 _ports = random.SystemRandom()
@@ -50,7 +50,7 @@ def free_port() -> int:
 
 
 def free_pair() -> int:
-    """A port of which the next one is free, too. Neither is one that `free_port` gives."""
+    """The first of two consecutive free ports. `free_port` returns neither of them."""
     second_worker = os.environ.get("PYTEST_XDIST_WORKER") == "gw1"
     while True:
         port = _ports.randrange(8_100 + 2 * second_worker, 10_000, 4)
@@ -63,8 +63,8 @@ def free_pair() -> int:
 
 
 class Server:
-    """One `python -m sglang_kevlar.launch_server`; its address is of ``host``, if there is one. With ``behind``, the
-    URLs of plain servers, it is a `launch_router` in front of them."""
+    """One `python -m sglang_kevlar.launch_server`; it runs on ``host``, if given. With ``behind``, the URLs of external
+    workers, it is a `launch_router` in front of them."""
 
     def __init__(
         self,
@@ -78,9 +78,9 @@ class Server:
         apart: bool = False,
         cold: bool = False,
     ) -> None:
-        """``apart``: with shared memory of its own, as another host has. ``cold``: not forked from `warm`."""
+        """``apart``: use a private /dev/shm, as on another host. ``cold``: not forked from `warm`."""
         self.port = free_port()
-        #: in which it can be asked
+        #: enters the network namespace from which the server is reachable
         self.network = contextlib.nullcontext if host is None else host.network
         self.url = f"http://127.0.0.1:{self.port}"
         self._admin_port = flags[flags.index("--admin-port") + 1] if "--admin-port" in flags else None
@@ -110,7 +110,7 @@ class Server:
         )
 
     def __enter__(self) -> Self:
-        """When it serves. It is stopped in the end."""
+        """Wait until the server is ready. The server is stopped when the block exits."""
         try:
             self.wait_ready()
         except BaseException:
@@ -123,7 +123,7 @@ class Server:
 
     @property
     def admin_url(self) -> str:
-        """Where the operator asks."""
+        """The base URL of the admin routes."""
         return self.url if self._admin_port is None else f"http://127.0.0.1:{self._admin_port}"
 
     # ---- state
@@ -159,7 +159,7 @@ class Server:
         self.wait(lambda _: self.get("/health", timeout=30).status_code == 200, "health")
 
     def _serves(self, group: dict[str, Any]) -> bool:
-        # On a busy machine the status calls a killed group ready for a while.
+        # On a busy machine the status still reports a killed group as ready for a while.
         return group["state"] == "ready" and group["epoch"] != self._killed.get(group["id"])
 
     def log_end(self, lines: int = 60) -> str:
@@ -193,7 +193,7 @@ class Server:
 
     @contextlib.contextmanager
     def without_restarts(self) -> Iterator[None]:
-        """A group that is lost meanwhile stays away, because its supervisor is stopped."""
+        """A group that crashes within the block is not restarted, because its supervisor is stopped."""
         supervisors = [self.kill(group, "supervisor", signal.SIGSTOP) for group in range(self.groups)]
         try:
             yield
@@ -202,7 +202,7 @@ class Server:
                 os.kill(pid, signal.SIGCONT)
 
     def frontend_pid(self) -> int:
-        """Of the one that serves. The next one, which waits, is younger."""
+        """The pid of the serving frontend, which is older than the standby frontend."""
         found = [
             pid for pid in self.descendants() if b"entrypoints.frontend" in Path(f"/proc/{pid}/cmdline").read_bytes()
         ]
@@ -216,7 +216,7 @@ class Server:
     # ---- end
 
     def launch_id(self) -> str:
-        """What its shared memory is named after; it is part of the default run directory's name too."""
+        """The id in the names of the server's shared memory files and of its default run directory."""
         for pid in self.descendants():
             with contextlib.suppress(OSError):
                 command = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
@@ -237,7 +237,7 @@ class Server:
         return False
 
     def stop(self, sig: int = signal.SIGTERM, timeout: float = 60.0) -> int:
-        """Signal the launcher and wait for its end. Its exit status."""
+        """Signal the launcher and wait until it exits. Returns its exit status."""
         if self.process.poll() is None:
             self.process.send_signal(sig)
         try:

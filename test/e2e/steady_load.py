@@ -14,13 +14,13 @@ from cases import Answer, Case, answered, catalogue, native
 from server import Server
 from streams import Repeated
 
-#: tokens that are known of a stream; it asks for more than it could get, so that no group is through with it by itself
+#: baseline tokens of each stream. A stream requests far more (ENDLESS), so that no group finishes it by itself.
 KNOWN = 400
 ENDLESS = 20_000
 STREAMS = 4
-#: clients beside the streams, each with one whole request of the catalogue after the other
+#: clients in addition to the streams; each sends the catalogue's requests one after another
 CLIENTS = 3
-#: seconds for what has to happen at some time
+#: timeout in seconds for conditions that must eventually hold
 PATIENCE = 90.0
 
 
@@ -43,7 +43,7 @@ def undisturbed(server: Server) -> Expected:
 
 
 class SteadyLoad(Repeated):
-    """Begins when every group runs some of it."""
+    """Entering the context waits until every group runs part of the load."""
 
     def __init__(self, server: Server, expected: Expected, seed: int) -> None:
         work = [*((self._stream, number) for number in range(STREAMS)), *((self._client, n) for n in range(CLIENTS))]
@@ -51,7 +51,7 @@ class SteadyLoad(Repeated):
         self._server = server
         self._expected = expected
         self._seed = seed
-        #: by stream
+        #: tokens received, by stream
         self._tokens = [0] * STREAMS
         #: complete responses
         self.answered = 0
@@ -66,7 +66,7 @@ class SteadyLoad(Repeated):
         return self
 
     def goes_on(self, tokens: int = 20) -> None:
-        """Every stream gets so many more."""
+        """Wait until every stream has received ``tokens`` more tokens."""
         wanted = [count + tokens for count in self._tokens]
         deadline = time.monotonic() + PATIENCE
         while any(count < enough for count, enough in zip(self._tokens, wanted, strict=True)):
@@ -81,7 +81,7 @@ class SteadyLoad(Repeated):
             work(number)
 
     def _stream(self, number: int) -> None:
-        """From its beginning to the last token that is known, or until the load ends; then the client leaves."""
+        """Read one stream up to the last baseline token, or until the load ends; then disconnect."""
         case, known = self._expected.streams[number]
         with httpx.stream("POST", self._server.url + case.path, json=case.body, timeout=PATIENCE) as response:
             seen = 0

@@ -20,7 +20,7 @@ PATIENCE = 120.0
 
 
 class Repeated:
-    """Clients that ask the same again and again, as long as the context lasts, and compare."""
+    """Clients that each repeat one request until the context exits, and compare the responses with a baseline."""
 
     def __init__(self, url: str, expected: Iterable[tuple[Any, Any]]) -> None:
         """``expected``: for each client a case and its response."""
@@ -64,7 +64,7 @@ class Repeated:
 
 
 class Streams:
-    """Native requests, each in a thread of its own. Of those that are no streams nothing is known until they end."""
+    """Native requests, each in its own thread. Non-streaming requests show no progress until they finish."""
 
     def __init__(self, server: Server, cases: list[Case], silence: float = 180.0) -> None:
         """``silence``: seconds that each client waits for its next token."""
@@ -80,7 +80,7 @@ class Streams:
         pool.shutdown(wait=False)
 
     def wait(self, tokens: int = BEFORE, patience: float = PATIENCE) -> None:
-        """Until each stream has so many tokens, or has ended."""
+        """Wait until each stream has ``tokens`` tokens, or has finished."""
         deadline = time.monotonic() + patience
         while counts := [
             n for answer, events in self._streams if not answer.done() and (n := _tokens(events)) < tokens
@@ -89,7 +89,7 @@ class Streams:
             time.sleep(0.01)
 
     def moved(self) -> int:
-        """How many have a token from a second group."""
+        """The number of streams that have received a token from a second group."""
         return sum(bool(events and events[-1]["meta_info"].get("kevlar")) for _, events in self._streams)
 
     def answers(self) -> list[Answer]:
@@ -102,7 +102,7 @@ def _tokens(events: list[dict[str, Any]]) -> int:
 
 
 def through_a_kill(server: Server, cases: list[Case], tokens: int = BEFORE) -> list[Answer]:
-    """Run all at once, and kill the busiest group when each stream has so many tokens."""
+    """Run all cases concurrently, and kill the busiest group when each stream has ``tokens`` tokens."""
     streams = Streams(server, cases)
     streams.wait(tokens)
     server.kill(server.serving_group())

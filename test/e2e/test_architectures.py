@@ -45,7 +45,7 @@ def test_outputs_match_transformers_and_survive_a_kill(model_type: str, tmp_path
     model = tmp_path / "model"
     make_model(model, CONFIG_MAPPING[model_type](**(COMMON | fields)), fields, "float32", 0)
     answers = check_goes_on(model, recomputed=RECOMPUTED.get(model_type, 1))
-    # The faster kinds of attention have no cap, as Gemma 2 needs it.
+    # The faster attention implementations lack the logit soft-capping that Gemma 2 needs.
     expected = reference(model, LENGTHS, attn_implementation="eager")
     assert [answer.token_ids[0][:NEW_TOKENS] for answer in answers] == [expected[length] for length in LENGTHS]
 

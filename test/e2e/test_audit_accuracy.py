@@ -111,7 +111,7 @@ def test_subtle_corruption_of_smollm2_is_found_within_three_audits(tmp_path: Pat
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-def test_the_router_names_the_one_of_three_smollm2_workers_with_a_zero_matrix(tmp_path: Path) -> None:
+def test_router_identifies_the_smollm2_worker_with_a_zeroed_weight_matrix_among_three(tmp_path: Path) -> None:
     one_of_three_workers_is_named(smollm2(), MATRIX, "bfloat16", tmp_path, "relay")
 
 

@@ -21,7 +21,7 @@ PROMPT_TOKENS = (40, 300, 100, 200)
 
 @pytest.fixture(scope="module")
 def base_only(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The environment in which that copy is imported."""
+    """The environment in which the copy without features is imported."""
     copy = tmp_path_factory.mktemp("base") / "sglang_kevlar"
     shutil.copytree(Path(sglang_kevlar.__file__).parent, copy)
     for package in (*FEATURES, "chaos"):

@@ -56,15 +56,15 @@ def run_chaos(server: Server, scenario: str, out: Path, *arguments: str, timeout
     command = [sys.executable, "-m", "sglang_kevlar.chaos", scenario, "--url", server.url, "--out", str(out)]
     ended = subprocess.run([*command, *arguments], capture_output=True, text=True, timeout=timeout)
     said = "\n".join([*ended.stdout.splitlines()[-60:], ended.stderr])
-    assert ended.returncode == 0, f"{server.log_end()}\n{said}"  # long output is cut, and its end stays
+    assert ended.returncode == 0, f"{server.log_end()}\n{said}"  # truncated output keeps its end
     return json.loads((out / "verdict.json").read_text())
 
 
 @contextmanager
 def new_prompts(server: Server) -> Iterator[list[int]]:
-    """Ask something new all the time: both groups soon know the prompts of the scenario, and send no KV for them.
+    """Keep sending new prompts: both groups soon cache the scenario's prompts, and replicate no KV for them.
 
-    Gives how often each of these requests was redirected.
+    Yields the number of redirects of each of these requests.
     """
     ended, chances, redirects = threading.Event(), random.Random(0), []
 
@@ -94,7 +94,7 @@ def test_every_fault_takes_effect_and_no_client_notices(server: Server, tmp_path
     assert verdict["groups_lost"] == 2 and verdict["faults_missed"] == 0
     assert verdict["moved"] > 0 and verdict["requests"]["complete"] > 10
     untold = verdict["failovers"]["redirected"] - verdict["redirects_marked"] - sum(redirects)
-    assert 0 <= untold <= verdict["requests"].get("left", 0)  # a client that left may have missed it
+    assert 0 <= untold <= verdict["requests"].get("left", 0)  # a disconnected client may miss its mark
     events = [json.loads(line) for line in (tmp_path / "out" / "timeline.jsonl").read_text().splitlines()]
     assert sum(verdict["shadow"]["frames_harmed"].values()) > 0
     assert verdict["shadow"]["rejected_frames"] + verdict["shadow"]["resyncs"] > 0

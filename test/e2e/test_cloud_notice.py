@@ -17,7 +17,7 @@ from cloud_stand_in import Cloud
 
 ITEM = "GET /computeMetadata/v1/instance/preempted"
 HEADER = ("Metadata-Flavor", "Google")
-#: of which half go to each group
+#: half of the streams go to each group
 STREAMS = 50
 #: tokens of context of each stream, in the second test
 CONTEXT = int(os.environ.get("KEVLAR_CONTEXT", "8000"))

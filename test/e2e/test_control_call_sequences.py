@@ -25,9 +25,9 @@ from test_field_values import epochs
 from tiers import SEED
 
 STREAM = native("stream", sampling_params={"temperature": 0, "max_new_tokens": 30, "ignore_eos": True})
-#: seconds for sequences
+#: how long random sequences are run, in seconds
 SECONDS = float(os.environ.get("KEVLAR_SECONDS") or 20)
-#: seconds within which a server serves again that was put in order
+#: seconds within which the server must serve again after `put_in_order`
 SERVES = 20.0
 
 
@@ -83,7 +83,7 @@ HARMFUL: list[list[Call]] = [
 
 
 def play(server: Server, streams: Streams, calls: list[Call], at_once: int = 1, killed: int | None = None) -> None:
-    """Make the calls, ``at_once`` at the same time, in a server of which the group ``killed`` is just lost."""
+    """Make the calls, ``at_once`` of them concurrently. If ``killed`` is given, kill that group first."""
     expected = epochs(server)
     streams.aborts = any(call.aborts for call in calls)
     if killed is not None:

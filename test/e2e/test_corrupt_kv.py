@@ -81,7 +81,7 @@ def survives_corruption(server: Server, count: int, frontends: int = 1) -> None:
     assert any(answer.redirects for answer in answers)
     server.wait(lambda _: "Discarded the KV cache of all worker groups" in server.log.read_text(), "the discard", 30)
 
-    # Neither the group's next rank nor a copy brings the bad pages back.
+    # Neither the restarted rank nor a copy in another group brings the corrupt pages back.
     server.kill(group)
     server.wait_ready()
     again = Streams(server, [case for case, _ in expected[: len(KINDS)]]).answers()

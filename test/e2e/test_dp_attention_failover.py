@@ -12,7 +12,7 @@ from test_shadow import CHECKS, flush, request, run_all, tokens
 from test_single_group_recovery import run_through_a_kill
 
 FLAGS = ("--tp-size", "2", "--attn-dp-size", "2", "--ep-size", "2")
-#: enough for both parts
+#: enough requests for both DP ranks
 CASES = [request(tokens(length, length), 120) for length in (40, 300, 700, 90, 500, 20)]
 
 
@@ -30,7 +30,7 @@ def test_requests_resume_exactly_when_a_rank_crashes(server: Server) -> None:
     answers = run_through_a_kill(server, CASES)
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
     assert [answer.redirects for answer in answers] == [1] * len(CASES)
-    # Whichever part a request comes to, its KV is there or is copied from the other part.
+    # Whichever DP rank resumes a request either has its KV or copies it from the other DP rank.
     assert max(answer.recomputed for answer in answers) <= 2, [answer.recomputed for answer in answers]
 
 

@@ -16,7 +16,7 @@ from test_single_group_recovery import check as check_alone
 from test_single_group_recovery import kill
 from test_speculation import ALGORITHMS, command_line
 
-#: With EAGLE, a page is named after the token behind it, too. So it lacks one page more.
+#: With EAGLE, a page's hash also covers the token that follows the page. So one more page is recomputed.
 MOST = 2
 
 
@@ -55,7 +55,7 @@ def test_kv_is_reused_after_a_crash_with_speculative_decoding(
         log = tmp_path / f"log{groups}"
         with Server(models / ALGORITHMS[algorithm].target, log, *flags, groups=groups, env=CHECKS) as server:
             check(server, MOST * page, 1)
-            if groups == 1 and algorithm != "NGRAM":  # which has no KV, and learns from each response
+            if groups == 1 and algorithm != "NGRAM":  # NGRAM has no draft KV, and learns from each response
                 check_drafts(server)
 
 

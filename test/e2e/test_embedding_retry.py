@@ -10,7 +10,7 @@ import pytest
 from cases import LONG_PROMPT, PROMPT
 from server import Server
 
-#: kills, of which one has to come while requests run: they take less than a second
+#: the maximum number of kills. One must hit while requests run, and they take less than a second.
 HITS = 5
 
 

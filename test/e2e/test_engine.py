@@ -35,7 +35,7 @@ ASYNC_PROGRAM = PROGRAMS / "engine_in_event_loop.py"
     [("inside", "already running"), ("outside", "another")],
 )
 def test_engine_works_in_one_event_loop_and_rejects_a_second(models: Path, made: str, then: str) -> None:
-    """Made inside a running loop or before it, as SGLang's; a call from a second loop is an error, not a hang."""
+    """As in SGLang, the engine is created in a running loop or before it. A second loop gets an error, not a hang."""
     result = warm.program(ASYNC_PROGRAM, str(models / "llama-f32"), made)
     assert result.returncode == 0, result.stderr[-4000:]
     answers, error = json.loads(result.stdout.strip().splitlines()[-1])

@@ -45,7 +45,7 @@ def router(servers: list[PlainServer], tmp_path_factory: pytest.TempPathFactory)
 def difference(case: Case, expected: Answer, answer: Answer) -> str | None:
     if "penalty" not in case.name:
         return expected.difference(answer)
-    # SGLang counts penalties by its timing, so two undisturbed answers may differ, too.
+    # SGLang's penalties depend on scheduling, so two failure-free responses may differ, too.
     lengths = [[len(ids) for ids in one.token_ids] for one in (expected, answer)]
     return None if lengths[0] == lengths[1] and not answer.error else f"{lengths}, {answer.error}"
 
@@ -71,8 +71,10 @@ def test_every_feature_survives_the_crash_of_its_worker(servers: list[PlainServe
 
 
 @pytest.mark.timeout(300)
-def test_a_request_that_cannot_be_exact_resumes_and_reports_it(servers: list[PlainServer], router: Server) -> None:
-    """Drawn without a seed, with a penalty that model cards recommend."""
+def test_an_unseeded_request_with_a_penalty_resumes_and_is_marked_approximate(
+    servers: list[PlainServer], router: Server
+) -> None:
+    """Sampled without a seed, with a penalty that model cards recommend."""
     for server in servers:
         if not server.lives():
             server.start()
@@ -90,7 +92,7 @@ def test_a_request_that_cannot_be_exact_resumes_and_reports_it(servers: list[Pla
 
 @pytest.mark.timeout(300)
 def test_a_worker_shuts_down_gracefully_under_load(servers: list[PlainServer], router: Server) -> None:
-    """SGLang waits until it has no request. Until then answers name the weights that the servers have now."""
+    """SGLang exits once it has no requests. Until then, responses report the workers' current weight version."""
     for server in servers:
         if not server.lives():
             server.start()

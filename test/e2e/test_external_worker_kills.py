@@ -15,16 +15,16 @@ from server import Server, free_port
 
 from tiers import short_and_soak
 
-#: what the next death waits for, in seconds: the shortest come during a move, or before the last server is back
+#: range of the delay before a kill, in seconds. Short delays hit a migration, or the restart of the last victim.
 PAUSES = (0.1, 3.0)
 CHAT = [{"role": "user", "content": "Write a function that sorts a list."}]
-#: SGLang counts penalties by its timing, so these are compared by their length. So is what is drawn without a seed.
+#: SGLang's penalties depend on scheduling, so these cases are compared by length only, as is unseeded sampling.
 PENALTY = {"presence_penalty": 0.7}, {"frequency_penalty": 0.7}, {"repetition_penalty": 1.2}
 DRAWN = {"temperature": 1.0}, {"temperature": 0.7, "presence_penalty": 1.5}
 
 
 def catalogue() -> tuple[list[Case], list[Case]]:
-    """Those whose answers are always the same, and the others."""
+    """Returns the deterministic cases and the nondeterministic cases."""
 
     def native_cases(*samplings) -> list[Case]:
         return [native(f"{i} {s}", prompt=f"{PROMPT} {i}", sampling={"max_new_tokens": 100, **s}) for i, s in samplings]
@@ -40,7 +40,7 @@ def catalogue() -> tuple[list[Case], list[Case]]:
 
 
 def drawn_catalogue() -> tuple[list[Case], list[Case]]:
-    """What model cards recommend."""
+    """Cases with the sampling parameters that model cards recommend."""
     sampling = {"temperature": 0.7, "presence_penalty": 1.5, "max_new_tokens": 150}
     return [], [native(f"drawn {i}", prompt=f"{PROMPT} {i}", sampling=sampling) for i in range(20)]
 
@@ -70,7 +70,7 @@ def test_responses_survive_repeated_worker_crashes_under_load(
         clients = RestlessClients(router.url, *asked())
         for _ in range(kills):
             time.sleep(chance.uniform(*PAUSES))
-            # Somebody has to live on: where all are dead, clients only wait.
+            # One worker must survive: when all are down, clients only wait.
             router.wait(lambda status: sum(group["state"] == "ready" for group in status["groups"]) > 1, "a survivor")
             serving = [server for server in servers if server.lives()]
             killed = chance.choice(serving)

@@ -20,7 +20,7 @@ from streams import through_a_kill
 
 from debugger import stopped_by_a_debugger
 
-#: faults of one run over the catalogue: what is hit, with what
+#: the fault of each run over the catalogue: the target process and the signal
 FAULTS = [
     ("rank", signal.SIGKILL),
     ("detokenizer", signal.SIGKILL),
@@ -68,7 +68,7 @@ def test_every_feature_survives_the_loss_of_its_group(server, undisturbed, round
     def hit() -> None:
         group = server.serving_group()
         until, most = time.monotonic() + chance.uniform(0.0, 1.5), 1
-        # Sooner when half of its requests have ended: on a fast machine none might be left to move.
+        # Strike sooner once half of its requests have finished: a fast machine might leave none to migrate.
         while time.monotonic() < until and 2 * (running := server.group(group)["running"]) > most:
             most = max(most, running)
             time.sleep(0.01)
@@ -133,7 +133,7 @@ def test_a_debugger_on_a_rank_migrates_its_requests_and_leaves_the_process_alive
 
 @pytest.mark.timeout(600)
 def test_an_unseeded_request_keeps_its_delivered_tokens(server: Server) -> None:
-    """Sampling without a seed cannot be repeated; what the client has seen stands (`_native` asserts it)."""
+    """Sampling without a seed cannot be repeated; delivered tokens never change (`Case.run` asserts it)."""
     server.wait_ready()
     answers = through_a_kill(server, [native("hot", sampling={"temperature": 1.0, "max_new_tokens": 150})] * 8)
     assert [len(answer.token_ids[0]) for answer in answers] == [150] * 8
@@ -143,7 +143,7 @@ def test_an_unseeded_request_keeps_its_delivered_tokens(server: Server) -> None:
 
 @pytest.mark.timeout(600)
 def test_abort_and_disconnect_during_a_failover_leak_nothing(server: Server) -> None:
-    """A request aborted or abandoned while it moves ends, and nothing of it stays behind."""
+    """A request that is aborted, or whose client disconnects, during its migration ends and leaves no state behind."""
     server.wait_ready()
     long = {"text": LONG_PROMPT, "sampling_params": {"max_new_tokens": 400, "ignore_eos": True}, "stream": True}
     finished: dict[str, str] = {}
@@ -214,5 +214,5 @@ def test_requests_survive_cascading_crashes_and_a_crash_during_startup(server: S
 
 @pytest.mark.timeout(600)
 def test_nothing_leaks_when_the_launcher_is_killed(server: Server, leftovers: Leftovers) -> None:
-    """The last test of this server. The same after Ctrl-C: test_operation.py."""
+    """Must be the last test of this server. test_operation.py checks the same after Ctrl-C."""
     leftovers.check_end(server, signal.SIGKILL)

@@ -29,7 +29,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 VOCABULARY, CONTEXT = 2048, 32768
 #: The share of some 17,000 requests that the default tier sends.
 SHARE = 0.015
-#: seconds after which the client leaves: many values ask for a very long response
+#: seconds after which the client disconnects: many values ask for a very long response
 PATIENCE = 1.0
 
 
@@ -49,7 +49,7 @@ def epochs(server: Server) -> list[int]:
 
 
 def send(server: Server, request: FieldValue) -> None:
-    # A connection of its own: after some errors the server closes it.
+    # A new connection for each request, because the server closes the connection after some errors.
     with httpx.Client(base_url=server.url, timeout=PATIENCE) as client:
         try:
             request.send(client)
@@ -58,7 +58,7 @@ def send(server: Server, request: FieldValue) -> None:
 
 
 GREEDY = {"temperature": 0, "max_new_tokens": 2}
-#: Nothing can be sampled for them, or it takes minutes to see whether they end. With each comes the cause.
+#: Requests with no possible token, or whose stop condition takes minutes to check, each with the cause in its error.
 IMPOSSIBLE: list[tuple[str, dict[str, Any]]] = [
     # The xgrammar of SGLang 1.0 does not compile this schema.
     ("grammar (json_schema)" if IS_0_5 else "json grammar", {"json_schema": '{"$ref": "#"}', "top_p": 0.9}),
@@ -67,11 +67,11 @@ IMPOSSIBLE: list[tuple[str, dict[str, Any]]] = [
     ("logit_bias", {"regex": "a", "logit_bias": {str(token): -1e39 for token in range(VOCABULARY)}}),
     ("stop_regex", {"regex": "[a-z]{200}", "stop_regex": r"(\w+\s*)+:"}),
 ]
-#: Upstream forbids the end of these texts until they have five tokens, and their grammar allows nothing but the end.
+#: Upstream bans EOS until these outputs have five tokens, while their grammar allows only EOS.
 COMPLETE: list[dict[str, Any]] = [
     {"regex": "a", "min_new_tokens": 5, **how} for how in ({"top_p": 0.9}, {"top_k": 5}, {"temperature": 0}, {})
 ]
-#: each of them ended SGLang's scheduler
+#: each of these requests crashed SGLang's scheduler
 HARMFUL: list[tuple[str, dict[str, Any]]] = [
     *(
         ("/generate", {"input_ids": ids, "sampling_params": GREEDY})
@@ -184,7 +184,7 @@ def test_individually_valid_fields_are_safe_in_combination(server: Server, count
 
 
 def _is_server_error(answer: httpx.Response) -> bool:
-    """Also behind the beginning of a stream."""
+    """Also detects an error event in the middle of a stream."""
     return answer.status_code >= 500 or re.search(r'"(status_)?code": ?"?5\d\d', answer.text) is not None
 
 

@@ -32,7 +32,7 @@ CASES = [
 
 
 class Ports:
-    """Of the first group; the second has those behind them."""
+    """The ports of the first group. The second group uses each port plus one."""
 
     def __init__(self) -> None:
         self.gate, self.events, self.load = free_pair(), free_pair(), free_pair()
@@ -79,7 +79,7 @@ def post(server: Server, path: str, **body: Any) -> httpx.Response:
 
 def lose_the_groups_under(server: Server, **request: Any) -> str:
     """Kill all groups once this stream has a token. Returns the error with which it ended."""
-    # Asked now, because each event of a stream with hidden states is larger than the one before.
+    # Look up the pids first, because each event of a stream with hidden states is larger than the previous one.
     pids = [server.pid(group, "rank") for group in range(server.groups)]
     sampling = {"temperature": 0, "max_new_tokens": 5000, "ignore_eos": True}
     body = {"text": PROMPT, "stream": True, "sampling_params": sampling, **request}
@@ -115,7 +115,7 @@ def test_a_session_ends_with_its_group(server: Server, streaming: bool) -> None:
 
     def turn(text: str, rid: str | None) -> httpx.Response:
         sampling = {"temperature": 0, "max_new_tokens": 8, "ignore_eos": True}
-        params = {"id": session, "rid": None if streaming else rid}  # a streaming one knows where it is
+        params = {"id": session, "rid": None if streaming else rid}  # a streaming session needs no rid
         return post(server, "/generate", text=text, session_params=params, sampling_params=sampling)
 
     first = turn("The first turn", None).json()["meta_info"]
@@ -146,7 +146,7 @@ def test_each_group_publishes_on_its_own_port(server: Server, ports: Ports) -> N
             socket.connect(f"tcp://127.0.0.1:{port}")
             socket.subscribe("")
         server.kill(0)
-        server.wait_ready()  # it finds its gate open, and its ports free
+        server.wait_ready()  # the restarted group finds its gate open and its ports free
         silent = set(sockets)
         deadline = time.monotonic() + 60
         while silent and time.monotonic() < deadline:

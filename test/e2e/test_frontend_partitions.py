@@ -27,7 +27,7 @@ NAMES, WORKER, CLIENTS = ("a", "b"), "w", "clients"
 LEASE = 1.5
 #: seconds of silence after which a client switches to the other frontend
 SILENCE = 2.5
-#: seconds for what has to happen at some time
+#: timeout in seconds for conditions that must eventually hold
 PATIENCE = 60.0
 STREAMS, TOKENS = 4, 600
 
@@ -51,7 +51,7 @@ class World:
         stack.callback(group.stop)
 
     def wait_whole(self) -> None:
-        """Both serve, and have what the other one has."""
+        """Wait until both frontends serve, and each is in sync with its peer."""
         for server in self.frontends.values():
             server.wait(
                 lambda s: (
@@ -64,12 +64,12 @@ class World:
             server.wait(lambda _, server=server: server.get("/ready").status_code == 200, "ready", PATIENCE)
 
     def wait_lost(self, *names: str) -> None:
-        """These frontends have given the other one up."""
+        """Wait until these frontends have declared their peer lost."""
         for name in names:
             self.frontends[name].wait(lambda s: not s["frontends"], "loss of the other frontend", PATIENCE)
 
     def ask(self, number: int, home: str, on_token: Callable[[], None] = lambda: None) -> list[int]:
-        """All tokens of a stream that begins at ``home``; each came once, and in order."""
+        """All tokens of a stream that begins at ``home``; each arrived once, and in order."""
         away = next(name for name in NAMES if name != home)
         urls = [self.frontends[name].url for name in (home, away)]
         transport = ResumingTransport(base_urls=urls, attempts=60, patience=PATIENCE)
@@ -79,7 +79,7 @@ class World:
 
 
 class Running:
-    """Streams at both frontends, in threads; ``wait_tokens`` until each has so many more."""
+    """Streams at both frontends, in threads; ``wait_tokens`` waits until each stream has more tokens."""
 
     def __init__(self, world: World, expected: list[list[int]]) -> None:
         self._world, self._expected = world, expected

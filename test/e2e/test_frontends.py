@@ -56,7 +56,7 @@ class Cluster:
             raise
 
     def wait_whole(self) -> None:
-        """Every frontend serves with every group, and has what the other one has. One that has ended starts again."""
+        """Restart frontends that have exited. Wait until each serves with every group and is in sync with its peer."""
         for name in [name for name, server in self.frontends.items() if server.process.poll() is not None]:
             self._start(name)
         for server in self.frontends.values():
@@ -73,7 +73,7 @@ class Cluster:
         os.kill(self.frontends[name].frontend_pid(), signal.SIGKILL)
 
     def kill_group(self, name: str) -> None:
-        """As a frontend that is there knows it."""
+        """Kill the group's rank, with the pid that any live frontend reports."""
         for server in self.frontends.values():
             try:
                 pids = next(group["pids"] for group in server.status()["groups"] if group["name"] == name)
@@ -124,7 +124,7 @@ def greedy(number: int, tokens: int) -> dict[str, Any]:
 
 
 def outputs(client: httpx.Client, url: str, body: dict[str, Any], on_event: Any = None) -> dict[str, Any]:
-    """The last output, after every one was the continuation of the one before."""
+    """Return the last output of a stream, and assert that each output continues the previous one."""
     last: dict[str, Any] = {"text": "", "output_ids": []}
     ended = False
     with client.stream("POST", f"{url}/generate", json=body) as response:
@@ -247,7 +247,7 @@ def test_updates_that_would_reach_only_one_frontend_are_refused(whole: Cluster) 
     assert response.status_code == 400 and "--peers" in response.text
 
 
-#: long responses by each route that streams, with where an error event has its message
+#: a request for a long response, for each streaming route
 _LONG = {"stream": True, "ignore_eos": True, "max_tokens": 2000, "model": "m"}
 _CHAT = [{"role": "user", "content": "Write a function that sorts a list."}]
 ROUTES: dict[str, dict[str, Any]] = {
@@ -265,7 +265,7 @@ def test_frontend_shutdown_ends_streams_without_cutting_connections(whole: Clust
     """A stream that outlasts --drain-timeout ends with an error. If resumable, it resumes on the other frontend."""
     ending, other = (whole.frontends[name] for name in NAMES)
     ROUTES["/v1/responses"]["model"] = ending.get("/v1/models").json()["data"][0]["id"]
-    #: the requests of which something has come
+    #: the requests that have received output
     begun: set[str] = set()
 
     def ask(path: str) -> str:

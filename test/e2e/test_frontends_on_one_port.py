@@ -30,7 +30,7 @@ class TwoFrontends(Server):
         super().__init__(model, directory / "log", *FLAGS, *flags, "--run-dir", str(self.run_dir), groups=2)
 
     def at(self, number: int) -> httpx.Client:
-        """Reaches one frontend and not the other, as they reach each other."""
+        """A client for one specific frontend, over the Unix socket on which the frontends reach each other."""
         transport = httpx.HTTPTransport(uds=str(self.run_dir / f"frontend{number}.http"))
         return httpx.Client(transport=transport, base_url="http://frontend", timeout=60)
 
@@ -39,7 +39,7 @@ class TwoFrontends(Server):
         return int((self.run_dir / "processes" / name).read_text().split()[0])
 
     def wait_whole(self) -> None:
-        """Both frontends serve with both groups."""
+        """Wait until both frontends serve with both groups."""
         self.wait_ready()
         self.wait(lambda status: [one["state"] for one in status["frontends"]] == ["current"] * 2, "both frontends")
 
@@ -55,7 +55,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[T
 
 
 def run_at_both(server: TwoFrontends) -> list[Answer]:
-    """Each case at each frontend, all at once."""
+    """Run each case on each frontend, all concurrently."""
 
     def run(case: Case, number: int) -> Answer:
         with server.at(number) as client:
@@ -161,7 +161,7 @@ def test_a_hung_frontend_is_replaced_and_its_streams_resume(server: TwoFrontends
 def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
     server: TwoFrontends, models: Path, other_weights: Path
 ) -> None:
-    """That frontend carries out the change. Requests of the other one keep to one version, or end with the reason."""
+    """The first frontend runs the update. The other's requests use one weight version, or fail with the reason."""
     server.wait_whole()
     weights = {"old": models / "llama-f32", "new": other_weights}
     expected = {}
@@ -232,7 +232,7 @@ def test_adapters_and_pauses_apply_to_both_frontends(models: Path, tmp_path: Pat
             assert first.post("/unload_lora_adapter", json={"lora_name": "late"}).json()["success"]
             assert needs_it.done(), "unloaded while a request of the other frontend needed it"
             assert expected.difference(needs_it.result()) is None
-            # SGLang loads an adapter again that it has known. The other frontend has to ask the first one for that.
+            # SGLang reloads an unloaded adapter on demand. The second frontend must ask the first to do that.
             assert expected.difference(adapted.run("", client=second)) is None
             streams = [pool.submit(adapted.run, "", client=client) for client in (first, second)]
             running(2)

@@ -96,7 +96,7 @@ def test_an_incompatible_adapter_is_not_loaded(server: Server, models: Path, tmp
 
 
 def test_input_embeddings_give_the_same_response_as_their_tokens(server: Server, models: Path) -> None:
-    """In one batch with prompts of tokens."""
+    """The embeddings share a batch with prompts of token ids."""
     weights = load_file(next((models / "llama-f32").glob("*.safetensors")))
     embeddings = weights["model.embed_tokens.weight"]
     prompts = [[5 + n, 600, 7 * n, 1000][: 2 + n % 3] for n in range(6)]

@@ -22,7 +22,7 @@ def test_stored_kv_is_reused_only_with_identical_weights(
     models: Path, other_weights: Path, tmp_path: Path, layout: tuple[str, ...]
 ) -> None:
     def answer(server: Server) -> tuple[list, int]:
-        flush(server)  # only the storage remembers
+        flush(server)  # only the storage backend still has the KV
         answer = request(tokens(PROMPT, 1), 40).run(server.url)
         return answer.token_ids, answer.cached
 
@@ -43,7 +43,7 @@ def test_stored_kv_is_reused_only_with_identical_weights(
         other, cached = answer(server)
         assert cached == 0 and other != first
         epoch = server.group(0)["epoch"]
-        server.kill(0)  # the next rank gets the same weights, by a way of its own
+        server.kill(0)  # the restarted rank loads the same weights by another method
         server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next", 60)
         again, cached = answer(server)
         assert again == other and cached >= PROMPT // 2

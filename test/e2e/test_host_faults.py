@@ -33,7 +33,7 @@ pytestmark = [
 ]
 
 FRONT, WORKERS = "front", ("w1", "w2")
-#: of silence, in seconds: the default
+#: seconds of silence that a session survives; this is the default
 LEASE = 3.0
 
 
@@ -59,7 +59,7 @@ class World:
         self.server.wait_ready(len(self.groups))
 
     def stop(self) -> list[int]:
-        """Exit statuses."""
+        """Stop the groups and the server, and return their exit statuses."""
         self.hosts.heal()
         statuses = []
         try:
@@ -73,26 +73,26 @@ class World:
         gone(lambda: [pid for host in self.hosts for pid in host.pids()], PATIENCE)
         assert not [name for name in self.groups if Path(self._run_dir(name)).exists()]
 
-    # ---- what is known
+    # ---- state
 
     def status(self, name: str) -> dict[str, Any]:
         return self.groups[name].group(self.server)
 
     def busiest(self) -> dict[str, Any]:
-        """Status of the group that runs most."""
+        """Status of the group that runs the most requests."""
         return max(self.server.status()["groups"], key=lambda group: group["running"])
 
     def failovers(self) -> int:
         return len(self.server.status()["failovers"])
 
     def rank_works(self, name: str) -> bool:
-        """As its host sees it, joined or not: whether a rank of this group has had anything to do for half a second."""
+        """Whether a rank of this group is busy within half a second. Uses heartbeats, so it works in a partition."""
         # The warm standby has a heartbeat too, which stays in the starting phase.
         readers = [HeartbeatReader(str(page)) for page in Path(self._run_dir(name)).glob("g0e*.rank0.hb")]
         try:
             for _ in range(5):
                 beats = [reader.read() for reader in readers]
-                # None: it was read while it was written, and that again and again
+                # None: every attempt to read the heartbeat overlapped with a write
                 if any(beat is None or beat.phase not in (Phase.IDLE, Phase.STARTING) for beat in beats):
                     return True
                 time.sleep(0.1)
@@ -101,13 +101,13 @@ class World:
             for reader in readers:
                 reader.close()
 
-    # ---- what has to happen
+    # ---- load and expected events
 
     def load(self, expected: Expected) -> SteadyLoad:
         return SteadyLoad(self.server, expected, seed=next(self._seeds))
 
     def wait_given_up(self, names: set[str], before: int) -> list[dict[str, Any]]:
-        """These groups, each once, and no other, have been given up since there were ``before`` failovers."""
+        """Wait until exactly these groups have failed over, once each, after the first ``before`` failovers."""
         status = self.server.wait(lambda s: len(s["failovers"]) >= before + len(names), f"loss of {names}", PATIENCE)
         records = status["failovers"][before:]
         by_id = {group["id"]: group["name"] for group in status["groups"]}
@@ -119,7 +119,7 @@ class World:
         eventually(lambda: not self.rank_works(name), PATIENCE, self.groups[name].log_end)
 
     def wait_back(self, known: dict[str, Any]) -> None:
-        """It serves again: the same processes, as another incarnation."""
+        """Wait until the group serves again, with the same processes and a new epoch."""
         name = known["name"]
         self.groups[name].wait_ready(self.server)
         back = self.status(name)
@@ -189,7 +189,7 @@ def cut_off_and_take_back(world: World, expected: Expected, cut: Cut) -> None:
     assert load.answered > 0
     world.hosts.heal()
     world.wait_back(known)
-    with world.load(expected) as load:  # which begins when both run some of it
+    with world.load(expected) as load:  # begins once both groups run part of the load
         load.goes_on()
     assert world.failovers() == before + 1
 
@@ -293,7 +293,7 @@ def test_a_stalled_gateway_rejoins_without_stale_state(world: World, expected: E
         world.wait_back(known)
         load.goes_on()
     assert world.failovers() == before + 1
-    # What they had then never ends by itself.
+    # The requests of the old session never finish by themselves, so the ranks go idle only if these are aborted.
     world.wait_nothing_runs(known["name"])
 
 

@@ -45,7 +45,7 @@ def test_encoder_embeddings_match_transformers(tmp_path: Path) -> None:
             with torch.no_grad():
                 first = model(**tokenizer(sentence, return_tensors="pt")).last_hidden_state[0, 0]
             torch.testing.assert_close(torch.tensor(found["embedding"]), first / first.norm(), atol=1e-5, rtol=0)
-        # A scheduler ends when it continues a text with such a model.
+        # A generation request would crash the scheduler of an embedding model.
         refused = httpx.post(f"{server.url}/generate", json={"text": SENTENCES[0]}, timeout=60)
         assert refused.status_code == 400 and "makes embeddings" in refused.text, refused.text
 

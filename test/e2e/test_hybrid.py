@@ -20,7 +20,7 @@ PORT = 33970
 NO_BUFFER = {"mamba_radix_cache_strategy": "no_buffer", "disable_overlap_schedule": True}
 NO_OVERLAP = "--disable-overlap-schedule"
 OTHERS = ("qwen3.5", "falcon-h1", "nemotron-h", "granite-hybrid")
-#: A migrated request recomputes so many tokens, and one more. Outputs of the last passes may not have been sent.
+#: A migrated request recomputes this many tokens plus one. Outputs of the last forward passes may not have been sent.
 MOST = SNAPSHOT_INTERVAL_TOKENS + 2
 
 CONFIGURATIONS: list[Any] = [
@@ -68,7 +68,7 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
     ],
 )
 def test_migrated_requests_reuse_their_recurrent_state(models: Path, tmp_path: Path, family: str) -> None:
-    """The server is started with no flag that has to do with the kind of model."""
+    """The server is started with no model-specific flag."""
     with Server(models / f"{family}-f32", tmp_path / "log") as server:
         check_moved(server, MOST, 1)
 
@@ -81,7 +81,7 @@ def test_migrated_requests_reuse_their_recurrent_state(models: Path, tmp_path: P
 )
 def test_a_restarted_rank_reuses_recurrent_states(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
     with Server(models / "qwen3-next-f32", tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
-        # Each prompt ends a few tokens before a page does. Before the first such end there is no state to be found.
+        # Each prompt ends a few tokens before a page boundary. No state is saved before the first boundary.
         cases = [request(tokens(length, length), 200) for length in (44, 300, 908)]
         expected = run_all(server, cases)
         for _ in range(3):

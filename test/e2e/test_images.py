@@ -31,7 +31,7 @@ from waiting import gone
 
 PYTHONPATH = os.environ.get("PYTHONPATH", "")
 IMAGE = "<|vision_start|><|image_pad|><|vision_end|>"
-#: Its features take 21.5 MiB, and its prefill takes long enough to be hit.
+#: Its features take 21.5 MiB, and its prefill takes long enough for a kill to land in it.
 LARGE = (1120, 840)
 FLAGS = ("--media-memory", "22", "--chunked-prefill-size", "64")
 FLAGS += () if IS_0_5 else ("--allow-private-media-hosts",)  # for the tests' own file server
@@ -62,7 +62,7 @@ def about(*images: bytes, tokens: int = 60, **fields: Any) -> Case:
 
 
 def kept(server: Server) -> list[str]:
-    """Features in shared memory."""
+    """The names of the server's multimodal feature files in shared memory."""
     ours = f"{server.launch_id()}-media"
     return [name for name in os.listdir("/dev/shm") if ours in name]
 
@@ -86,7 +86,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 
 
 def through_kill(server: Server, case: Case, tokens: int = BEFORE) -> Answer:
-    """Kill the rank that runs it, when it has so many tokens."""
+    """Run the case, and kill its rank when the response has ``tokens`` tokens."""
     server.wait_ready()
     flush(server)
     (answer,) = through_a_kill(server, [case], tokens)
@@ -153,7 +153,7 @@ def test_image_memory_limit_is_enforced(server: Server) -> None:
 def test_nothing_leaks_when_a_client_disconnects(server: Server) -> None:
     case = about(png(112, 112, 1), tokens=2000)
     with httpx.stream("POST", server.url + "/generate", json=case.body, timeout=60) as response:
-        lines = response.iter_lines()  # without a name it would end here, and the request with it
+        lines = response.iter_lines()  # if not referenced, the iterator would close and abort the request
         next(lines)
         assert kept(server)
     wait_for_nothing_kept(server)
@@ -188,7 +188,7 @@ class _Files(SimpleHTTPRequestHandler):
 
 @pytest.fixture(scope="module")
 def picture(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """One image, in all ways in which a client can name it."""
+    """One image, in every form in which a client can send it."""
     folder = tmp_path_factory.mktemp("pictures")
     data = png(140, 84, 9)
     (folder / "one.png").write_bytes(data)
@@ -259,7 +259,7 @@ def test_every_api_that_takes_images_serves_them(server: Server, picture: dict[s
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_remote_group_receives_images(models: Path, tmp_path: Path) -> None:
-    """By value: that host has shared memory of its own. The features are larger than a frame between hosts."""
+    """Features go by value, as that host has its own shared memory. They are larger than one network frame."""
     cluster = Cluster(tmp_path)
     server = Server(models / "vision-f32", tmp_path / "log", *FLAGS[2:], *cluster.listen, groups=1)
     other = cluster.join("other", apart=True)
@@ -319,7 +319,7 @@ def test_failover_and_shutdown_leak_nothing_with_other_flags(models: Path, tmp_p
         gone(lambda: [name for name in os.listdir("/dev/shm") if launch in name])
 
 
-#: SGLang imports these modules to change the rate of sound, which ours does not need, and to decode videos.
+#: SGLang imports these modules to resample audio, which the test's audio does not need, and to decode videos.
 STAND_INS = Path(__file__).with_name("programs") / "media_stand_ins"
 
 
@@ -345,7 +345,9 @@ def video() -> bytes:
         ("vision-f32", "<|vision_start|><|video_pad|><|vision_end|>", {"video_data": video()}),
     ],
 )
-def test_audio_and_video(models: Path, tmp_path: Path, model: str, place: str, data: dict[str, bytes]) -> None:
+def test_audio_and_video_requests_resume_exactly_after_a_kill(
+    models: Path, tmp_path: Path, model: str, place: str, data: dict[str, bytes]
+) -> None:
     prompt = f"<|im_start|>user\n{place}What is it?<|im_end|>\n<|im_start|>assistant\n"
     fields = {name: base64.b64encode(content).decode() for name, content in data.items()}
     if "audio_data" in fields:

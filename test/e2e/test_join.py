@@ -30,7 +30,7 @@ class World:
         self.other: Joined | None = None
 
     def up(self) -> Joined:
-        """Both groups are ready."""
+        """Start the remote group if necessary, and wait until both groups are ready."""
         if self.other is None or self.other.process.poll() is not None:
             self.other = self.cluster.join("other", "--host-label", "elsewhere")
         self.other.wait_ready(self.server)
@@ -119,7 +119,7 @@ def test_requests_of_a_remote_group_resume_exactly(world, undisturbed, process, 
     if process == "launcher":
         assert other.end() == (0 if sig == signal.SIGTERM else -sig)
         assert bool(other.group(world.server)) == (kind != "left")
-    # It comes back under its name, as the same group and another incarnation.
+    # The group rejoins under its name, with the same id and a new epoch.
     back = world.up().group(world.server)
     assert back["id"] == known["id"] and back["epoch"] > known["epoch"] and back["link"] == "up"
 
@@ -143,7 +143,7 @@ def test_local_and_remote_groups_replicate_kv_to_each_other(world) -> None:
     cases = [
         native(f"long {seed}", prompt=f"{LONG_PROMPT} # {seed}", sampling={"max_new_tokens": 400}) for seed in range(4)
     ]
-    # The router sends a prompt to the group that had it before: that is the joined one.
+    # The router sends a prompt to the group that served it before, so let the remote group serve these first.
     assert httpx.post(f"{world.server.url}/kevlar/groups/0/drain").status_code == 202
     expected = answered(world.server.url, cases)
     assert httpx.post(f"{world.server.url}/kevlar/groups/0/undrain").status_code == 202

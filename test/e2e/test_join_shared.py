@@ -106,7 +106,7 @@ def test_only_the_first_server_may_update_the_group(world) -> None:
     # The second frontend cannot know which weights the group would use for its requests.
     down = second.wait(lambda s: s["groups"][0]["state"] == "down", "that it is down for the second", 30)
     assert "changed at run time" in down["groups"][0]["cause"]
-    # Also when it comes back: the first one has its change replayed before it serves.
+    # The same holds after a restart: the first frontend replays its update before the group serves.
     assert httpx.post(f"{first.url}/kevlar/groups/0/restart", timeout=30).status_code == 202
     first.wait(lambda s: s["groups"][0]["weight_version"] == "two", "the change in the next incarnation")
     assert second.status()["groups"][0]["state"] != "ready"

@@ -29,7 +29,7 @@ def test_requests_are_routed_to_prefixes_cached_by_other_clients(models: Path, t
         server.wait_ready()
         router = Server(None, tmp_path / "router", "--dp-aware", behind=[server.url])
         router.wait_ready()
-        time.sleep(2)  # it subscribes meanwhile, and nothing shows when it has
+        time.sleep(2)  # the router subscribes meanwhile, and does not report when it is done
         prompts = [[100 + number, *range(200, 840)] for number in range(8)]
         for number, prompt in enumerate(prompts):
             assert cached(server.url, prompt, routed_dp_rank=number % 2) == 0

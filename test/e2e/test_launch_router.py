@@ -33,7 +33,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def servers(models: Path, template: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PlainServer]]:
-    """Two with a tool parser, of which the second has the template, too."""
+    """Two servers with a tool call parser. The second also has the chat template."""
     logs = tmp_path_factory.mktemp("plain")
     flags = ("--tool-call-parser", "qwen")
     started = [
@@ -54,7 +54,7 @@ def test_requests_that_the_router_cannot_handle_are_relayed_to_a_worker(
     servers: list[PlainServer], tmp_path: Path
 ) -> None:
     plain = servers[1]
-    two = ("--tokenizer-worker-num", "2")  # processes answer, and the status has what all of them say
+    two = ("--tokenizer-worker-num", "2")  # both processes serve, and the status aggregates them
     with Server(None, tmp_path / "log", *two, behind=[plain.url], env={BROKEN: "knows_no_qwen_tools"}) as router:
         with httpx.Client(timeout=120) as client:
             for body in (CHAT, {**CHAT, "tools": TOOLS}, {**CHAT, "stream": True}):
@@ -75,7 +75,7 @@ def test_engines_register_with_a_router_that_has_no_workers(servers: list[PlainS
     """As slime does: it starts the router, and each engine adds itself when it serves, and removes itself."""
     router = Server(None, tmp_path / "log")
     try:
-        while True:  # from its first moment on it lets clients wait, and refuses none
+        while True:  # once it listens, the router holds clients and refuses none
             with contextlib.suppress(httpx.ConnectError):
                 assert httpx.get(f"{router.url}/health", timeout=300).status_code == 200
                 break
@@ -102,7 +102,7 @@ def test_engines_register_with_a_router_that_has_no_workers(servers: list[PlainS
 
 
 def test_responses_resume_when_a_worker_crashes(servers: list[PlainServer], tmp_path: Path) -> None:
-    """It ends the second server."""
+    """This test kills the second server."""
     with Server(None, tmp_path / "log", behind=[server.url for server in servers]) as router:
         through_a_kill(router, servers[0], servers[1].kill)
         router.wait(lambda status: status["groups"][1]["state"] == "down", "a dead server")
@@ -112,7 +112,7 @@ def test_responses_resume_when_a_worker_crashes(servers: list[PlainServer], tmp_
 def test_responses_migrate_between_a_group_and_an_external_worker(
     servers: list[PlainServer], models: Path, tmp_path: Path
 ) -> None:
-    """In both directions. It ends the first server."""
+    """Covers both directions. This test kills the first server."""
     flags = ("--enable-deterministic-inference", "--tool-call-parser", "qwen")
     with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1, behind=[servers[0].url]) as server:
         through_a_kill(server, servers[0], lambda: server.kill(0))
@@ -121,7 +121,7 @@ def test_responses_migrate_between_a_group_and_an_external_worker(
 
 
 def through_a_kill(front: Server, plain: PlainServer | None, kill: Callable[[], object]) -> None:
-    """Greedy answers while ``kill`` is called are those of ``plain``, or if that is None, of ``front`` before."""
+    """Greedy responses during ``kill`` equal the baseline from ``plain``, or from ``front`` if ``plain`` is None."""
     cases = [native(f"{i}", prompt=f"{PROMPT} {i}", sampling={"max_new_tokens": 200}) for i in range(6)]
     undisturbed = [case.run(front.url if plain is None else plain.url) for case in cases]
     streams = Streams(front, cases)

@@ -73,7 +73,7 @@ def test_a_restarted_group_serves_weights_that_were_updated_only_in_memory(serve
     assert asking.answers
     assert [group["weight_version"] for group in server.status()["groups"]] == ["live", "live"]
     assert "has the weights of worker group" in server.log.read_text(errors="replace")
-    # The group that came from one that had come from another, by itself.
+    # Check group 0 alone: it copied its weights from group 1, which had itself copied them.
     post(server, "/kevlar/groups/1/drain")
     assert new.difference(CASE.run(server.url)) is None
     post(server, "/kevlar/groups/1/restart")
@@ -89,7 +89,7 @@ def roll(server: Server, path: Path, version: str) -> None:
 def test_a_rolling_update_survives_a_group_crash_at_any_stage(
     server: Server, models: Path, other_weights: Path
 ) -> None:
-    """Whichever and whenever: with the old weights, with the new, or the last one that has the old."""
+    """The crashed group may have the old weights or the new ones, or be the last group with the old weights."""
     server.wait_ready()
     where = {"one": models / "llama-f32", "two": other_weights}
     cases = [native(f"stream {i}", prompt=f"def f{i}(x):", sampling={"max_new_tokens": 400}) for i in range(4)]
@@ -105,7 +105,7 @@ def test_a_rolling_update_survives_a_group_crash_at_any_stage(
             load.more(2)
             roll(server, where[version], version)
             time.sleep([0.0, 0.02, 0.1, 0.05, 0.2, 0.3, 0.6, 1.0][round])
-            # The last group with the old weights, half of the time.
+            # In half of the rounds, this is the last group with the old weights.
             server.kill(round // 2 % 2)
             server.wait(lambda s: s["weights"]["state"] == "done", f"the end of round {round}", 90)
             server.wait(lambda s: all(g["weight_version"] == version for g in s["groups"]), "the group", 90)  # noqa: B023

@@ -118,7 +118,7 @@ def test_maintenance_loses_repeats_and_changes_no_token(world: World, models: Pa
         assert new.group(world.server)["shadow"]["to"] is None, "KV goes to another version"
         world.ctl("drain", str(known["old"]["id"]), "--grace", "0.3")
         assert old.stop() == 0
-        # All of it on the newer one, and back.
+        # Migrate all load to the group with the newer version, and back.
         world.ctl("drain", "0", "--grace", "0.3")
         load.more(STREAMS)
         world.ctl("undrain", "0")

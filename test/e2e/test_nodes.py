@@ -63,7 +63,7 @@ class World:
         return self.nodes[0].group(self.server)
 
     def process_of(self, rank: int, name: str) -> int:
-        """Of the second node the server knows no pids: as its own run directory has them."""
+        """Read the pid from the node's run directory, because the server knows no pids of the second node."""
         records = self.directory / f"node{rank}.run" / "processes"
         of_members = sorted(records.glob(f"{name}.*"), key=lambda path: path.stat().st_mtime_ns)
         return int([records / name, *of_members][-1].read_text().split()[0])

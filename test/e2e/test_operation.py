@@ -57,13 +57,13 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory, leftovers: Le
 
 
 CASE = native("steady", sampling={"max_new_tokens": 80})
-#: finishes long after it is to migrate
+#: still runs long after the test migrates it
 LONG = native("long", sampling={"max_new_tokens": 200})
 
 
 @pytest.fixture(scope="module")
 def undisturbed(server: Server) -> Answer:
-    """That of `LONG`."""
+    """The baseline response of `LONG`."""
     server.wait_ready()
     return LONG.run(server.url)
 
@@ -128,7 +128,7 @@ def test_a_drain_migrates_live_requests_and_can_be_undone(server: Server, undist
     drained = ctl(server, "drain", str(group), "--grace", "0")
     assert drained.returncode == 0, drained.stderr
     emptied = server.group(group)
-    assert emptied["running"] == emptied["grace_left_s"] == emptied["moves_in_s"] == 0  # the last is an older name
+    assert emptied["running"] == emptied["grace_left_s"] == emptied["moves_in_s"] == 0  # moves_in_s: older name
     answers = streams.answers()
     assert [undisturbed.difference(answer) for answer in answers] == [None] * 6
     assert any(answer.redirects for answer in answers)
@@ -143,13 +143,13 @@ def test_a_drain_migrates_live_requests_and_can_be_undone(server: Server, undist
 
 @pytest.mark.timeout(600)
 def test_a_flushed_group_copies_no_kv_from_a_busy_group(server: Server) -> None:
-    """The busy one is flushed later, and has KV from before until then."""
+    """The busy group is flushed later, and holds stale KV until then."""
     server.wait_ready()
     cases = [request(tokens(200, seed), 20) for seed in (1, 2)]
     assert post(server, "/kevlar/groups/1/drain").status_code == 202
     assert [case.run(server.url).cached for case in cases] == [0, 0]
     copied = server.group(1)["kv"]["copied_tokens"]
-    # The router forgets what a drained group has, so these requests will go to the group that is idle.
+    # The router forgets a drained group's cached prefixes, so these requests will go to the group that is idle.
     for group, order in ((1, "undrain"), (0, "drain"), (0, "undrain"), (1, "drain")):
         assert post(server, f"/kevlar/groups/{group}/{order}").status_code == 202
     with ThreadPoolExecutor(2) as pool:
@@ -183,7 +183,7 @@ def test_runtime_updates_are_replayed_on_a_restarted_group(server: Server, model
     assert {tuple(answer.token_ids[0]) for answer in after} == {tuple(after[0].token_ids[0])}, "groups differ"
     assert after[0].token_ids != before.token_ids
 
-    # Neither a frontend nor a group that starts again may forget it.
+    # The updates must survive a restart of the frontend and of each group.
     replace_frontend(server)
     for group in (0, 1):
         server.kill(group)
@@ -275,7 +275,7 @@ def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Serv
             post(server, "/generate", text=PROMPT, sampling_params={"temperature": -1}),
             post(server, "/generate", text=PROMPT, sampling_params={"max_new_tokens": 10**9}),
             post(server, "/generate", sampling_params={}),
-            # Each of these would end every scheduler it reaches, or this frontend.
+            # Each of these would crash every scheduler that it reaches, or the frontend.
             post(server, "/generate", text=PROMPT, sampling_params={"regex": 5}),
             post(server, "/generate", text=PROMPT, sampling_params={fatal: 2**40}, stream=True),
             post(server, "/generate", text=[PROMPT, PROMPT], sampling_params={fatal: 10**30}),
@@ -293,7 +293,7 @@ def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Serv
 
 @pytest.mark.timeout(600)
 def test_slowness_and_short_stops_cause_no_false_alarm(server: Server) -> None:
-    """A starved machine, long prefills, and stops shorter than the grace are no failures."""
+    """A starved machine, long prefills, and stops shorter than the grace period are not failures."""
     server.wait_ready()
     failovers, epochs = server.status()["failovers"], [group["epoch"] for group in server.status()["groups"]]
     hogs = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(8)]
@@ -354,7 +354,7 @@ def test_a_restarted_frontend_finds_its_groups_running(server: Server) -> None:
 
 @pytest.mark.timeout(600)
 def test_metrics_used_by_the_dashboard_and_alerts_are_exposed(server: Server) -> None:
-    """After all of the above: what was never counted is not exposed. test_shadow.py asks for what is about shadows."""
+    """Runs late, as a metric is exposed only once it was counted. test_shadow.py checks the shadow metrics."""
     server.wait_ready()
     assert CASE.run(server.url).status == 200
     missing = monitoring.missing(server.get("/metrics").text)
@@ -368,12 +368,12 @@ def replace_frontend(server: Server) -> None:
     server.wait_ready()
 
 
-# ---- ends ------------------------------------------------------------------------------------------------------------
+# ---- shutdown --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.timeout(600)
 def test_nothing_leaks_after_ctrl_c(server: Server, leftovers: Leftovers) -> None:
-    """The last test of this server. The same when the launcher is killed: test_failover.py."""
+    """Must be the last test of this server. test_failover.py checks the same after a kill of the launcher."""
     leftovers.check_end(server, signal.SIGINT)
 
 
@@ -391,12 +391,12 @@ def launch(log: Path, *flags: str) -> tuple[int, str]:
 
 @pytest.mark.timeout(600)
 def test_an_unsupported_flag_is_refused_by_name(models: Path, tmp_path: Path) -> None:
-    """All that are refused: test_config.py and test_support_matrix.py in test/unit."""
+    """test_config.py and test_support_matrix.py in test/unit cover all refused flags."""
     status, log = launch(tmp_path / "log", "--model-path", str(models / "llama-f32"), "--grpc-port", "5000")
     assert status == 78 and "--grpc-port 5000" in log, log[-2000:]
 
 
-#: A group that does not start is started three times.
+#: A short backoff, because a group that fails to start gets three attempts.
 AT_ONCE = ("--restart-backoff", "0.1", "--restart-backoff-max", "0.1")
 
 

@@ -29,14 +29,14 @@ from waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-#: Only this server sees it, and it can be made full. So the run directory is there, too.
+#: This mount is private to the server, so a test can fill it. That is why the run directory is there, too.
 SHARED_MEMORY = Path("/dev/shm")
 LOAD = [native(f"stream {i}", prompt=f"def f{i}(x):", sampling={"max_new_tokens": 120}) for i in range(4)]
 PATIENCE = 60.0
 
 
 class Terminal:
-    """Shows what the server writes. Like a terminal after Ctrl-S, it can stop to read."""
+    """Shows what the server writes. Like a terminal after Ctrl-S, it can stop reading."""
 
     def __init__(self, directory: Path) -> None:
         self.entry, self.shown = directory / "terminal", directory / "log"
@@ -46,7 +46,7 @@ class Terminal:
         self._reads = threading.Lock()
 
     def start(self) -> None:
-        """The server has its end."""
+        """Start reading. Call this once the server has opened its end of the pipe."""
         os.set_blocking(self._end, True)
         threading.Thread(target=self._read, daemon=True).start()
 
@@ -64,7 +64,7 @@ class Terminal:
 
 
 class LookedAfter(Server):
-    """A server with its operator."""
+    """A server that logs to a `Terminal` and has a private /dev/shm."""
 
     def __init__(self, model: Path, directory: Path) -> None:
         self.terminal = Terminal(directory)
@@ -188,7 +188,7 @@ def test_streams_survive_a_logout_and_a_full_disk(server: LookedAfter, load: Cal
                 file.write(bytes(4096))
         server.says(f"{SHARED_MEMORY} is full: crashed processes may not restart")
         server.wait(lambda status: str(SHARED_MEMORY) in status["full_disks"], "full disk in the status", PATIENCE)
-        # None of these was counted before.
+        # None of these requests has been counted in the metrics yet.
         for path, body in {
             "/v1/completions": {"model": "m", "prompt": "a", "max_tokens": 3},
             "/v1/chat/completions": {"model": "m", "messages": [{"role": "user", "content": "a"}], "max_tokens": 3},

@@ -29,7 +29,7 @@ ENVIRONMENT = {
     "SGLANG_HOST_IP": "127.0.0.1",
     "SGLANG_DISAGG_PREFILL_EARLY_SEND_CACHED_PREFIX": "0",
     "SGLANG_DISAGGREGATION_ALL_CP_RANKS_TRANSFER": "1",
-    # how soon a server notices that another one is a new process
+    # how soon a server notices that a peer has restarted
     "SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL": "2",
     "SGLANG_DISAGGREGATION_HEARTBEAT_MAX_FAILURE": "1",
     "SGLANG_DISAGGREGATION_WAITING_TIMEOUT": "30",

@@ -38,7 +38,7 @@ def check(server: Server, page: int, kills: int) -> None:
         assert_same(expected, answers)
         moved += [answer for answer in answers if answer.redirects]
     assert moved
-    # The token that was sampled last has no KV yet, and what is less than a page has no name.
+    # The token that was sampled last has no KV yet, and a partial page has no hash.
     assert max(answer.recomputed for answer in moved) <= page + 1, [answer.recomputed for answer in moved]
 
 
@@ -67,7 +67,7 @@ def test_kv_is_copied_in_every_layout(models: Path, tmp_path: Path, model: str, 
 
 
 def run_in(server: Server, group: int, case: Case) -> Answer:
-    """While the other group is drained."""
+    """Run the case on ``group``, by draining the other group."""
     url = f"{server.url}/kevlar/groups/{1 - group}"
     assert httpx.post(f"{url}/drain").status_code == 202
     try:
@@ -97,7 +97,7 @@ def copied_by_the_other(server: Server) -> tuple[Case, Answer]:
 
 def test_a_prefix_cached_only_by_the_peer_is_not_recomputed(server: Server) -> None:
     case, copied = copied_by_the_other(server)
-    # What was copied has its names here, too, and so has what was computed behind it.
+    # The copied KV is indexed in this group's pool too, and so is the KV that was computed after it.
     longer = request([*case.body["input_ids"], *copied.token_ids[0], *tokens(20, 1)], 20)
     assert run_in(server, 1, longer).cached >= PROMPT + 19
     for group in (0, 1):
@@ -118,7 +118,7 @@ def test_tenants_and_adapters_stay_isolated(server: Server) -> None:
     assert run_in(server, 1, adapted).cached == PROMPT - 1
 
 
-def test_a_request_can_opt_out(server: Server) -> None:
+def test_kv_of_a_request_that_opts_out_is_not_copied(server: Server) -> None:
     case = kept_in_one(server, sampling={"custom_params": {"kevlar_shadow": False}})
     assert run_in(server, 1, case).cached == 0
 
@@ -130,7 +130,7 @@ def test_flushed_kv_is_not_copied(server: Server) -> None:
 
 
 def test_a_flush_reaches_a_crashed_group(server: Server) -> None:
-    """Neither the other group nor the next rank finds what it has left."""
+    """Neither the other group nor the restarted rank finds the KV that the crashed rank left."""
     cases = [kept_in_one(server), kept_in_one(server)]
     server.kill(0)
     flush(server)

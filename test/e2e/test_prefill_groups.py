@@ -23,12 +23,12 @@ EAGLE = (
     "--speculative-num-draft-tokens", "4", "--speculative-draft-model-path",
 )  # fmt: skip
 FLAGS = ("--prefill-groups", "1", "--enable-metrics")
-#: they run long enough to be handed off on any machine
+#: these requests run long enough to be handed off on any machine
 LONG = [request(tokens(length, length), 200) for length in (40, 300, 900, 1500)]
 
 
 def undisturbed(server: Server, cases: list[Case]) -> list[Answer]:
-    """The first group also decodes, as long as there is no other group."""
+    """Returns the baseline. While the decode group is drained, the prefill group also decodes."""
     server.wait_ready()
     assert httpx.post(f"{server.url}/kevlar/groups/{DECODE}/drain").status_code == 202
     answers = run_all(server, cases)
@@ -39,7 +39,7 @@ def undisturbed(server: Server, cases: list[Case]) -> list[Answer]:
 
 
 def check_handed_over(server: Server, cases: list[Case], expected: list[Answer], recomputed: int) -> None:
-    """``recomputed``: tokens that each request may compute again."""
+    """``recomputed``: tokens that each request may recompute."""
     answers = run_all(server, cases)
     assert_same(expected, answers)
     status = server.status()
@@ -57,10 +57,10 @@ def check_killed(server: Server, cases: list[Case], expected: list[Answer], vict
 
 
 def kill_after_hand_over(server: Server, cases: list[Case], expected: list[Answer], victim: int, decode: int) -> None:
-    """Kill group ``victim`` while group ``decode`` runs requests that were handed over to it.
+    """Kill group ``victim`` while group ``decode`` runs requests that were handed off to it.
 
     After an earlier kill, transfers to the old epoch block the prefill group's queue for some seconds. Requests finish
-    in the prefill group meanwhile, so the load repeats until requests are handed over again.
+    in the prefill group meanwhile, so the load repeats until requests are handed off again.
     """
     deadline = time.monotonic() + 60
     killed = False

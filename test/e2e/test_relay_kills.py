@@ -30,7 +30,7 @@ GENERATE = Feature("text", "/generate", {"text": "def parse(", "sampling_params"
 COMPLETION = Feature("text", "/v1/completions", _OPENAI | {"prompt": "def parse("})
 TOOL_CALL = Feature("tool call", "/v1/chat/completions", _OPENAI | _ONE_CALL | {"messages": _MESSAGES})
 REASONING = Feature("reasoning", "/v1/chat/completions", _OPENAI | {"messages": _MESSAGES})
-#: These resume from their text, so they may differ from their baselines if they say so.
+#: These resume from their text, so they may differ from their baselines if they are marked approximate.
 FROM_TEXT = [
     REASONING,
     Feature("text", "/v1/responses", _GREEDY | {"input": "Sort a list.", "max_output_tokens": TOKENS}),
@@ -106,7 +106,7 @@ def test_streams_of_every_api_survive_a_kill(pool: WorkerPool, router: Server, o
 
 
 @pytest.mark.slow
-def test_one_kill_hits_streams_of_both_modes(pool: WorkerPool, mixed_router: Server) -> None:
+def test_token_mode_and_relayed_streams_survive_the_same_kill(pool: WorkerPool, mixed_router: Server) -> None:
     expected = baselines(pool, BOTH_MODES)
     with pool.streams(0, [(mixed_router, feature) for feature in BOTH_MODES], have_begun) as hits:
         pool.kill(0)

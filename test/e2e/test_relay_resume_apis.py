@@ -109,8 +109,10 @@ def test_a_replay_gives_the_failure_free_events_wherever_it_is_cut(worker: LiveW
 
 @pytest.mark.parametrize("path", OLLAMA_CASES)
 @pytest.mark.parametrize("exact_only", [False, True])
-def test_an_ollama_stream_gets_the_text_of_the_whole_response(worker: LiveWorker, path: str, exact_only: bool) -> None:
-    """SGLang's own stream lacks the text of its last step, so the response in one piece is the baseline."""
+def test_a_resumed_ollama_stream_has_the_text_of_the_non_streaming_response(
+    worker: LiveWorker, path: str, exact_only: bool
+) -> None:
+    """SGLang's own stream lacks the text of its last step, so the non-streaming response is the baseline."""
     request = OLLAMA_CASES[path]
     one_token = {"options": request["options"] | {"num_predict": 1}}
     whole, start = (
@@ -156,7 +158,9 @@ def through_first_token(worker: LiveWorker, path: str, request: dict[str, Any]) 
 
 
 @pytest.mark.parametrize("case", slow_except(TEXT_CASES, "messages-agent", "responses-summary"))
-def test_text_continues_as_a_chat(worker: LiveWorker, probed: ResumeSettings, case: str) -> None:
+def test_delivered_text_resumes_as_a_chat_completion_and_is_marked_approximate(
+    worker: LiveWorker, probed: ResumeSettings, case: str
+) -> None:
     path, request = TEXT_CASES[case]
     client = cut_and_resume(worker, path, request, through_first_token(worker, path, request), probed)
     assert worker.requests[-1][0] == "/v1/chat/completions"
@@ -214,7 +218,9 @@ def test_a_continued_text_survives_another_crash(worker: LiveWorker, probed: Res
         assert read_with_sdk(path, client.received).usage.output_tokens <= TOKENS
 
 
-def test_a_chat_with_another_prompt_is_not_used(worker: LiveWorker, probed: ResumeSettings) -> None:
+def test_a_message_is_replayed_if_the_equivalent_chat_has_a_different_prompt_length(
+    worker: LiveWorker, probed: ResumeSettings
+) -> None:
     first, *others = through_first_token(worker, "/v1/messages", MESSAGES)
     start = [first.replace(b'"input_tokens":', b'"input_tokens":1'), *others]
     client = cut_and_resume(worker, "/v1/messages", MESSAGES, start, probed)

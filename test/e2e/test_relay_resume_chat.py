@@ -162,7 +162,7 @@ def check_cuts(worker: LiveWorker, settings: ResumeSettings, request: dict[str, 
     return expected
 
 
-def test_the_probe_finds_the_markers_once(worker: LiveWorker, settings: ResumeSettings) -> None:
+def test_the_probe_finds_the_reasoning_markers_and_runs_only_once(worker: LiveWorker, settings: ResumeSettings) -> None:
     markers = settings.reasoning_markers
     assert markers is not None
     assert (markers.start, markers.end, markers.model_writes_start) == ("<think>", "</think>", False)
@@ -239,13 +239,13 @@ def test_sampled_tool_calls_resume_with_the_routers_seed(worker: LiveWorker, set
         assert one["calls"] != other["calls"]
 
 
-def test_a_tool_call_that_differs_ends_with_an_error(worker: LiveWorker, settings: ResumeSettings) -> None:
+def test_a_tool_call_whose_replay_differs_ends_with_an_error(worker: LiveWorker, settings: ResumeSettings) -> None:
     events = [event.replace(b'"name":"f"', b'"name":"g"') for event in worker.record(PATH, chat(worker, ONE_CALL))]
     with pytest.raises(CannotResumeError, match="differed"):
         cut_and_resume(worker, PATH, chat(worker, ONE_CALL), events[:2], settings)
 
 
-def test_a_held_tool_call_survives_although_it_would_differ(worker: LiveWorker, settings: ResumeSettings) -> None:
+def test_a_held_tool_call_resumes_even_if_its_replay_differs(worker: LiveWorker, settings: ResumeSettings) -> None:
     events = worker.record(PATH, chat(worker, ONE_CALL))
     other = [event.replace(b'"name":"f"', b'"name":"g"') for event in events]
     client = cut_and_resume(worker, PATH, chat(worker, ONE_CALL), other[:-1], replace(settings, holds_tool_calls=True))

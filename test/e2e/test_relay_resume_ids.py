@@ -163,7 +163,7 @@ def test_a_cut_stream_equals_the_failure_free_one(worker, case, every):
 
 
 @pytest.mark.parametrize("case", ["generate-logprobs", "generate-schema", "completion-batch", "completion-regex"])
-def test_further_crashes_during_a_resume_or_replay(worker, case):
+def test_a_stream_survives_further_crashes_during_a_resume_or_replay(worker, case):
     path, request = CASES[case]
     check_cuts(worker, path, repeatable_on(worker, request), every=False, later_cuts=(2, 0, 3))
 
@@ -207,7 +207,7 @@ def test_a_sampled_penalty_is_marked_approximate(worker, path):
     assert response.get("usage", response[0])["completion_tokens"] == 70
 
 
-def test_a_sampled_grammar_repeats_with_the_routers_seed(worker):
+def test_a_sampled_request_with_a_grammar_is_replayed_exactly_with_the_routers_seed(worker):
     path, request = generate({"regex": REGEX, "temperature": 1.0})
     request = json.loads(worker.open(path, repeatable_on(worker, request)).first_body)
     assert re.fullmatch(REGEX, check_cuts(worker, path, request, every=False)[0]["text"])
@@ -228,7 +228,7 @@ def test_a_penalty_whose_replay_differs_resumes_approximately(worker):
         cut_and_resume(worker, path, request, delivered, resume_settings(exact_only=True))
 
 
-def test_completions_reach_the_client_as_without_token_ids(worker):
+def test_relayed_completion_events_equal_those_of_a_direct_request(worker):
     path, request = completion(max_tokens=1, logprobs=1, echo=True)
     direct = httpx.post(worker.url + path, json=request, timeout=60).content
     relayed = forwarded(worker, path, request, worker.record(path, request))

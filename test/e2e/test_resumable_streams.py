@@ -37,7 +37,7 @@ class Cutting(httpx.BaseTransport):
         if fate < 0.15:
             self.cuts += 1
             raise httpx.ConnectError("cut")
-        # A connection of its own, which is closed with the response: the server sees its client go.
+        # A separate connection that closes with the response, so that the server sees the client disconnect.
         connection = httpx.HTTPTransport()
         response = connection.handle_request(request)
         if fate < 0.3:
@@ -70,7 +70,7 @@ class _Part(httpx.SyncByteStream):
         self._connection.close()
 
 
-#: seconds from the first request to the kill: one has to come while requests run, of which all may take a second or so
+#: seconds from the first request to the kill. One kill must hit running requests, which may all finish in a second.
 DELAYS = (0.5, 0.2, 0.1, 0.0, 0.0)
 
 
@@ -133,7 +133,7 @@ def test_a_stream_is_aborted_if_its_client_never_reconnects(server: Server) -> N
     with streamed(server, "left", 20_000) as response:
         rid = response.headers["x-kevlar-request-id"]
         next(response.iter_lines())
-    deadline = time.monotonic() + 5  # until the server has noticed that its client left
+    deadline = time.monotonic() + 5  # until the server has noticed that its client disconnected
     while (state := httpx.get(f"{server.url}/kevlar/requests/{rid}").json())["expires_in_s"] is None:
         assert time.monotonic() < deadline, state
     assert state["state"] == "running"
@@ -148,7 +148,7 @@ def test_a_stream_is_aborted_if_its_client_never_reconnects(server: Server) -> N
 
 @pytest.mark.timeout(300)
 def test_a_shutdown_lets_clients_finish_and_takes_no_new_requests(server: Server) -> None:
-    """Nor does it wait for clients that left. The last test: the server is gone after it."""
+    """The shutdown does not wait for disconnected clients. Must be the last test, because it stops the server."""
     server.wait_ready()
     with streamed(server, "goes", 20_000) as response:
         assert response.status_code == 200

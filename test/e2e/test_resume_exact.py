@@ -87,7 +87,7 @@ def tested(engine: ResumeEngine) -> list[Case]:
 def test_resumes_exactly_without_cached_state(engine: ResumeEngine, tested: list[Case]) -> None:
     """Nothing of the request is left in the group: no prefix, no compiled grammar."""
     assert check_resumes(engine, tested, before_resume=engine.forget) > 3 * len(tested)
-    # The first ones at least; later ones find the prefixes of other cuts of the same request.
+    # The first resumes recompute their prompt; later ones hit the prefixes of other cuts of the same request.
     assert engine.recomputed[0] > 24
 
 
@@ -106,7 +106,7 @@ def test_resumes_exactly_after_every_token(engine: ResumeEngine, tested: list[Ca
 
 
 def test_penalties_do_not_depend_on_the_batch(engine: ResumeEngine) -> None:
-    """SGLang's do under the overlap schedule: of 24 mixed requests, some differ between failure-free runs."""
+    """SGLang's own penalties do under the overlap schedule: of 24 mixed requests, some differ between runs."""
     kinds: list[dict[str, Any]] = [
         {},
         {"frequency_penalty": 0.7},
@@ -144,7 +144,7 @@ def test_a_request_that_cannot_resume_fails_alone(engine: ResumeEngine) -> None:
         (prompt_logprobs, after(ids[:4]), "prompt log-probs"),
         (Request(plain.prompt, greedy | {"beam_width": 2}), after(ids[:4]), "beam search"),
     ]
-    # Good ones in between, which must not notice.
+    # Interleave valid requests, which must be unaffected.
     requests = [request for bad, _, _ in impossible for request in (bad, plain)]
     resumes = [resume for _, bad, _ in impossible for resume in (bad, after(ids[:6]))]
     answers = engine.run(requests, resumes)

@@ -26,7 +26,7 @@ from sglang_kevlar.upstream.releases import tested_version
 DELIVERED = 13
 #: the environment variable with the file to which the scheduler appends the state of each request
 RECORD = "KEVLAR_TEST_REQUEST_STATES"
-#: what a grammar knows of the time that it took
+#: a grammar's timing statistics
 TIMINGS = ("grammar_stats", "kevlar_took")
 HANDLINGS = {name: listed.handling for name, listed in state.table(tested_version())["attributes"].items()}
 #: Each attempt has its own id, and the tokenizer is the scheduler's.
@@ -37,7 +37,7 @@ COMPARED = {name for name, handling in HANDLINGS.items() if handling in ("from t
 
 
 def plain(value: Any, depth: int = 4) -> Any:
-    """``value`` as JSON, down to so many levels of objects."""
+    """``value`` as JSON, down to ``depth`` levels of objects."""
     if value is None or isinstance(value, str | int | float):
         return value
     if isinstance(value, set | frozenset):
@@ -89,7 +89,7 @@ def engine(models: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
     engine.shutdown()
 
 
-def test_a_resumed_request_equals_its_twin(engine: ResumeEngine, tmp_path: Path) -> None:
+def test_a_resumed_request_has_the_same_state_as_an_uninterrupted_one(engine: ResumeEngine, tmp_path: Path) -> None:
     tested = cases(seeded=True) + derived_cases(engine)
     decoded = zip(tested, engine.run([case.request for case in tested]), strict=True)
     twins = [(case, answer) for case, answer in decoded if len(answer["output_ids"]) > DELIVERED + 1]

@@ -32,12 +32,12 @@ CASES = [request(tokens(length, length), 60) for length in (40, 300, 900, 1500)]
 
 
 def kill_one(server: Server, role: str) -> bool:
-    """The busiest group of this role loses its rank, if there is one."""
+    """Kill the rank of the busiest group with this role. Returns whether there was such a group."""
 
     def able(status: dict) -> list[dict]:
         return [group for group in status["groups"] if group["state"] == "ready"]
 
-    # Otherwise no request would be handed over.
+    # Otherwise no request would be handed off.
     server.wait(lambda status: len({group["work"] for group in able(status)}) == 2, "groups of both roles")
     time.sleep(random.uniform(0, PAUSE))
     victims = [group for group in able(server.status()) if group["work"] == role]

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason
 
 
 def check(models: Path, directory: Path, prompts: str, *flags: str, recomputed: int) -> None:
-    """``prompts``: the host that computes them. The server's own group is on the first host, the other one joins it."""
+    """``prompts``: the prefill host. The server's own group is on the first host; the second host joins."""
     work = ["prefill", "decode"] if prompts == "first" else ["decode", "prefill"]
     with Hosts("first", "second") as hosts:
         cluster = Cluster(directory, hosts["first"])

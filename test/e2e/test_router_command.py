@@ -19,7 +19,7 @@ from sglang_kevlar.router import RouterArgs, launch_router
 
 pytestmark = pytest.mark.slow
 
-#: seconds that a request may take, and may wait for others
+#: seconds that a request may take, and may wait in the queue
 TIME, QUEUE = 20, 5
 
 
@@ -45,7 +45,7 @@ def logs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def client(plain: PlainServer, metrics_port: int, logs: Path) -> Iterator[httpx.Client]:
-    """Of a router that has been started like sglang-router."""
+    """A client of a router that was started with sglang-router's flags."""
     limits = f"--max-conc 1 --queue-size 1 --queue-timeout-secs {QUEUE} --request-timeout-secs {TIME}"
     sizes = "--max-payload-size 10000 --cors-allowed-origins https://example.com --request-id-headers x-trace-id"
     watching = f"--prometheus-port {metrics_port} --prometheus-host 127.0.0.1 --log-dir {logs / 'copies'}"
@@ -82,7 +82,7 @@ def test_probes_need_no_key(client: httpx.Client) -> None:
 
 
 def test_sglangs_own_server_reads_the_body_of_a_request_that_offers_http2(plain: PlainServer) -> None:
-    """Our dependency httptools is installed beside it."""
+    """Our dependency httptools is installed in the same environment."""
     headers = {"Connection": "Upgrade", "Upgrade": "h2c"}
     body = {"text": PROMPT, "sampling_params": {"max_new_tokens": 1}}
     assert httpx.post(plain.url + "/generate", json=body, headers=headers, timeout=60).status_code == 200
@@ -134,7 +134,7 @@ def test_limits_hold_while_a_worker_stalls(client: httpx.Client, plain: PlainSer
 
 
 def test_a_training_framework_starts_a_router(plain: PlainServer) -> None:
-    """In a process that is spawned, and that it terminates, as slime and miles do."""
+    """The framework spawns the router's process and later terminates it, as slime and miles do."""
     args = RouterArgs(host="127.0.0.1", port=free_port(), worker_urls=[plain.url])
     args.log_level, args.prometheus_port, args.disable_health_check = "warn", free_port(), True
     process = multiprocessing.get_context("spawn").Process(target=launch_router, args=(args,), daemon=True)

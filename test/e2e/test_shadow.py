@@ -23,19 +23,19 @@ import monitoring
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport
 
-#: tokens that a redirected request may compute again; the rest of its context is in the shadow
+#: tokens that a redirected request may recompute; the rest of its context is in the shadow
 RECOMPUTED = 32
-#: or groups of one launch would read each other's pools, and need no shadow
+#: without this, groups of one launch would read each other's pools, and need no shadow
 COPIES = ("--keep-kv", "off")
 #: SGLang's own checks: for memory leaks while busy, and for consensus among ranks
 CHECKS = {"SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY": "1", "SGLANG_ENABLE_RANK_CONSENSUS_CHECKER": "1"}
 BLANK = {"KEVLAR_TEST_BROKEN": "blank_shadow"}
-#: KV of other tenants and weights is found in none of three ways: as a shadow, by the next rank
-#: (test_single_group_recovery.py), in another group's pool (test_peer_kv_copy.py). Each commit tests one of them.
+#: KV of other tenants or weights must not be reused on any of three paths: from a shadow, by a restarted rank
+#: (test_single_group_recovery.py), or from another group's pool (test_peer_kv_copy.py). Each commit tests one of them.
 
 
 def tokens(count: int, seed: int) -> list[int]:
-    """The first token tells the seed, so that prompts of two seeds never share a cached prefix by chance."""
+    """The first token encodes the seed, so that prompts of two seeds never share a cached prefix by chance."""
     chance = random.Random(seed)
     return [64 + seed % 1936, *(chance.randrange(64, 2000) for _ in range(count - 1))]
 
@@ -52,7 +52,7 @@ def flush(server: Server) -> None:
 
 
 def wait_shadowed(server: Server, group: int, shadowed: int = 0) -> None:
-    """The group's shadow lacks nothing, and has ``shadowed`` tokens more than nothing."""
+    """Wait until the group's shadow has no lag and holds at least ``shadowed`` tokens."""
 
     def complete(status: dict[str, Any]) -> bool:
         shadow = status["groups"][group]["shadow"] or {}
@@ -91,7 +91,7 @@ def run_through_a_kill(server: Server, cases: list[Case], generated: int) -> lis
 
 
 def exported(status: dict[str, Any]) -> int:
-    """Tokens of which KV was computed and is on its way to a shadow, or there."""
+    """The number of tokens whose KV has been sent to a shadow, including KV in transit."""
     return sum(group["shadow"]["sent_tokens"] for group in status["groups"])
 
 
@@ -131,7 +131,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 @pytest.mark.parametrize("each", [1, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.timeout(900)
 def test_little_is_recomputed_at_any_context_length(server: Server, each: int) -> None:
-    """With requests of three lengths, and so many kills."""
+    """Uses requests of three context lengths, and ``each`` kills."""
     cases = [
         request(tokens(length, seed), 250)
         for length, count in ((512, 2 * each), (2048, each), (8192, each))
@@ -143,7 +143,7 @@ def test_little_is_recomputed_at_any_context_length(server: Server, each: int) -
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_kv_is_replicated_again_after_a_failover(server: Server) -> None:
-    """The group that took requests over shadows them to the one that comes back, which then takes them over again."""
+    """The surviving group replicates the migrated requests' KV to the restarted group, which then takes them over."""
     wait_linked(server)
     cases = [request(tokens(1000, seed), 3000) for seed in range(30, 34)]
     expected = run_all(server, cases)
@@ -158,7 +158,7 @@ def test_kv_is_replicated_again_after_a_failover(server: Server) -> None:
         survivor = 1 - first
         before = lost["groups"][survivor]["shadow"]["sent_tokens"]
         wait_linked(server)
-        # The new target is offered everything that runs; what the counters say may be half a second old.
+        # The new target is offered the KV of all running requests. The counters may be half a second old.
         offered = before + sum(len(case.body["input_ids"]) for case in cases)
         server.wait(lambda s: s["groups"][survivor]["shadow"]["sent_tokens"] >= offered, "snapshot", 60)
         time.sleep(1.5)
@@ -169,19 +169,19 @@ def test_kv_is_replicated_again_after_a_failover(server: Server) -> None:
     assert_same(expected, answers)
     twice = [answer for answer in answers if answer.redirects == 2]
     assert twice
-    # Of both redirects together.
+    # The count is the sum over both redirects.
     assert max(answer.recomputed for answer in twice) <= 2 * RECOMPUTED
 
 
 def lose_the_cache_of(server: Server, first: Case) -> Answer:
-    """Run a request; once its KV is shadowed, kill the group that ran it. What it got."""
+    """Run a request; once its KV is shadowed, kill the group that ran it. Returns the response."""
     wait_linked(server)
     flush(server)
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(first.run, server.url)
         group = server.serving_group()
         answer = running.result()
-    # Decoding copies in small groups, and the rest when the request ends: the loop is idle then.
+    # Decode KV is copied in small batches, and the rest when the request finishes and the loop is idle.
     server.wait(lambda s: s["groups"][group]["running"] == 0 and s["groups"][group]["shadow"]["lag_tokens"] == 0, "lag")
     time.sleep(1.5)  # the counters are written twice a second
     wait_shadowed(server, group)
@@ -191,7 +191,7 @@ def lose_the_cache_of(server: Server, first: Case) -> Answer:
 
 
 def run_alone(server: Server, case: Case) -> Answer:
-    """With nothing cached anywhere."""
+    """Run the case with all caches empty."""
     wait_linked(server)
     flush(server)
     return case.run(server.url)
@@ -206,10 +206,10 @@ def test_a_follow_up_turn_hits_the_prefix_that_the_lost_group_had(server: Server
     hit = follow_up.run(server.url)
     assert 1500 + 100 - RECOMPUTED <= hit.cached <= 1500 + 100
     survivor = 1 - server.status()["failovers"][-1]["group"]
-    # When the request came or, as the group had nothing else to do, before.
+    # The KV was promoted when the request arrived, or earlier because the group was idle.
     wanted = before[survivor] + 1500 - RECOMPUTED
     server.wait(lambda s: store(s, survivor)["promoted_tokens"] >= wanted, "promotion in the status", 10)
-    # The second time it is in the group's own tree.
+    # The second time, the prefix is in the group's own radix tree.
     assert follow_up.run(server.url).cached >= hit.cached
     cold = run_alone(server, follow_up)
     assert cold.cached == 0
@@ -217,7 +217,7 @@ def test_a_follow_up_turn_hits_the_prefix_that_the_lost_group_had(server: Server
 
 
 def store(status: dict[str, Any], group: int) -> dict[str, int]:
-    """Its counters, of the KV that the group keeps for others."""
+    """The counters of the KV that the group stores for other groups."""
     found: dict[str, int] = status["groups"][group]["shadow"]["store"]
     return found
 
@@ -296,7 +296,7 @@ def test_every_layout_replicates_its_shards(models: Path, tmp_path: Path, model:
         cases = [request(tokens(700, seed), ANSWER) for seed in range(6)]
         expected = run_all(server, cases)
         if model == "mla-f32":
-            # Once, and not from every tensor-parallel rank: layers, latent and rotary width, bytes of a float.
+            # Sent once, not by every TP rank. Bytes per token: layers * (latent + rotary width) * float size.
             layers = json.loads((models / model / "config.json").read_text())["num_hidden_layers"]
             shadows = [group["shadow"] for group in server.status()["groups"]]
             assert [shadow["sent_bytes"] for shadow in shadows] == [
@@ -306,7 +306,7 @@ def test_every_layout_replicates_its_shards(models: Path, tmp_path: Path, model:
         answers = run_through_a_kill(server, cases, generated=60)
         assert_same(expected, answers)
         recomputed = [answer.recomputed for answer in answers if answer.redirects]
-        # What is less than a page is in no tree.
+        # A partial page is not in the radix tree.
         assert recomputed and max(recomputed) <= max(RECOMPUTED, page + 16), recomputed
         assert server.log.read_text(errors="replace").count("KV cache replication is off") == 0
 
@@ -314,7 +314,7 @@ def test_every_layout_replicates_its_shards(models: Path, tmp_path: Path, model:
 @pytest.mark.parametrize("name", [pytest.param("tcp", marks=pytest.mark.slow), "mooncake"])
 @pytest.mark.timeout(900)
 def test_kv_is_replicated_over_other_transports(models: Path, tmp_path: Path, name: str) -> None:
-    """Twice, so that a group which came back is written to, and writes. Over TCP with a cluster's key."""
+    """Two kills, so that a restarted group both receives and sends KV. TCP is authenticated with the cluster key."""
     try:
         transport.require(name)
     except transport.TransportError as error:
@@ -403,9 +403,9 @@ def crawling(pid: int) -> Iterator[None]:
 @pytest.mark.parametrize("poisoned", [True, False])
 @pytest.mark.timeout(600)
 def test_an_audit_detects_a_corrupt_shadow(models: Path, tmp_path: Path, poisoned: bool) -> None:
-    """And what is audited is computed, so that it is right whatever the shadow held."""
+    """An audited request is recomputed, so its response is correct whatever the shadow held."""
     env = {**CHECKS, **(BLANK if poisoned else {})}
-    # The ranks send it themselves then, so that it can be poisoned.
+    # With COPIES the ranks send the KV themselves, so that `blank_shadow` can corrupt it.
     with Server(models / "llama-f32", tmp_path / "log", "--shadow-audit", "1", *COPIES, env=env) as server:
         wait_linked(server)
         # Long enough to be still running when the counters show their progress.
@@ -418,7 +418,7 @@ def test_an_audit_detects_a_corrupt_shadow(models: Path, tmp_path: Path, poisone
             (moved,) = run_through_a_kill(server, [case], generated=60)
             assert moved.redirects == 1 and moved.recomputed >= 512
             assert_same([answer], [moved])
-            # Not the one that serves: by now both may.
+            # Find the survivor from the failover record, because both groups may be serving by now.
             group = 1 - server.status()["failovers"][-1]["group"]
             server.wait(lambda s, group=group: store(s, group)["audited_blocks"] >= 32, "an audit", 20)
             assert (store(server.status(), group)["wrong_blocks"] > 0) == poisoned
@@ -427,7 +427,7 @@ def test_an_audit_detects_a_corrupt_shadow(models: Path, tmp_path: Path, poisone
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_one_standby_for_two_groups_has_their_kv_in_its_pool_before_both_are_lost(models: Path, tmp_path: Path) -> None:
+def test_a_standby_promotes_the_kv_of_two_groups_before_both_crash(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--standby-groups", "1", groups=3, env=CHECKS) as server:
         wait_linked(server)
         cases = [request(tokens(1500, seed), 1500) for seed in range(4)]

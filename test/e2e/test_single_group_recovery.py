@@ -32,7 +32,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 
 
 def kill(server: Server, process: str = "rank", sig: int = signal.SIGKILL) -> None:
-    """And wait until the group serves again."""
+    """Kill a process of the group, and wait until the group serves again."""
     epoch = server.group(0)["epoch"]
     server.kill(0, process, sig)
     server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next epoch", 60)
@@ -45,7 +45,7 @@ def run_through_a_kill(server: Server, cases: list[Case], sig: int = signal.SIGK
         last = request(tokens(10, 10), 300)
         with httpx.stream("POST", f"{server.url}{last.path}", json=last.body, timeout=60) as answer:
             for _ in zip(range(20), answer.iter_lines(), strict=False):
-                pass  # what began before it has at least as many tokens
+                pass  # the earlier requests have at least as many tokens as this one
             kill(server, sig=sig)
         return [one.result() for one in running]
 
@@ -59,13 +59,13 @@ def check(server: Server, page: int, kills: int) -> None:
         answers = run_through_a_kill(server, cases)
         assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(cases)
         assert [answer.redirects for answer in answers] == [1] * len(cases)
-        # The token that was sampled last has no KV yet, and what is less than a page has no name.
+        # The token that was sampled last has no KV yet, and a partial page has no hash.
         assert max(answer.recomputed for answer in answers) <= page + 1, [answer.recomputed for answer in answers]
         assert cases[2].run(server.url).cached >= 900 - page
 
 
 @pytest.mark.timeout(600)
-def test_running_requests_recompute_one_token(server: Server) -> None:
+def test_running_requests_recompute_one_token_after_a_rank_crash(server: Server) -> None:
     check(server, 1, 1)
 
 
@@ -87,7 +87,7 @@ def test_the_warm_standby_shares_the_weights(server: Server) -> None:
 
 
 def pool_size(server: Server) -> int:
-    """How many tokens the KV pool of the group has that serves now."""
+    """The token capacity of the KV pool of the group's current epoch."""
     return server.get("/server_info").json()["internal_states"][0]["memory_usage"]["token_capacity"]
 
 
@@ -149,7 +149,7 @@ def test_kv_survives_a_supervisor_crash(server: Server) -> None:
 
 
 def test_persistent_kv_is_reused_only_by_eligible_requests(server: Server) -> None:
-    """Not by other tenants, nor with another adapter, after a flush, or where the request opted out of it."""
+    """KV is not reused by another tenant, with another adapter, after a flush, or if its request opted out."""
     flushed = request(tokens(PROMPT, 4), 20)
     flushed.run(server.url)
     flush(server)
@@ -168,7 +168,7 @@ def test_persistent_kv_is_reused_only_by_eligible_requests(server: Server) -> No
 
 
 def test_an_operator_restart_discards_persistent_kv(server: Server) -> None:
-    """It may be there to be rid of what is wrong."""
+    """The operator may be restarting the group to get rid of corrupt state."""
     case = request(tokens(PROMPT, 5), 20)
     case.run(server.url)
     epoch = server.group(0)["epoch"]

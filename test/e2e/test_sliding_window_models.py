@@ -30,7 +30,7 @@ CONFIGURATIONS: list[Any] = [
 def started(request: pytest.FixtureRequest, models: Path) -> Iterator[tuple[ResumeEngine, Path]]:
     family, arguments = request.param
     model = models / f"{family}-f32"
-    # Most slots of the pool have numbers that the smaller pool of the windows does not have.
+    # Most slot indices of the full pool are out of range for the smaller sliding-window pool.
     engine = engine_of(model, PORT, swa_full_tokens_ratio=0.3, **arguments)
     yield engine, model
     engine.shutdown()
@@ -40,7 +40,7 @@ def started(request: pytest.FixtureRequest, models: Path) -> Iterator[tuple[Resu
 def test_greedy_output_matches_transformers(started: tuple[ResumeEngine, Path]) -> None:
     engine, model = started
     expected = reference(model)
-    for _ in range(3):  # with slots that were used and given back
+    for _ in range(3):  # later rounds reuse freed slots
         check_answers(engine, expected)
 
 

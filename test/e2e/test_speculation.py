@@ -42,7 +42,7 @@ ALGORITHMS = {
 }
 #: One algorithm with a draft model, and one without.
 DEFAULT_TIER = ("EAGLE", "NGRAM")
-#: the server's test runs it without
+#: algorithms that the engine test runs with the overlap schedule; the server test runs without it
 OVERLAPPED = ("EAGLE", "EAGLE3")
 
 
@@ -132,7 +132,7 @@ def test_outputs_match_normal_decoding_also_after_a_resume(
         for refusal in engine.run([case.request for case in REFUSED]):
             assert "min_p is not supported" in refusal["error"]
         engine.run([case.request for case in tested])
-        # NGRAM guesses what it has seen, so it is only now right.
+        # NGRAM drafts from text that it has seen, so its drafts are correct only in this second run.
         answers = engine.run([case.request for case in tested])
         for case, answer in zip(tested, answers, strict=True):
             expected = whole[case.name]

@@ -70,8 +70,8 @@ class Load(Repeated):
             try:
                 answer = case.run(server.url)
             except httpx.ConnectError:
-                continue  # it has ended since
-            if answer.status != 503 or "shutting down" not in answer.error:  # a Service takes a moment, too
+                continue  # the frontend has exited since the readiness check
+            if answer.status != 503 or "shutting down" not in answer.error:  # a real Service lags, too
                 return expected.difference(answer)
         return None
 

@@ -73,7 +73,7 @@ _LIBRARIES = (
     "triton",
     "xgrammar",
 )
-#: What supervisors, launchers and fork servers import. Such a small process forks in milliseconds.
+#: The modules that supervisors, launchers and fork servers import. Such a small process forks in milliseconds.
 _SUPERVISION = (
     "sglang_kevlar.entrypoints.supervisor",
     "sglang_kevlar.runtime.supervisor.forkserver",
@@ -119,7 +119,7 @@ class Imported(enum.IntEnum):
     ALL = 0
     #: the libraries that SGLang uses
     LIBRARIES = 1
-    #: what starts and watches processes, without SGLang and PyTorch
+    #: the modules that start and monitor processes, without SGLang and PyTorch
     SUPERVISION = 2
 
 
@@ -135,7 +135,7 @@ def popen(
 ) -> Process | subprocess.Popen[bytes]:
     """As `subprocess.Popen` of a Python module, with all its output into a file, in the network of this thread.
 
-    ``apart``: with shared memory of its own, as another host has.
+    ``apart``: use a private /dev/shm, as on another host.
     """
     assert list(command[:2]) == _PYTHON
     if any(map(os.path.exists, _GPU_DRIVERS)):
@@ -191,10 +191,10 @@ def start_python(
 
 @functools.cache
 def fork_server() -> Any:
-    """In place of `multiprocessing`. Its processes are forked of one that has imported SGLang, and runs no threads: a
-    lock that a thread of the test holds would stay locked in a copy of this process.
+    """A replacement for `multiprocessing`. Its processes are forked from a process that has imported SGLang and runs no
+    threads: a lock held by a test's thread would stay locked in a fork of the test process.
 
-    What they run has to be a function of a module.
+    Their target must be a module-level function.
     """
     with socket.socket(socket.AF_UNIX) as listener:
         address = connection.arbitrary_address("AF_UNIX")
@@ -210,7 +210,7 @@ def fork_server() -> Any:
 
 
 class _Popen(abc.ABC):
-    """What is used of `subprocess.Popen`."""
+    """The subset of `subprocess.Popen` that callers use."""
 
     pid: int
 
@@ -426,7 +426,7 @@ class _Forked(_Popen):
 
 
 class _Subprocess:
-    """What our modules use of the module `subprocess`."""
+    """The subset of the `subprocess` module that our modules use."""
 
     DEVNULL = subprocess.DEVNULL
     TimeoutExpired = subprocess.TimeoutExpired
@@ -454,7 +454,7 @@ def _fork(
     network: int | None = None,
     apart: bool = False,
 ) -> int:
-    """The pid of a process that runs the module of ``command``. ``standard``: what is to be its descriptors 0 to 2."""
+    """Fork a process that runs ``command``, and return its pid. ``standard``: its file descriptors 0 to 2."""
     sys.stdout.flush()
     sys.stderr.flush()
     begun, begin = os.pipe()
@@ -489,7 +489,7 @@ def _take_own_shared_memory() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if (
         libc.unshare(_CLONE_NEWNS)
-        or libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None)  # or all others would see the next mount
+        or libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None)  # or the next mount would propagate
         or libc.mount(b"none", b"/dev/shm", b"tmpfs", 0, None)
     ):
         raise OSError(ctypes.get_errno(), "no shared memory of its own")
@@ -517,7 +517,7 @@ def _forget_signals() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-@functools.cache  # and what is forked of the first process has it already
+@functools.cache  # forks of the first process inherit the patch and this cache
 def _break_ranks(how: str) -> None:
     getattr(importlib.import_module("broken_ranks"), how)()
 
@@ -526,7 +526,7 @@ def _run(command: Sequence[str]) -> NoReturn:
     """As `python -m module` or `python path` would, to the end of the process."""
     if how := os.environ.get(BROKEN):
         _break_ranks(how)
-    gc.freeze()  # what the parent holds is not ours to close
+    gc.freeze()  # never finalize objects inherited from the parent
     gc.enable()
     sys.path[:0] = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path not in ("", *sys.path)]
     status = 0
@@ -560,7 +560,7 @@ def _run(command: Sequence[str]) -> NoReturn:
 
 
 def _leave_host(network: int) -> None:
-    """Go to the network of pytest, if a test has started this process on one of its hosts."""
+    """Enter pytest's network namespace, if a test has started this process on one of its hosts."""
     if os.readlink("/proc/self/ns/net") != os.readlink(f"/proc/self/fd/{network}"):
         _enter(network)
     os.close(network)

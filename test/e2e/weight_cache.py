@@ -1,4 +1,4 @@
-"""Groups whose weights are a weight cache daemon's, the same on CPUs (test_weight_cache.py) and on GPUs (test/gpu)."""
+"""Checks of groups that map a weight cache daemon's weights, for CPUs (test_weight_cache.py) and GPUs (test/gpu)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import httpx
 from losing_ranks import CASES, World
 from server import START_TIMEOUT, Server
 
-#: in which a daemon that was killed is started again, and a group behind it
+#: the hold timeout covers the restart of a killed daemon, and then of a group
 FLAGS = ["--weight-cache-mode", "client", "--hold-timeout", "120"]
 MAPPED, FROM_DISK = "Mapped the weights from the weight cache daemon", "falling back to disk load"
 
@@ -21,8 +21,8 @@ class Daemon:
     """SGLang's weight cache daemon, which can be stopped and restarted."""
 
     def __init__(self, run: Callable[[int], Any], directory: Path) -> None:
-        """``run`` starts it, with its output into that descriptor. ``directory``: of its log, and of its files in a
-        directory of their own."""
+        """``run`` starts the daemon, with its output sent to the given descriptor. ``directory`` holds the daemon's
+        log, and a subdirectory for its sockets."""
         self.sockets = directory / "sockets"
         self.sockets.mkdir()
         self._run, self._log = run, directory / "log"
@@ -34,7 +34,7 @@ class Daemon:
         with self._log.open("ab") as log:
             self._process = self._run(log.fileno())
         deadline = time.monotonic() + START_TIMEOUT
-        while not list(self.sockets.glob("*.ready")):  # it writes that once it serves
+        while not list(self.sockets.glob("*.ready")):  # the daemon writes this file once it serves
             assert self._process.poll() is None, self._log.read_text(errors="replace")[-3000:]
             assert time.monotonic() < deadline, "the daemon does not get ready"
             time.sleep(0.1)
@@ -47,15 +47,15 @@ class Daemon:
                 left.unlink()
 
     def forget(self) -> None:
-        """What it leaves when it is killed; it removes these itself when it ends otherwise, or is started again."""
+        """Remove the files of a killed daemon. The daemon removes them itself on any other exit, or on restart."""
         for left in self.sockets.iterdir():
             left.unlink()
 
 
 def attach(world: World, daemon: Daemon, spares: int = 0) -> None:
-    """Without a daemon, groups have loaded the weights from disk; those that start anew map the same ones of it.
+    """Start the daemon, and restart the groups, which loaded their weights from disk, so that they map its weights.
 
-    ``spares``: that each group has, beside its rank."""
+    ``spares``: the number of spare ranks of each group."""
     server = world.server
     _wait_said(server, FROM_DISK, (1 + spares) * server.groups)
     daemon.start()
@@ -79,7 +79,7 @@ def check_who_maps(world: World, spares: int = 0) -> None:
 
 
 def check_changes(world: World) -> None:
-    """Nothing is written to what is not the groups' own, and nothing that runs is lost to the attempt."""
+    """Calls that would change the daemon's weights are refused, and running requests are unaffected."""
     server = world.server
     with ThreadPoolExecutor(len(CASES)) as pool:
         running = [pool.submit(case.run, server.url) for case in CASES]

@@ -72,7 +72,7 @@ class WorkerPool:
                 worker.start()
 
     def wait_ready(self, *indexes: int) -> None:
-        """Until these workers, or all, serve in every router."""
+        """Wait until these workers, or all, serve in every router."""
         self.restart()
         for router in self._routers:
             for index in indexes or range(len(self.workers)):
@@ -98,7 +98,8 @@ class WorkerPool:
     ) -> Iterator[list[Hit]]:
         """Start streams on one worker, and stop that worker (SIGSTOP) when they are due or one of them has ended.
 
-        So the body of the ``with`` finds the streams where ``at_kill`` says. Afterwards the responses are complete.
+        So the body of the ``with`` finds the streams in the state that ``at_kill`` records. Afterwards the responses
+        are complete.
         """
         answers = [Answer() for _ in requests]
         with ThreadPoolExecutor(len(requests)) as threads:

@@ -1,4 +1,4 @@
-"""On the path of a worker group under test: it takes itself for a newer version of the software."""
+"""On the PYTHONPATH of a worker group under test, this makes the group report a newer software version."""
 
 import sglang_kevlar.version
 

@@ -36,7 +36,7 @@ if __name__ == "__main__":
         killer.start()
         answers = engine.generate(prompts, sampling)
         killer.join()
-        # CPU tensors reach every group, and a request that would end them all none.
+        # An update from CPU tensors reaches every group. A request that would crash all groups reaches none.
         while [group["state"] for group in manager.kevlar_status()["groups"]] != ["ready", "ready"]:
             engine.loop.run_until_complete(asyncio.sleep(0.1))
         norm = torch.ones(manager.model_config.hidden_size)

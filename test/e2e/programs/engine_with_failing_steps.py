@@ -1,4 +1,4 @@
-"""Lets each step of SGLang's output loop raise for one request of a batch. Prints what became of all, as JSON."""
+"""Makes each step of SGLang's output loop raise for one request of a batch. Prints all outcomes as JSON."""
 
 import asyncio
 import json
