@@ -131,7 +131,7 @@ async def eventually(condition: Callable[[], Any]) -> None:
 
 @asynccontextmanager
 async def router(*workers: PlainHttp | str, http: HttpArgs | None = None, **flags: Any) -> AsyncIterator[Router]:
-    """It yields when all ``workers`` serve, except those that are given as URLs."""
+    """Yields the router once all ``workers`` serve, except those that are given as URLs."""
     urls = tuple(each if isinstance(each, str) else each.url for each in workers)
     settings = Settings(KevlarArgs(worker_groups=0, worker_urls=urls, **flags), http or HttpArgs())
     core = StandaloneRouter(settings.kevlar, settings.http.api_key, NoMetrics(), "this is a test")

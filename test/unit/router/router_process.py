@@ -70,5 +70,5 @@ def events_of(stream: str) -> list[dict]:
 
 
 def token_ids(stream: str) -> list[int]:
-    """Of an incremental stream of /generate."""
+    """The output token ids of an incremental /generate stream."""
     return [token for event in events_of(stream) for token in event.get("output_ids", ())]

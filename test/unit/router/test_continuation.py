@@ -154,21 +154,21 @@ def test_a_grammar_may_end_before_min_new_tokens() -> None:
     assert whole.last and whole.body["sampling_params"]["min_new_tokens"] == 10
 
 
-def test_state_lost_with_the_worker_gives_a_clear_error() -> None:
+def test_request_for_routed_experts_cannot_resume_after_its_first_token() -> None:
     message = request(return_routed_experts=True)
     assert part(message).offset == 0
     with pytest.raises(CannotResumeError, match="return_routed_experts"):
         part(message, "a")
 
 
-def test_images_are_sent_as_the_client_gave_them() -> None:
+def test_image_urls_are_sent_to_the_worker_unchanged() -> None:
     image = SimpleNamespace(url="data:image/png;base64,AAAA")
     original = SimpleNamespace(image_data=[image, "http://a/b.png"], modalities=["image"], lora_path=None)
     body = asked(request(mm_inputs=object()), original, SERVER)
     assert body["image_data"] == [image.url, "http://a/b.png"] and body["modalities"] == ["image"]
 
 
-def test_resumed_message_is_read_like_a_new_one() -> None:
+def test_resume_state_adds_no_field_to_the_request_body() -> None:
     message = as_resumed(request(), ResumeState(output_ids=array("q", [1])))
     assert asked(message, None, SERVER) == {"rid": "r"}
 

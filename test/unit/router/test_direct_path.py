@@ -1,4 +1,4 @@
-"""A relayed stream over real sockets: reads that are copied directly and reads that are parsed make one response."""
+"""A relayed stream over real sockets: directly copied reads and parsed reads form one response."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ EVENTS = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 class Server:
-    """Answers the n-th request of a connection with ``answers[n]``, and then closes it if there is no further one."""
+    """Responds to the n-th request of a connection with ``answers[n]``. Closes the connection after the last one."""
 
     def __init__(self, *answers: list[bytes]) -> None:
         self.answers, self.connections, self.asked = answers, 0, 0
@@ -172,7 +172,7 @@ def test_path_prefix_of_a_proxy_is_used() -> None:
     asyncio.run(main())
 
 
-def test_interim_response_is_not_taken_for_the_final_one() -> None:
+def test_interim_103_response_is_skipped() -> None:
     hints = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
 
     async def script(streams: WorkerHttp) -> None:

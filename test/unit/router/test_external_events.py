@@ -13,7 +13,7 @@ PIECES = ["He", "llo", ' "quoted"', "\n\n", "\\", '","output_ids":[', "é", "中
 
 
 def stream(count: int, repeats: bool, seed: int = 0, more: dict | None = None) -> tuple[bytes, str, list[int]]:
-    """The bytes that a worker sends, and their meaning."""
+    """The bytes that a worker sends, with the text and the token ids that they encode."""
     chance = random.Random(seed)
     text, ids, data = "", [], []
     while len(ids) < count:
@@ -68,7 +68,7 @@ def test_tokens_sent_before_they_are_counted_are_read_once_with_logprobs(seed) -
 
 
 def test_skipped_tokens_are_detected() -> None:
-    """Old versions did that when two steps became one event."""
+    """Old SGLang releases skipped tokens when they merged two steps into one event."""
     events = stream(9, repeats=False)[0].split(b"\n\n")
     with pytest.raises(BadEventError, match="but completion_tokens is"):
         read(b"\n\n".join([events[0], *events[2:]]), 10_000)

@@ -71,7 +71,7 @@ def test_remaining_grammar_allows_the_same_tokens(name) -> None:
     assert compared > 3
 
 
-def test_whole_grammar_matches_xgrammar() -> None:
+def test_remaining_grammar_of_empty_text_has_the_same_first_mask_as_xgrammar() -> None:
     for compiled, given in (
         (COMPILER.compile_json_schema(json.dumps(SCHEMA)), GRAMMARS["schema"]),
         (COMPILER.compile_structural_tag(json.dumps(TAGS)), GRAMMARS["tags in free text"]),

@@ -42,7 +42,7 @@ def byte_tokenizer():
     special = ["<unk>", *(f"<0x{byte:02X}>" for byte in range(256))]
     trained.train_from_iterator(["def main():\n    print('! ')"], trainers.BpeTrainer(special_tokens=special))
     made = json.loads(trained.to_str())
-    made["added_tokens"] = made["added_tokens"][:1]  # bytes are usual tokens
+    made["added_tokens"] = made["added_tokens"][:1]  # byte tokens are not special tokens
     trained = Tokenizer.from_str(json.dumps(made))
     trained.decoder = decoders.Sequence(
         [decoders.Replace("\u2581", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
@@ -55,7 +55,7 @@ def steps(tokens: list[int], size: int) -> list[list[int]]:
 
 
 def server(tokenizer, prompt: list[int], tokens: list[int], size: int = 1) -> list[str]:
-    """The new text of each event of this many tokens, as an external worker sends it."""
+    """The text delta of each event of ``size`` tokens, as an external worker sends it."""
     plain = detokenizer(DetokenizerManager, tokenizer)
     context = prompt[-5:]
     texts = []
@@ -80,7 +80,7 @@ def server(tokenizer, prompt: list[int], tokens: list[int], size: int = 1) -> li
 
 
 def rows(tokenizer, prompt: list[int], before: list[int], rest: list[int], size: int = 1, **sampling) -> list[Row]:
-    """What the frontend receives of a response that failed over after ``before``."""
+    """The rows that the frontend receives for a response that failed over after the tokens ``before``."""
     params = SamplingParams(max_new_tokens=1000, **sampling)
     params.normalize(tokenizer)
     message = tokenized("r", prompt, sampling_params=params)
@@ -105,7 +105,7 @@ def answered(*how) -> str:
 
 
 def test_events_of_several_tokens_have_the_same_text(tokenizer) -> None:
-    """SGLang then sends some characters twice."""
+    """With several tokens per event, SGLang sends some characters twice."""
     prompt = tokenizer.encode("Say: ", add_special_tokens=False)
     tokens = tokenizer.encode(TEXT, add_special_tokens=False)
     assert any("".join(server(tokenizer, prompt, tokens, size)) != TEXT for size in range(2, 9))
@@ -158,7 +158,7 @@ def test_stop_regex_matches_across_a_failover(tokenizer) -> None:
 
 
 def test_response_without_tokens_has_logprobs(tokenizer) -> None:
-    """SGLang uses them for scoring."""
+    """SGLang uses these logprobs for scoring."""
     params = SamplingParams(max_new_tokens=0)
     params.normalize(tokenizer)
     answer = WorkerResponse(tokenized("r", [5, 6], sampling_params=params, return_logprob=True), Model(tokenizer))
@@ -168,7 +168,7 @@ def test_response_without_tokens_has_logprobs(tokenizer) -> None:
 
 
 @pytest.mark.parametrize(("stop", "position"), [(21, 2), (23, 4), (99, None)])
-def test_an_ignored_stop_token_is_counted_from_the_first_token_before_a_failover(tokenizer, stop, position) -> None:
+def test_ignored_stop_position_counts_the_tokens_before_a_failover(tokenizer, stop, position) -> None:
     params = SamplingParams(max_new_tokens=4, ignore_eos=True, stop_token_ids=[stop])
     params.normalize(tokenizer)
     message = tokenized("r", [5, 6], sampling_params=params)

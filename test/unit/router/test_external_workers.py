@@ -1,4 +1,4 @@
-"""Requests resume on another external worker when theirs is lost. The workers are stand-ins."""
+"""Requests resume on another external worker when their worker is lost. The workers are stand-ins."""
 
 from __future__ import annotations
 
@@ -382,7 +382,7 @@ def test_non_resumable_request_is_replayed(tmp_path, sampling) -> None:
 
 @pytest.mark.parametrize("whole", [{}, {"stream": False, "return_hidden_states": True}], ids=["stream", "whole"])
 def test_request_is_retried_when_the_queue_is_full(tmp_path, whole) -> None:
-    """This also holds for responses that started on another worker."""
+    """The retry also applies to responses that started on another worker."""
 
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
@@ -444,7 +444,7 @@ def test_non_streaming_request_gets_few_cumulative_events(tmp_path) -> None:
     play(script, tmp_path, how=[{}, {"info": {"incremental_streaming_output": True}}])
 
 
-def test_unusable_response_fails_its_request(tmp_path, monkeypatch) -> None:
+def test_exception_while_processing_a_response_fails_the_request(tmp_path, monkeypatch) -> None:
     """The failure must not just end the task that reads the response."""
 
     def fail(*_, **__) -> None:

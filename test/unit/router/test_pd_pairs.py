@@ -95,7 +95,7 @@ def test_prefill_is_retried_when_its_worker_fails(dies: bool, tmp_path) -> None:
         await ends(client, with_logprobs)
         assert client.tokens == with_logprobs.tokens == answer(PROMPT, 50) and with_logprobs.prompt_logprobs == PROMPT
         assert requests(first)[0]["bootstrap_room"] != requests(other)[0]["bootstrap_room"]
-        assert requests(servers[2])[0]["rid"] in servers[2].aborted  # it would wait for the lost KV
+        assert requests(servers[2])[0]["rid"] in servers[2].aborted  # the decode worker would wait for the lost KV
 
     slow = {**PREFILL, "per_token": 0.01}
     play(script, tmp_path, how=[slow, slow, DECODE])
@@ -115,7 +115,7 @@ def test_request_waits_for_the_only_prefill_worker(tmp_path) -> None:
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.005}, DECODE, DECODE])
 
 
-def test_request_leaves_a_decode_worker_that_gets_no_kv(tmp_path) -> None:
+def test_request_migrates_from_a_decode_worker_that_gets_no_kv(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         first, alone, other, second = servers
         await world.serving(2)
@@ -132,7 +132,7 @@ def test_request_leaves_a_decode_worker_that_gets_no_kv(tmp_path) -> None:
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.005}, DECODE, DECODE, PREFILL], named=3)
 
 
-def test_only_the_hung_worker_of_a_pair_is_lost(tmp_path) -> None:
+def test_hung_prefill_worker_is_declared_lost_but_its_decode_worker_is_not(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         await world.until(lambda: len(world.actor.groups.channels[2].lifecycle.partners) == 2)
@@ -158,7 +158,7 @@ def test_clients_dp_rank_applies_to_the_decode_worker(tmp_path) -> None:
     play(script, tmp_path, how=PAIR)
 
 
-def test_prefill_is_aborted_when_the_client_disconnects(tmp_path) -> None:
+def test_abort_reaches_both_the_prefill_and_the_decode_worker(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         world.ask("a", PROMPT)
@@ -171,7 +171,7 @@ def test_prefill_is_aborted_when_the_client_disconnects(tmp_path) -> None:
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.02}, DECODE])
 
 
-def test_nothing_serves_without_both_prefill_and_decode(tmp_path) -> None:
+def test_request_is_held_until_both_a_prefill_and_a_decode_worker_serve(tmp_path) -> None:
     async def script(world: PlainWorld, servers: list[StandIn]) -> None:
         prefill, decode = servers
         await world.serving(1)

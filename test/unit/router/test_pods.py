@@ -25,7 +25,7 @@ Script = Callable[[PlainWorld, ClusterStandIn, list[StandIn]], Coroutine[Any, An
 
 
 def play_in_cluster(script: Script, folder: Path) -> None:
-    """Runs ``script``. All servers have one port, and the addresses 127.0.0.1 to 127.0.0.3."""
+    """Runs ``script``. All servers have the same port, at the addresses 127.0.0.1 to 127.0.0.3."""
 
     async def in_world(world: PlainWorld, first: list[StandIn]) -> None:
         servers = [*first, *[await StandIn(first[0].port, host=f"127.0.0.{n}").start() for n in (2, 3)]]
@@ -139,7 +139,7 @@ def test_unreachable_api_server_keeps_the_current_workers(tmp_path, caplog) -> N
     play_in_cluster(script, tmp_path)
 
 
-def test_pods_with_other_labels_are_ignored(tmp_path, monkeypatch) -> None:
+def test_relisting_pods_does_not_remove_the_workers_of_another_selector(tmp_path, monkeypatch) -> None:
     async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         world.servers.register(WorkerAddress(servers[1].url, None, "models/b", "app=other"))
         await world.serving(2)
@@ -154,7 +154,7 @@ def test_pods_with_other_labels_are_ignored(tmp_path, monkeypatch) -> None:
     assert [each.labels for each in pod_watch.pod_watches(args, SimpleNamespace(key=None))] == ["a=1,b=2", "a=2"]
 
 
-def test_addresses() -> None:
+def test_pod_url_and_readiness_are_read_from_the_pod_status() -> None:
     status = {"podIP": "fd00::1", "phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
     pod = {"metadata": {"name": "a", "namespace": "n", "uid": "x"}, "status": status}
     found = msgspec.convert({"metadata": {"resourceVersion": "5"}, "items": [pod]}, PodList)

@@ -32,7 +32,7 @@ def stored(tokens, size, first=1, parent=None, **fields):
 
 
 def tell(published, *events) -> None:
-    """The events after a round trip through the wire format."""
+    """Pass the events to ``published``, after a round trip through the wire format."""
     written = msgspec.msgpack.encode(KVEventBatch(ts=0.0, events=[*events]))
     published.read(msgspec.msgpack.decode(written, type=EventBatch).events)
 
@@ -68,7 +68,7 @@ def test_block_stays_while_any_storage_tier_has_it() -> None:
     assert memory.matched(block_hashes(PROMPT)) == 3
 
 
-def test_unattributable_blocks_are_ignored(monkeypatch) -> None:
+def test_orphaned_salted_and_lora_blocks_are_ignored_and_tracked_blocks_are_bounded(monkeypatch) -> None:
     memory = PrefixIndex()
     published = PublishedPrefixes([memory])
     tell(
@@ -82,7 +82,7 @@ def test_unattributable_blocks_are_ignored(monkeypatch) -> None:
     assert len(published._blocks) == 10 and memory.matched(block_hashes([*PROMPT[:BLOCK], *[19] * BLOCK])) == 2
 
 
-def test_only_publishers_on_the_workers_host_are_followed() -> None:
+def test_router_subscribes_only_to_publishers_on_the_workers_host() -> None:
     url = "http://10.0.0.1:30000"
     assert publishers_of(url, described(5557, dp_size=2)) == ["tcp://10.0.0.1:5557", "tcp://10.0.0.1:5558"]
     assert publishers_of("http://[fd00::1]:1", described(5557, endpoint_host="[::]")) == ["tcp://[fd00::1]:5557"]
@@ -127,7 +127,7 @@ def test_prompt_goes_to_the_worker_that_cached_it_for_another_router(tmp_path) -
             await asked(world, "second")
             assert [len(server.asked) for server in servers] == [1, 1]
             await publish(stored(PROMPT, 32), until=lambda: len(memory.blocks) == 4)
-            publisher._seq_gen = itertools.count(1_000_000)  # as if events between were lost
+            publisher._seq_gen = itertools.count(1_000_000)  # as if the events in between were lost
             await publish(until=lambda: not memory.blocks)
 
         play(script, tmp_path, how=[{}, {"info": {"kv_events": described(port)}}])

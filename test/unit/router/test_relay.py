@@ -40,7 +40,7 @@ from sglang_kevlar.router.resume import transcript
 from sglang_kevlar.router.standalone.flags import HttpArgs
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
-#: no frontend of ours would write them like this
+#: events in a form that our frontend never writes
 EVENTS = [b'data: {"new":   "shape"}\n\n', b"data: \xc3", b"\xa9\n\n", b"data: [DONE]\n\n"]
 MESSAGES = [{"role": "user", "content": "hi"}]
 REQUESTS = {"/v1/completions": {"prompt": "hi"}, "/v1/chat/completions": {"messages": MESSAGES}}
@@ -130,7 +130,7 @@ def test_client_disconnect_reaches_the_worker():
     asyncio.run(main())
 
 
-def test_a_slow_client_holds_its_worker_back_and_loses_nothing():
+def test_slow_client_causes_backpressure_on_its_worker_and_loses_no_event():
     async def main() -> None:
         written, event = 0, b"data: " + b"x" * 65536 + b"\n\n"
 
@@ -261,7 +261,7 @@ def test_poison_request_does_not_crash_every_worker():
                 response = await ours.ask("/v2/orders", {"text": "a"})
                 assert response.status == 502 and "not sent twice" in response.message
                 assert response.headers["x-should-retry"] == "false" and len(a.asked) + len(b.asked) == 1
-            async with router(a, b, max_redirects=0) as ours:  # nothing is to be sent twice
+            async with router(a, b, max_redirects=0) as ours:  # no request may be retried
                 response = await ours.ask("/generate", {"text": "a"})
                 assert response.status == 502 and len(a.asked) + len(b.asked) == 2
 
@@ -291,7 +291,7 @@ def test_truncated_response_does_not_look_complete(monkeypatch):
     asyncio.run(main())
 
 
-def test_a_stream_beyond_its_transcript_bound_continues_but_is_not_resumed(monkeypatch):
+def test_stream_that_exceeds_the_transcript_budget_continues_but_cannot_resume(monkeypatch):
     async def main() -> None:
         monkeypatch.setattr(transcript, "BLOCK_BYTES", 256)
         async with worker(counting(50)) as a, worker(counting()) as b, router(a, b, **IN_ORDER) as ours:
@@ -303,7 +303,7 @@ def test_a_stream_beyond_its_transcript_bound_continues_but_is_not_resumed(monke
     asyncio.run(main())
 
 
-def test_a_resume_waits_for_capacity_within_a_bound(monkeypatch):
+def test_resume_retries_a_full_worker_until_the_busy_timeout(monkeypatch):
     async def main() -> None:
         monkeypatch.setattr(worker_client, "BUSY_RETRY_INTERVAL_S", 0.01)
         for refusals, timeout_s in ((3, 60), (10**9, 0.1)):
@@ -341,7 +341,7 @@ def test_requests_wait_while_no_worker_is_reachable():
     asyncio.run(main())
 
 
-def test_waiting_requests_do_not_connect_until_the_worker_serves():
+def test_held_requests_are_not_sent_until_the_worker_serves():
     async def main() -> None:
         async with worker(respond_json) as server, router(server, hold_timeout=60.0) as ours:
             ours.core.registry.withhold(ours.workers[0], "its pod is not ready")
@@ -363,7 +363,7 @@ def test_requests_on_a_hung_worker_resume_once_the_worker_is_declared_lost():
             await (hang if asked.path == "/encode" else counting(2, hang))(asked, write)
 
         async with worker(bad_script) as bad, worker(good_script) as good, router(bad, good) as ours:
-            await ours.core.drain_group(1, 1000)  # so the first one is asked
+            await ours.core.drain_group(1, 1000)  # so that both requests go to the first worker
             streamed, other = ours.begin("/generate", count_to(5)), ours.begin("/encode", {"text": "a"})
             await streamed.until(lambda response: len(response.events) == 2)
             await eventually(lambda: len(bad.asked) == 2)
@@ -394,7 +394,7 @@ def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
     asyncio.run(main())
 
 
-def test_a_removed_worker_hands_over_exact_streams_and_finishes_the_others():
+def test_removed_worker_migrates_exactly_resumable_streams_and_finishes_the_others():
     async def main() -> None:
         finish = asyncio.Event()
 
@@ -428,7 +428,7 @@ def test_a_removed_worker_hands_over_exact_streams_and_finishes_the_others():
         b'data: {"meta_info": {"finish_reason": {"type": "abort", "status_code": 503, "message": "full"}}}\n\n',
     ],
 )
-def test_a_stream_that_a_full_worker_refuses_goes_to_another_one(event):
+def test_stream_refused_by_a_full_worker_is_retried_on_another_worker(event):
     async def full(asked: Asked, write: Write) -> None:
         await write(CHUNKED + chunk(event) + chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
 
@@ -501,7 +501,7 @@ def test_abort_spares_requests_of_other_routers():
 
 
 @pytest.mark.parametrize("header", ["x-smg-routing-key", "x-session-id"])
-def test_routing_key_selects_its_worker(header):
+def test_requests_with_the_same_routing_key_go_to_the_same_worker(header):
     async def main() -> None:
         async with worker(respond_json) as one, worker(respond_json) as other:
             async with router(one, other, policy="manual") as ours:
@@ -527,7 +527,7 @@ def test_chats_with_one_long_prefix_go_to_one_worker():
     asyncio.run(main())
 
 
-def test_dp_aware_routing_names_a_rank():
+def test_dp_aware_routing_sets_routed_dp_rank_unless_the_client_did():
     async def main() -> None:
         async with worker(respond_json, dp_size=2) as server, router(server, dp_aware=True) as ours:
             for body in ({"text": "a"}, {"text": "a", "routed_dp_rank": 7}):
@@ -561,11 +561,11 @@ def test_concurrency_limit_and_timeout_apply():
         {"messages": [{"content": [{"image_url": {"url": "x" * 100_000}}]}]},
     ],
 )
-def test_any_json_has_a_small_prompt_estimate(request_):
+def test_unusual_request_bodies_get_a_small_prompt_estimate(request_):
     assert 0 < prompt_estimate.estimate(request_).tokens < 10
 
 
-def test_an_endless_event_is_an_error(monkeypatch):
+def test_event_beyond_the_size_limit_is_an_error(monkeypatch):
     monkeypatch.setattr(worker_events, "MAX_RESPONSE_BYTES", 10)
     taken = []
     events = worker_events.WholeEvents(b"\n\n", taken.append)
@@ -631,7 +631,7 @@ def test_worker_specific_refusal_is_retried_on_another_worker(status, path, meth
 
 
 @pytest.mark.parametrize("path", ["/checkpoint/prepare", "/plugin_weight_update", "/unified-cache/external-linker"])
-def test_admin_routes_of_later_releases_reach_no_arbitrary_worker(path):
+def test_admin_routes_of_later_releases_are_refused_instead_of_relayed(path):
     async def main() -> None:
         async with worker(respond_json) as server, router(server) as ours:
             assert (await ours.ask(path, {})).status == 400 and not server.asked
@@ -649,7 +649,7 @@ def test_admin_routes_of_later_releases_reach_no_arbitrary_worker(path):
         ("/v1/completions", {"ebnf": 'root ::= "a"'}, 400),
     ],
 )
-def test_no_worker_gets_a_minimum_length_beside_a_grammar(path, grammar, status):
+def test_min_tokens_with_a_grammar_is_dropped_or_refused(path, grammar, status):
     async def main() -> None:
         async with worker(respond_json) as server, router(server) as ours:
             body = REQUESTS[path] | grammar

@@ -35,7 +35,7 @@ async def hang(*_: object) -> None:
     await asyncio.sleep(1000)
 
 
-def test_a_client_that_does_not_read_keeps_no_other_stream_from_resuming(monkeypatch):
+def test_slow_client_does_not_block_the_resume_of_other_streams(monkeypatch):
     monkeypatch.setattr(prefill_throttle, "MAX_PREFILL_TOKENS", 1)
     monkeypatch.setattr(client_response, "MAX_BACKLOG_BYTES", 200)
     has_crashed = False
@@ -67,7 +67,7 @@ def test_a_client_that_does_not_read_keeps_no_other_stream_from_resuming(monkeyp
 
 
 @pytest.mark.parametrize("is_incremental", [True, False])
-def test_a_drain_lets_a_stream_finish_whose_transcript_is_lost(monkeypatch, is_incremental):
+def test_drain_does_not_migrate_a_stream_whose_transcript_is_lost(monkeypatch, is_incremental):
     monkeypatch.setattr(transcript, "BLOCK_BYTES", 256)
     info = {"incremental_streaming_output": is_incremental}
 
@@ -123,7 +123,7 @@ def test_a_stored_response_is_found_among_many_workers():
     asyncio.run(main())
 
 
-def test_a_body_is_in_memory_once_while_its_request_runs():
+def test_request_body_is_not_duplicated_in_memory():
     async def main() -> None:
         receive = again(bytes(1 << 20), hang)
         tracemalloc.start()
@@ -145,7 +145,7 @@ FIELDS = """
 
 
 @pytest.mark.parametrize("path", ["/generate", "/v1/completions", "/v1/chat/completions", "/v1/responses", "/api/chat"])
-def test_a_field_of_any_type_raises_nothing_before_a_worker_has_seen_it(path):
+def test_field_of_a_wrong_type_raises_no_exception_in_the_router(path):
     facts, settings = facts_of(INFO), ResumeSettings(transcript.TranscriptBudget(1), exact_only=True)
     for value in WRONG_VALUES:
         changes = [{name: value} for name in FIELDS.split()]
@@ -160,7 +160,7 @@ def test_a_field_of_any_type_raises_nothing_before_a_worker_has_seen_it(path):
 
 
 @pytest.mark.parametrize("stream", ["false", "0", "Off"])
-def test_a_completion_that_declines_a_stream_with_a_string_reaches_the_worker_unchanged(stream):
+def test_completion_with_stream_false_as_a_string_reaches_the_worker_unchanged(stream):
     async def main() -> None:
         async with worker(respond_json) as server, router(server) as ours:
             request = {"prompt": "a", "stream": stream}
@@ -170,7 +170,7 @@ def test_a_completion_that_declines_a_stream_with_a_string_reaches_the_worker_un
     asyncio.run(main())
 
 
-def test_a_body_whose_client_has_left_halfway_is_not_taken_for_a_whole_one():
+def test_body_truncated_by_a_client_disconnect_is_refused():
     messages = [{"type": "http.request", "body": b"half", "more_body": True}, {"type": "http.disconnect"}]
 
     async def receive() -> dict:

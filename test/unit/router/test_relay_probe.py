@@ -26,7 +26,7 @@ def probe_may_end(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return may_end
 
 
-def test_the_abort_of_all_requests_of_a_joining_worker_spares_the_probe(probe_may_end: asyncio.Event) -> None:
+def test_probe_survives_the_abort_all_of_a_joining_worker(probe_may_end: asyncio.Event) -> None:
     async def main() -> None:
         async with worker(respond_json) as server, router(server) as ours:
             probe_may_end.set()
@@ -36,7 +36,7 @@ def test_the_abort_of_all_requests_of_a_joining_worker_spares_the_probe(probe_ma
 
 
 @pytest.mark.parametrize("probe_ends", [True, False])
-def test_a_resume_waits_for_a_running_probe_but_not_forever(
+def test_resume_waits_for_a_running_probe_until_a_timeout(
     probe_may_end: asyncio.Event, probe_ends: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(attempt, "PROBE_WAIT_S", 1000 if probe_ends else 0.01)

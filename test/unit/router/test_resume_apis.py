@@ -22,7 +22,7 @@ MESSAGES, RESPONSES, OLLAMA = "/v1/messages", "/v1/responses", "/api/generate"
 
 
 class ScriptedWorker:
-    """Stands for the client too."""
+    """A scripted worker that also acts as the client."""
 
     def __init__(self, events: Sequence[bytes] = (), **info: Any) -> None:
         self.facts = facts_of({"model_path": "model", **info})
@@ -174,7 +174,7 @@ def test_a_message_that_lacks_only_its_last_event_is_not_generated_again() -> No
 
 
 @pytest.mark.parametrize(("path", "start_events"), [(MESSAGES, 1), (RESPONSES, 2), (OLLAMA, 0)])
-def test_start_events_are_no_tokens_and_only_the_last_event_completes(path: str, start_events: int) -> None:
+def test_start_events_are_not_tokens_and_only_the_last_event_ends_a_stream(path: str, start_events: int) -> None:
     text = '\nevent: error\n\nevent: message_stop\n{"error" "done":true'
     events, stream = SCRIPTS[path]("a", 100, text), opened(path)
     for count, event in enumerate(events, 1):
@@ -187,7 +187,7 @@ def test_start_events_are_no_tokens_and_only_the_last_event_completes(path: str,
     ("cut", "has_store", "changes"),
     [(2, True, {"request_id": "resp_a"}), (3, True, {"store": False, "background": False}), (3, False, {})],
 )
-def test_a_response_is_stored_only_if_the_stored_one_is_what_the_client_has(
+def test_replayed_response_is_stored_only_if_it_matches_what_the_client_received(
     cut: int, has_store: bool, changes: dict[str, Any]
 ) -> None:
     worker = ScriptedWorker(response_events("b", 2), enable_response_store=has_store)

@@ -48,7 +48,7 @@ END = event({}, "stop") + sse.DONE
 
 
 class ScriptedWorker:
-    """Sends ``responses`` in turn. ``opening`` ends the generation prompt; ``render`` changes a continued message."""
+    """Sends ``responses`` in order. ``opening`` ends the generation prompt; ``render`` changes a continued message."""
 
     def __init__(self, *responses: bytes, opening: str = "", render: Callable[[str], str] = str) -> None:
         self.facts = facts()
@@ -136,7 +136,7 @@ def test_only_a_sampled_request_with_tools_or_a_grammar_gets_a_seed(fields: Json
     assert opened(CHAT | fields, facts(obeys_seeds=False)).first_body == body
 
 
-def test_every_sampled_request_gets_a_seed_of_its_own_if_only_exact_resumes_are_allowed() -> None:
+def test_every_sampled_request_gets_its_own_seed_if_only_exact_resumes_are_allowed() -> None:
     assert len({json.loads(opened(CHAT, exact_only=True).first_body)["seed"] for _ in range(2)}) == 2
 
 
@@ -157,7 +157,7 @@ def test_a_chat_is_reliable_if_no_part_must_be_replayed(fields: Json, options: J
     assert routes.is_reliable(CHAT_PATH, CHAT | fields, facts(), settings(**options)) == is_reliable
 
 
-def test_invocations_is_a_chat_only_with_messages() -> None:
+def test_invocations_request_is_a_chat_only_if_it_has_messages() -> None:
     streams = [routes.open_stream("/invocations", b"{}", body, facts(), settings()) for body in (CHAT, {"prompt": "Q"})]
     assert [isinstance(stream, ChatStream) for stream in streams] == [True, False]
 
@@ -174,7 +174,7 @@ def test_tool_calls_are_held_until_the_response_ends() -> None:
     assert (stream.is_complete, stream.settings.budget.used_bytes) == (True, 0)
 
 
-def test_a_tool_call_beyond_the_bound_is_streamed() -> None:
+def test_tool_call_larger_than_the_hold_limit_is_streamed() -> None:
     stream, large = opened(CHAT | TOOLS, holds_tool_calls=True), call("x" * chat_hold.MAX_HELD_BYTES)
     assert [stream.forward(one) for one in (call("", "f"), large, call("y"))] == [b"", call("", "f") + large, call("y")]
 
@@ -215,7 +215,7 @@ def test_text_that_a_parser_held_back_is_tokenized_with_the_piece_before_it() ->
     assert marked_texts(pieces, THINK, is_open=True) == ["a", " <b", "c"]
 
 
-def test_a_tokenizer_that_prepends_a_space_gets_the_text_as_a_whole() -> None:
+def test_text_is_tokenized_in_one_piece_if_the_tokenizer_prepends_a_space() -> None:
     class SentencePieceWorker(ScriptedWorker):
         def encode(self, text: str) -> list[int]:
             return super().encode(" " + text)
@@ -325,7 +325,10 @@ def test_a_finished_chat_without_usage_needs_no_worker() -> None:
 
 
 class ReasoningWorker(ScriptedWorker):
-    """A model with markers that only its template tells. ``knows_continuation``: whether its parser does."""
+    """A model whose reasoning markers appear only in its chat template.
+
+    ``knows_continuation``: whether its reasoning parser takes a continued message into account.
+    """
 
     def __init__(self, knows_continuation: bool) -> None:
         super().__init__()
@@ -364,6 +367,6 @@ def test_the_probe_refuses_a_parser_that_ignores_a_continued_message() -> None:
     assert probed(ReasoningWorker(knows_continuation=False)) is None
 
 
-def test_the_probe_survives_a_worker_that_responds_with_nonsense(caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_probe_response_falls_back_to_replay(caplog: pytest.LogCaptureFixture) -> None:
     assert probed(ScriptedWorker()) is None
     assert "resume only by replay" in caplog.text

@@ -123,7 +123,7 @@ def generate(params=None, **fields):
     ],
     ids=["characters", "length-inside-a-character", "stop-after-a-bridge", "stop-across-a-penalty-refresh"],
 )
-def test_every_cut_gives_the_failure_free_text_tokens_and_finish_reason(response, params):
+def test_failover_at_any_event_gives_the_failure_free_text_tokens_and_finish_reason(response, params):
     worker, request = ScriptedWorker(response), generate(params)
     events = worker.events(GENERATE, request)
     for cut in range(1, len(events)):
@@ -133,7 +133,7 @@ def test_every_cut_gives_the_failure_free_text_tokens_and_finish_reason(response
 
 
 @pytest.mark.parametrize("is_incremental", [False, True])
-def test_the_client_keeps_the_first_workers_format(is_incremental):
+def test_resumed_stream_keeps_the_event_format_of_the_first_worker(is_incremental):
     first = ScriptedWorker("abcdé", incremental_streaming_output=is_incremental)
     second = ScriptedWorker("abcdé", incremental_streaming_output=not is_incremental)
     assert resumed(first, GENERATE, generate(), 2, second).received == b"".join(first.events(GENERATE, generate()))
@@ -153,7 +153,7 @@ def test_a_cumulative_stream_keeps_only_the_newest_event_of_each_choice():
     assert stream.settings.budget.used_bytes == 0
 
 
-def test_a_cumulative_event_beyond_the_bound_is_forwarded_and_cannot_resume():
+def test_cumulative_event_beyond_the_transcript_budget_is_forwarded_but_cannot_resume():
     worker, event = ScriptedWorker(""), sse.encode({"text": "x" * (1 << 20)})
     stream = opened(worker, GENERATE, generate())
     assert stream.forward(event) == event
@@ -162,7 +162,7 @@ def test_a_cumulative_event_beyond_the_bound_is_forwarded_and_cannot_resume():
         asyncio.run(stream.resume(worker, Client()))
 
 
-def test_an_eos_that_was_sent_ahead_of_its_event_ends_the_choice():
+def test_eos_delivered_before_its_finish_reason_ends_the_choice():
     worker = ScriptedWorker("ab")
     worker.tokens += b"after the end"
     meta = {"id": "g", "finish_reason": None, "prompt_tokens": 2, "completion_tokens": 2}
@@ -207,7 +207,7 @@ def test_completions_without_ids_are_replayed_and_compared():
             resumed(worker, COMPLETIONS, request, delivered, ScriptedWorker(other))
 
 
-def test_an_unknown_field_is_replayed_or_marked():
+def test_request_with_an_unknown_field_is_replayed_or_marked_approximate():
     worker = ScriptedWorker("abc")
     assert not resumed(worker, GENERATE, generate({"temperature": 0}, new_field=1), 2).approximate
     assert worker.bodies[-1]["text"] == PROMPT
@@ -216,7 +216,7 @@ def test_an_unknown_field_is_replayed_or_marked():
     assert client.events[-1]["meta_info"]["kevlar"] == {"approximate": client.approximate[0]}
 
 
-def test_what_was_lost_with_the_worker_is_an_error():
+def test_stream_with_hidden_states_or_unknown_per_token_data_cannot_resume():
     worker = ScriptedWorker("abc")
     with pytest.raises(CannotResumeError, match="return_hidden_states"):
         resumed(worker, GENERATE, generate(return_hidden_states=True), 1)
@@ -226,7 +226,7 @@ def test_what_was_lost_with_the_worker_is_an_error():
 
 
 @pytest.mark.parametrize(("events", "error"), [([ERROR, sse.DONE], CannotResumeError), ([sse.DONE], OSError)])
-def test_a_next_worker_that_does_not_finish_the_choice_is_no_success(events, error):
+def test_resume_fails_if_the_new_worker_does_not_finish_the_choice(events, error):
     second = ScriptedWorker("abc")
     second.events = lambda path, body: events
     with pytest.raises(error):
@@ -277,7 +277,7 @@ def test_an_added_seed_does_not_make_equal_prompts_give_equal_responses():
 
 @pytest.mark.parametrize("path", [GENERATE, COMPLETIONS])
 @pytest.mark.parametrize("value", [None, True, -1, 1.5, "x", [], [None], [[]], [{}, 1], {}, {"type": []}], ids=repr)
-def test_a_value_of_any_type_raises_nothing_before_a_failure(path, value):
+def test_field_of_a_wrong_type_raises_no_exception_on_the_first_attempt(path, value):
     worker = ScriptedWorker("")
     names = ("text", "input_ids", "prompt", "sampling_params", "n", "seed", "temperature", "repetition_penalty")
     for name in (*names, "response_format", "return_token_ids", "return_hidden_states", "beam_width", "stop"):

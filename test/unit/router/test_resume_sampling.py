@@ -29,7 +29,7 @@ def test_a_seed_is_added_only_where_it_makes_a_request_repeatable(params, facts,
 
 
 @pytest.mark.parametrize(("facts", "bias"), [(NEW, {"5": -0.5, "6": -1.0}), (OLD, {"5": 0.0, "6": -1.0, "9": -0.5})])
-def test_a_frequency_penalty_becomes_a_bias_as_the_release_counts_tokens(facts, bias):
+def test_frequency_penalty_becomes_a_logit_bias_with_the_token_counts_of_the_release(facts, bias):
     given = {"frequency_penalty": 0.5, "logit_bias": {"5": 0.5}}
     params = dict(given)
     assert sampling.carry_penalties(params, [8, 9], [6, 5, 6, 5], facts) is None
@@ -37,18 +37,18 @@ def test_a_frequency_penalty_becomes_a_bias_as_the_release_counts_tokens(facts, 
     assert given["logit_bias"] == {"5": 0.5}
 
 
-def test_token_limits_shrink_and_stay_positive():
+def test_token_limits_are_reduced_but_never_below_zero():
     params = {"max_tokens": 10, "min_tokens": 3, "max_completion_tokens": None}
     sampling.reduce_token_limits(params, 4)
     assert params == {"max_tokens": 6, "min_tokens": 0, "max_completion_tokens": None}
 
 
 @pytest.mark.parametrize(("text", "length"), [("", 0), ("xa", 1), ("aaa", 2), ("aab", 0), ("x<en", 3)])
-def test_the_beginning_of_a_stop_string_is_found(text, length):
+def test_partial_stop_string_at_the_end_of_the_text_is_found(text, length):
     assert sampling.Stops({"stop": ["aab", "<end>", ""]}).partial_length(text) == length
 
 
-def test_only_a_match_that_ends_in_new_text_stops():
+def test_stop_match_counts_only_if_it_ends_in_new_text():
     stops = sampling.Stops({"stop": "ab", "stop_regex": r"\d{3}"})
     assert [stops.match("xaby", checked) for checked in (0, 2, 3)] == ["ab", "ab", None]
     assert [stops.match("x123y", checked) for checked in (3, 4)] == [r"\d{3}", None]
@@ -67,6 +67,6 @@ def test_only_a_match_that_ends_in_new_text_stops():
         ("0.5.23", False, True, True),
     ],
 )
-def test_a_resumed_stream_has_usage_by_the_rule_of_its_release(version, by_default, include_usage, has_usage):
+def test_resumed_stream_includes_usage_as_its_release_does(version, by_default, include_usage, has_usage):
     facts = facts_of({"model_path": "m", "version": version, "stream_response_default_include_usage": by_default})
     assert usage.wants_usage({"stream_options": {"include_usage": include_usage}}, facts) == has_usage

@@ -15,7 +15,7 @@ from sglang_kevlar.router.external.wire_ids import HOLD_S, WireIds
 from sglang_kevlar.router.external.worker_meta import WorkerMeta
 
 
-def test_defaults_are_sent_where_the_worker_prefers_other_values(tmp_path) -> None:
+def test_defaults_are_sent_explicitly_to_override_preferred_sampling_params(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(1)
         await world.ask("r", [1], 3, temperature=1.0).ended.wait()
@@ -83,7 +83,7 @@ def test_weight_versions_begin_at_token_0_after_failovers() -> None:
     assert output("2", 9, 12, {"type": "stop"}) == [("1", 0, 9), ("2", 9, 12)]
 
 
-def test_a_request_leaves_a_full_worker_for_one_with_capacity(tmp_path) -> None:
+def test_request_refused_by_a_full_worker_goes_to_a_worker_with_capacity(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         prompt = [7] * (2 * BLOCK)
@@ -113,7 +113,7 @@ def test_a_request_tries_each_full_worker_once_and_then_waits(tmp_path) -> None:
     play(script, tmp_path, 3)
 
 
-def test_a_proxys_502_is_not_the_clients(tmp_path) -> None:
+def test_502_from_a_proxy_is_retried_on_another_worker(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         servers[0].proxy_status = 502
@@ -125,7 +125,7 @@ def test_a_proxys_502_is_not_the_clients(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("hold_timeout", [600.0, 1.0])
-def test_a_paused_worker_is_not_taken_for_hung_until_the_hold_timeout(tmp_path, monkeypatch, hold_timeout) -> None:
+def test_paused_worker_is_not_declared_hung_until_the_hold_timeout(tmp_path, monkeypatch, hold_timeout) -> None:
     monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.5)
     monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.5)
 
@@ -147,7 +147,7 @@ def test_a_paused_worker_is_not_taken_for_hung_until_the_hold_timeout(tmp_path, 
     play(script, tmp_path, 1, hang_timeout=1.0, hang_per_ktoken=0.0, hold_timeout=hold_timeout)
 
 
-def test_prompts_that_share_a_fifth_use_both_workers(tmp_path) -> None:
+def test_prompts_with_a_short_shared_prefix_are_balanced_across_workers(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         await world.serving(2)
         clients = [world.ask(f"r{i}", [7] * BLOCK + [i] * (4 * BLOCK), 200) for i in range(14)]

@@ -1,8 +1,8 @@
-"""Public commands of sglang-router, read by our module.
+"""Our router parses published command lines of sglang-router.
 
-``test/router_commands.json`` has their arguments with their source. Variables of manifests have a value there. ``read``
-and ``defaults`` are what `RouterArgs.from_cli_args` of sglang-router 0.3.2 made of them, in the fields that differ from
-its defaults; null: it refuses them, because they are for a later build.
+``test/router_commands.json`` has the arguments and the source of each command, with values filled in for the variables
+of manifests. ``defaults`` and ``read`` come from `RouterArgs.from_cli_args` of sglang-router 0.3.2. ``read`` has the
+fields that differ from the defaults, or is null if 0.3.2 refuses the command because it is for a later build.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def _signals_stay(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def plain(value: Any) -> Any:
-    """As JSON has it."""
+    """The value after a round trip through JSON."""
     return json.loads(json.dumps(value))
 
 
@@ -54,7 +54,7 @@ def test_fields_and_defaults_are_those_of_sglang_router() -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=range(len(COMMANDS)))
-def test_public_commands_are_read_as_sglang_router_does(
+def test_public_commands_are_parsed_as_in_sglang_router(
     command: dict[str, Any], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     theirs, others = split(shlex.split(command["args"]))
@@ -67,7 +67,7 @@ def test_public_commands_are_read_as_sglang_router_does(
     if translation.problem:
         assert translation.problem.partition(": ")[2] in flag_reference.PAGE.read_text(), "the docs have the reason"
         return
-    monkeypatch.setattr(os, "access", lambda *_: True)  # none of their files is here
+    monkeypatch.setattr(os, "access", lambda *_: True)  # the files that the commands name are not on this host
     try:
         kevlar, _ = cli.split_args([*ALWAYS, *translation.argv])
     except SystemExit:
@@ -77,7 +77,7 @@ def test_public_commands_are_read_as_sglang_router_does(
         assert list(kevlar.worker_urls) == [*given.get("worker_urls", []), *pairs]
 
 
-def test_there_are_enough_commands() -> None:
+def test_at_least_40_distinct_commands_are_recorded_with_their_source() -> None:
     assert len({command["args"] for command in COMMANDS}) >= 40 and all(c["source"] for c in COMMANDS)
 
 
@@ -160,14 +160,14 @@ def test_an_unsupported_feature_is_refused(args: str, reason: str) -> None:
         ("--worker-urls http://a --client-cert-path /dev/null", "together with --client-key-path"),
     ],
 )
-def test_wrong_commands_say_what_is_wrong(args: str, says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_exits_with_the_reason(args: str, says: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         launch_router.run(["--check", *args.split()])
     written = capsys.readouterr().err
     assert ended.value.code == 2 and says in written and "secret" not in written
 
 
-def test_only_a_router_waits_for_servers(capsys: pytest.CaptureFixture[str]) -> None:
+def test_launch_server_refuses_zero_worker_groups_without_workers(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         launch_server.run(["--model-path", "m", "--worker-groups", "0"])
     assert "nothing would serve" in capsys.readouterr().err
@@ -184,7 +184,7 @@ def test_check_reports_how_each_flag_is_handled(capsys: pytest.CaptureFixture[st
 
 
 def test_training_frameworks_configure_a_router() -> None:
-    """As slime and miles do: with the flags in their own parser, and a process that is spawned."""
+    """slime and miles add the router's flags to their own parser, and pass the result to a spawned process."""
     parser = argparse.ArgumentParser()
     RouterArgs.add_cli_args(parser, use_router_prefix=True, exclude_host_port=True)
     args = RouterArgs.from_cli_args(parser.parse_args(["--router-queue-size", "3"]), use_router_prefix=True)

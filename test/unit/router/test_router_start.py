@@ -1,4 +1,4 @@
-"""What a router learns of the servers behind it before it starts."""
+"""At startup, a router probes its workers and adopts their settings."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def nonsense(_: Asked, write: Write) -> None:
         (nonsense, UnusableWorkerError, "does not speak HTTP"),
     ],
 )
-def test_what_is_wrong_with_a_server_is_said(answer: Any, problem: type[Exception], said: str) -> None:
+def test_failed_worker_probe_reports_the_cause(answer: Any, problem: type[Exception], said: str) -> None:
     async def main() -> None:
         async with plain_http(answer) as server:
             with pytest.raises(problem, match=said):
@@ -80,7 +80,7 @@ def test_what_is_wrong_with_a_server_is_said(answer: Any, problem: type[Exceptio
     asyncio.run(main())
 
 
-def test_older_servers_answer_under_the_older_name_and_get_their_key() -> None:
+def test_probe_falls_back_to_get_server_info_and_sends_the_api_key() -> None:
     async def main() -> None:
         async with plain_http(answering(json.dumps(INFO).encode(), path="/get_server_info")) as server:
             assert await ask(server.url, "k") == INFO
@@ -90,7 +90,7 @@ def test_older_servers_answer_under_the_older_name_and_get_their_key() -> None:
 
 
 def test_a_router_in_token_mode_takes_no_settings_from_a_worker_of_another_model_id(monkeypatch) -> None:
-    monkeypatch.setattr(probe, "write_log", lambda: None)  # it would change the log of this process
+    monkeypatch.setattr(probe, "write_log", lambda: None)  # write_log would change the logging of this process
 
     async def main() -> None:
         async with plain_http(answering(json.dumps(INFO).encode())) as server:
@@ -103,7 +103,7 @@ def test_a_router_in_token_mode_takes_no_settings_from_a_worker_of_another_model
     asyncio.run(main())
 
 
-def test_a_server_without_tls_is_recognized() -> None:
+def test_https_url_of_a_worker_without_tls_suggests_http() -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(100)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -118,7 +118,7 @@ def test_a_server_without_tls_is_recognized() -> None:
     asyncio.run(main())
 
 
-def test_a_server_with_tls_is_recognized(tmp_path: Path) -> None:
+def test_probe_of_a_tls_worker_suggests_https_or_ca_cert_paths(tmp_path: Path) -> None:
     async def main() -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(*certificate(tmp_path))
@@ -142,12 +142,12 @@ def certificate(directory: Path) -> tuple[str, str]:
     return paths
 
 
-def test_nobody_there_may_come_later() -> None:
+def test_refused_connection_counts_as_not_ready() -> None:
     with pytest.raises(NotReadyError, match="refused"):
         asyncio.run(ask(dead_url()))
 
 
-def test_it_waits_for_the_first_server_and_says_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_probe_waits_for_the_first_worker_and_logs_the_wait(caplog: pytest.LogCaptureFixture) -> None:
     tries = {"a": 0, "b": 0}
 
     async def later(http: WorkerHttp) -> ServerInfo:
@@ -163,7 +163,7 @@ def test_it_waits_for_the_first_server_and_says_so(caplog: pytest.LogCaptureFixt
     )
 
 
-def test_it_does_not_wait_where_that_is_no_use() -> None:
+def test_probe_fails_without_waiting_if_all_workers_are_unusable() -> None:
     async def never(_: WorkerHttp) -> ServerInfo:
         raise UnusableWorkerError("is something else")
 
@@ -174,7 +174,7 @@ def test_it_does_not_wait_where_that_is_no_use() -> None:
 # ---- flags
 
 
-def test_help_comes_without_sglang(capsys: pytest.CaptureFixture[str]) -> None:
+def test_router_help_lists_worker_urls(capsys: pytest.CaptureFixture[str]) -> None:
     assert sglang_kevlar_command(["router", "--help"]) == 0
     assert "--worker-urls URL" in capsys.readouterr().out
 
@@ -190,20 +190,20 @@ def chosen(info: ServerInfo, *argv: str) -> Any:
     return choose(info, argv, ServerArgs)
 
 
-def test_the_frontend_reads_and_answers_as_the_server_does() -> None:
+def test_frontend_adopts_the_parsing_and_output_settings_of_the_worker() -> None:
     info = {**INFO, "reasoning_parser": "qwen3", "context_length": 4096, "incremental_streaming_output": True}
     info |= {"tp_size": 8, "trust_remote_code": True, "quantization": "fp8", "api_key": "secret"}
     found = chosen(info, "--port", "1", "--served-model-name", "mine")
     assert not any((found.unread.all, found.unread.chat, found.unread.tools))
     overrides = next(flag for flag in found.argv if flag.startswith("--json-model-override-args="))
-    assert json.loads(overrides.partition("=")[2]) == {"quantization_config": None}  # it computes nothing
+    assert json.loads(overrides.partition("=")[2]) == {"quantization_config": None}  # the router runs no model
     assert {*found.argv} - {overrides} == {
         *("--model-path=org/model", "--context-length=4096", "--incremental-streaming-output"),
         *("--reasoning-parser=qwen3", "--port", "1", "--served-model-name", "mine"),
     }
 
 
-def test_a_folder_that_is_elsewhere_needs_a_copy(tmp_path: Path) -> None:
+def test_model_directory_on_another_host_requires_a_local_tokenizer_path(tmp_path: Path) -> None:
     info = {**INFO, "model_path": "/far/model", "tokenizer_path": "/far/model"}
     assert "--tokenizer-path" in chosen(info).unread.all
     found = chosen(info, "--tokenizer-path", str(tmp_path))
@@ -212,7 +212,7 @@ def test_a_folder_that_is_elsewhere_needs_a_copy(tmp_path: Path) -> None:
     assert chosen(here).argv[0] == f"--model-path={tmp_path}"
 
 
-def test_what_sglang_does_not_know_here_is_named() -> None:
+def test_chat_template_and_parsers_unknown_to_the_local_sglang_are_reported() -> None:
     info = {**INFO, "chat_template": "/far/new.jinja", "tool_call_parser": "brand-new"}
     unread = chosen(info).unread
     assert "--chat-template" in unread.chat and "brand-new" in unread.tools and not unread.all
@@ -221,12 +221,12 @@ def test_what_sglang_does_not_know_here_is_named() -> None:
     assert not mine.chat and not mine.tools
 
 
-def test_servers_without_a_tokenizer_answer_alone() -> None:
+def test_all_requests_are_relayed_to_a_worker_with_skip_tokenizer_init() -> None:
     found = chosen({**INFO, "skip_tokenizer_init": True})
     assert "--skip-tokenizer-init" in found.unread.all and "--skip-tokenizer-init" not in found.argv
 
 
-def test_servers_that_differ() -> None:
+def test_workers_with_different_parsers_warn_and_with_different_models_fail() -> None:
     from sglang_kevlar.router.startup.worker_flags import differences
 
     other = {**INFO, "model_path": "/models/model", "tool_call_parser": "qwen"}
@@ -242,7 +242,7 @@ PREPARE = PROGRAMS / "run_prepare.py"
 
 
 def prepared(directory: Path, answer: Any, *flags: str) -> tuple[int | None, str, LaunchPlan | None]:
-    """Status, log and plan of a router in front of a server that gives this answer."""
+    """The exit status, log and plan of a router whose worker responds with ``answer``."""
 
     async def main() -> tuple[int | None, str]:
         async with plain_http(answer) as server:
@@ -257,7 +257,7 @@ def prepared(directory: Path, answer: Any, *flags: str) -> tuple[int | None, str
     return status, log, msgspec.json.decode(plan.read_bytes(), type=LaunchPlan) if plan.exists() else None
 
 
-def test_a_router_reads_the_model_of_its_servers(models: Path, tmp_path: Path) -> None:
+def test_router_reads_the_model_files_of_its_workers(models: Path, tmp_path: Path) -> None:
     path = str(models / "llama-f32")
     info = {**INFO, "model_path": path, "tokenizer_path": path}
     status, log, plan = prepared(tmp_path, answering(json.dumps(info).encode()))
@@ -266,7 +266,7 @@ def test_a_router_reads_the_model_of_its_servers(models: Path, tmp_path: Path) -
     assert plan.init_info == {"status": "ready", "max_req_input_len": 100, "max_req_len": 106}
 
 
-def test_a_router_serves_although_it_cannot_read_the_model(tmp_path: Path) -> None:
+def test_router_relays_all_requests_if_it_cannot_read_the_model(tmp_path: Path) -> None:
     model = tmp_path / "model"
     model.mkdir()
     (model / "config.json").write_text('{"model_type": "brand_new", "architectures": ["BrandNew"]}')
@@ -276,6 +276,6 @@ def test_a_router_serves_although_it_cannot_read_the_model(tmp_path: Path) -> No
     assert "brand_new" in plan.unread.all and "All requests are relayed to a worker unchanged" in log
 
 
-def test_a_router_ends_where_waiting_is_no_use(tmp_path: Path) -> None:
+def test_router_exits_with_a_config_error_if_its_worker_is_not_sglang(tmp_path: Path) -> None:
     status, log, _ = prepared(tmp_path, answering(b"<html>"))
     assert status == EXIT_CONFIG and "not an SGLang server" in log

@@ -57,7 +57,7 @@ def certificate(folder: Path, name: str, *options: str) -> tuple[str, str]:
 
 
 class PausedStream:
-    """A worker's script for `count_to(2)` that sends the last token when it is told to."""
+    """A worker's script for `count_to(2)` that sends the last token once ``resume`` is set."""
 
     def __init__(self) -> None:
         self.paused, self.resume = asyncio.Event(), asyncio.Event()
@@ -173,7 +173,7 @@ async def test_tls_on_both_sides_behind_a_root_path(tmp_path: Path) -> None:
                     assert (await http.get(path)).status_code == 200, path
 
 
-def test_a_port_in_use_stops_the_start_with_one_line() -> None:
+def test_port_in_use_fails_startup_with_a_one_line_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         command = [*ROUTER, "--port", str(taken.getsockname()[1])]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120)
@@ -192,7 +192,7 @@ def test_a_port_in_use_stops_the_start_with_one_line() -> None:
         ("--ssl-certfile one.crt --ssl-keyfile one.key --ssl-ca-certs none", "--ssl-ca-certs none cannot be used"),
     ],
 )
-def test_unusable_ports_and_certificates_are_named(given: str, message: str, tmp_path: Path, monkeypatch) -> None:
+def test_error_names_the_unusable_port_or_certificate(given: str, message: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name, *options in (("one",), ("other",), ("locked", "-passout", "pass:secret")):
         certificate(tmp_path, name, *options)
@@ -255,7 +255,7 @@ async def test_session_aware_keeps_each_session_on_its_worker() -> None:
 
 
 @on_event_loop
-async def test_an_idempotency_key_is_declined_visibly_and_no_token_is_repeated(tmp_path: Path) -> None:
+async def test_idempotency_key_is_reported_as_unsupported_and_no_token_is_repeated(tmp_path: Path) -> None:
     stream = PausedStream()
     async with worker(stream.script) as one, router_process([*ROUTER, "--worker-urls", one.url], tmp_path) as router:
         async with client(router.url, transport=AsyncResumingTransport(httpx.AsyncHTTPTransport())) as http:
@@ -274,7 +274,7 @@ async def test_an_idempotency_key_is_declined_visibly_and_no_token_is_repeated(t
 
 @pytest.fixture
 def check(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(signals, "exit_on_signal", lambda: None)  # it would change how this process ends
+    monkeypatch.setattr(signals, "exit_on_signal", lambda: None)  # the handler would change how this process exits
     return lambda line: launch_router.run(["--check", "--router-mode", "relay", *shlex.split(line)])
 
 
@@ -296,7 +296,7 @@ def check(monkeypatch: pytest.MonkeyPatch):
         ("--admin-port 1 --prometheus-port 1", "must differ from --admin-port"),
     ],
 )
-def test_a_wrong_flag_is_named(given: str, message: str, check, capsys, tmp_path: Path, monkeypatch) -> None:
+def test_error_names_the_invalid_flag(given: str, message: str, check, capsys, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("listen.yaml").write_text("listen: 127.0.0.1:1")
     Path("retries.yaml").write_text("retry-max-retries: 2")
@@ -306,7 +306,7 @@ def test_a_wrong_flag_is_named(given: str, message: str, check, capsys, tmp_path
     assert ended.value.code == 2 and message in written and "secret" not in written
 
 
-def test_flags_without_effect_are_accepted_and_named(check, capsys: pytest.CaptureFixture[str]) -> None:
+def test_flags_without_effect_are_accepted_and_reported(check, capsys: pytest.CaptureFixture[str]) -> None:
     assert check("--enable-trace --reasoning-parser qwen3 --keep-kv on --lease 2") == 0
     assert capsys.readouterr().out.endswith("relay mode: --enable-trace, --keep-kv, --reasoning-parser\n")
     assert given_flags.ours().issuperset(flags.EFFECTIVE_FLAGS)

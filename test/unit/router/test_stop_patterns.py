@@ -7,12 +7,12 @@ from sglang_kevlar.router.external.errors import CannotResumeError
 from sglang_kevlar.router.resume.sampling import Stops
 
 
-def test_a_pattern_that_backtracks_exponentially_ends_its_request():
+def test_stop_regex_that_backtracks_exponentially_fails_the_resume():
     with pytest.raises(CannotResumeError, match="stop_regex"):
         Stops({"stop_regex": r"(\w+\s*)+:"}).match("a sentence without a colon " * 5, checked=0)
 
 
-def test_many_searches_that_are_each_fast_enough_are_bounded_together(monkeypatch):
+def test_total_time_of_many_fast_searches_is_bounded(monkeypatch):
     monkeypatch.setattr(stop_patterns, "MAX_TOTAL_S", 0.05)
     patterns = stop_patterns.StopPatterns([r".*END"])
     assert patterns.first_match("the END") == r".*END"

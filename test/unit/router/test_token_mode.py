@@ -79,7 +79,7 @@ def test_sglang_has_every_endpoint_that_the_router_names():
 
 
 def test_a_router_without_sglang_handles_each_route_as_one_with_sglang_does():
-    #: they concern a frontend with SGLang, or are not relayed at all
+    #: routes that apply only to a frontend with SGLang, or that are never relayed
     differ = ("/health", "/liveness", "/open_session", "/close_session", "/get_hicache_l3_cache_layout", "/v1/realtime")
 
     async def main() -> None:
@@ -106,7 +106,7 @@ def test_a_router_without_sglang_handles_each_route_as_one_with_sglang_does():
 
 @pytest.mark.parametrize("admin_key", [None, "admin"])
 @pytest.mark.parametrize("api_key", [None, "client"])
-def test_a_router_without_sglang_wants_the_keys_that_sglang_wants(api_key, admin_key):
+def test_router_without_sglang_requires_the_same_api_keys_as_sglang(api_key, admin_key):
     normal, admin = auth.AuthLevel.NORMAL, auth.AuthLevel.ADMIN_OPTIONAL
     levels = dict.fromkeys(("/generate", "/kevlar/status", "/ready", "/metrics", "/health_generate", "/new"), normal)
     levels |= dict.fromkeys(("/flush_cache", "/abort_request", "/workers", "/kevlar/groups/0/drain"), admin)
@@ -138,7 +138,7 @@ def test_unknown_routes_and_methods_are_relayed():
     asyncio.run(main())
 
 
-def test_abort_of_a_parsed_request_does_not_reach_the_workers():
+def test_abort_request_in_token_mode_is_not_relayed_to_the_workers():
     async def main() -> None:
         async with worker(respond_json) as server, frontend(server, unread=Unparsed()) as ours:
             for order in ({"abort_all": True}, {"rid": "a"}, {}):
@@ -213,7 +213,7 @@ def test_later_release_and_its_new_setting_are_reported(caplog, flags):
 
 
 def test_only_unparsable_requests_are_relayed():
-    """Text completions are protected beside a chat template that the frontend lacks."""
+    """Text completions stay in token mode even if the frontend lacks the chat template."""
 
     async def main() -> None:
         async with worker(respond_json) as server:
@@ -234,7 +234,7 @@ def test_only_unparsable_requests_are_relayed():
 
 
 def test_tokenizer_mismatch_enables_relay_mode():
-    """Which files a name leads to may depend on the host."""
+    """The same tokenizer name may resolve to different files on different hosts."""
 
     def tokenizer(text: list[int] | None, chat: list[int] | None) -> Any:
         async def tokenize(body: Any) -> list[int] | None:
@@ -274,7 +274,7 @@ def test_tokenizer_probe_queries_the_worker():
             known = fields_of(schema)
             assert "routed_dp_rank" in known["/generate"] and "input_ids" in known["/encode"]
             ours.app.state.openai_serving_tokenize = OpenAIServingTokenize(StubManager())
-            await ours.side.compare(ours.app)  # the stub says 1 and 2
+            await ours.side.compare(ours.app)  # the stub returns the tokens 1 and 2
             assert "--tokenizer-path" in ours.side.relay_reasons()["all"]
             assert "dreams" in ours.side.relay_reasons()["fields"]
             ours.side.rules.unread = Unparsed()
@@ -316,7 +316,7 @@ def test_request_refused_by_the_routers_sglang_is_relayed(stream):
     asyncio.run(main())
 
 
-def test_redirects_point_to_the_router():
+def test_http_redirects_point_to_the_router():
     async def main() -> None:
         async def redirect(asked: Asked, write: Write) -> None:
             await respond_with(307, headers=f"location: {server.url}/v2/new?a=1\r\n".encode())(asked, write)
@@ -392,7 +392,7 @@ def test_the_router_reloads_its_settings_once_all_workers_agree(new, fails, relo
     asyncio.run(main())
 
 
-def test_a_reload_that_an_endless_response_delays_is_tried_again(monkeypatch):
+def test_reload_delayed_by_an_endless_response_is_retried(monkeypatch):
     async def main() -> None:
         monkeypatch.setattr(reload, "WAIT_TIMEOUT_S", 0.05)
         calls, tries = ActiveCalls({}), []
@@ -419,7 +419,7 @@ def test_a_reload_that_an_endless_response_delays_is_tried_again(monkeypatch):
     asyncio.run(main())
 
 
-def test_a_wait_for_the_current_calls_ignores_later_ones():
+def test_wait_for_current_ignores_calls_that_begin_later():
     async def main() -> None:
         calls = ActiveCalls({})
         earlier = calls.begins(None)

@@ -83,7 +83,7 @@ def test_requests_on_the_last_worker_finish_there(tmp_path) -> None:
     play(script, tmp_path, count=1)
 
 
-def test_hundreds_of_registrations_leave_nothing_behind(tmp_path) -> None:
+def test_hundreds_of_registrations_leak_no_state(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         calls, actor = Calls(world), world.actor
         await world.serving(3)
@@ -103,7 +103,7 @@ def test_hundreds_of_registrations_leave_nothing_behind(tmp_path) -> None:
         assert world.groups.ids() == [0, 1, 2] and len(plain._tasks) == len(plain._states) == 3
         assert len(actor.groups.channels) == len(actor.groups.router._loads) == 3
         assert not actor.outages.last and not actor.drainer._tried
-        await world.until(lambda: len(actor._tasks) == 3)  # each receives from one server
+        await world.until(lambda: len(actor._tasks) == 3)  # one receive task for each worker
 
     play(script, tmp_path, count=3)
 
@@ -136,7 +136,7 @@ def test_no_response_resumes_on_a_different_model(tmp_path) -> None:
     play(script, tmp_path, count=1)
 
 
-def test_returning_worker_keeps_a_different_model_out(tmp_path) -> None:
+def test_worker_with_a_different_model_stays_excluded_if_the_old_worker_returns(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         async def come_back(*_: Any) -> None:
             await servers[0].start()
@@ -185,7 +185,7 @@ def test_unreachable_worker_reports_a_cause(tmp_path) -> None:
     play(script, tmp_path, count=0)
 
 
-def test_next_frontend_finds_the_same_workers(tmp_path) -> None:
+def test_restarted_frontend_restores_the_registered_workers(tmp_path) -> None:
     async def script(world: PlainWorld, servers) -> None:
         calls = Calls(world)
         await calls.ask("DELETE", f"/workers/{routes.id_of(servers[0].url)}")

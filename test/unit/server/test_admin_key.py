@@ -30,12 +30,12 @@ from sglang_kevlar.upstream.adapter import http_api
         ("127.0.0.1", {"admin_port": 1, "admin_host": "127.0.0.1"}, False),
     ],
 )
-def test_when_admin_routes_need_a_key(host, flags, required):
+def test_admin_key_is_required_by_default_on_non_loopback_hosts(host, flags, required):
     assert admin_key.is_required(host, KevlarArgs(**flags)) is required
 
 
 def test_middleware_that_responds_directly_runs_after_the_key_check():
-    """As the router's pass-through does. SGLang 1.0 adds its check before our middleware, and 0.5 after it."""
+    """The router's relay is such a middleware. SGLang 1.0 adds its check before our middleware, and 0.5 after it."""
     app = FastAPI()
     if not IS_0_5:
         http_api.check_keys(app, "key", None)

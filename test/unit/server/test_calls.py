@@ -1,4 +1,4 @@
-"""Calls of clients: an abort ends all sub-requests of a call, and an adapter is released when no request uses it."""
+"""Client calls: an abort ends all sub-requests of a call, and an adapter is released when no request uses it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from sglang.srt.managers.io_struct import OpenSessionReqInput, OpenSessionReqOut
 
 @pytest.fixture
 def manager(models: Path, tmp_path: Path) -> Any:
-    """No group serves it, so what is submitted is held."""
+    """A tokenizer manager without a serving group, so submitted requests are held."""
     from sglang.srt.lora.lora_registry import LoRARef
 
     adapters = [LoRARef(lora_name="x", lora_path=str(models / "lora"), pinned=False)]
@@ -69,7 +69,7 @@ def test_a_resumable_stream_can_be_aborted_by_the_id_that_its_client_received(
     run(manager, test)
 
 
-def test_a_session_is_opened_by_the_first_group_that_can(manager: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_session_is_retried_until_a_group_replies(manager: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """At first no group serves; then a group is lost before it has replied."""
     sessions, asked = manager.failover.sessions, []
 

@@ -67,7 +67,7 @@ def test_a_body_that_is_not_parsed_as_json_gets_an_error_with_the_reason(served:
     assert answer.status_code == 400 and "Content-Type: application/json" in answer.json()["error"]["message"]
 
 
-def test_the_smallest_limit_is_served(served: Any) -> None:
+def test_smallest_max_output_tokens_values_are_served(served: Any) -> None:
     for limit in (1, 2, 3):
         assert post(served, "/v1/responses", {"model": "m", "input": "hi", "max_output_tokens": limit}).is_success
 
@@ -95,7 +95,7 @@ def test_a_server_error_is_not_reported_as_a_client_error(served: Any, error: Ex
         manager.fail_after = None
 
 
-def test_media_for_which_a_library_is_missing_are_refused(served: Any, monkeypatch: Any) -> None:
+def test_media_that_needs_a_missing_library_gets_400(served: Any, monkeypatch: Any) -> None:
     failed = RuntimeError("An exception occurred while loading VIDEO data at index 0: No module named 'decord'")
     failed.__context__ = RuntimeError("Error while loading data: No module named 'decord'")
     monkeypatch.setattr(served[1], "failure", failed)

@@ -1,4 +1,4 @@
-"""Sessions of clients: all requests of one go to its group, and it ends with that group."""
+"""Client sessions: all requests of a session go to one group, and the session ends with that group."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def turn(world: World, rid: str, earlier: str | None = None, session: str = "s")
     world.submit(rid, session_params=SessionParams(id=session, rid=earlier))
 
 
-def test_session_requests_go_to_the_sessions_group_with_its_ids_for_earlier_requests() -> None:
+def test_session_requests_go_to_one_group_and_refer_to_earlier_requests_by_wire_id() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         group = opened(world)
@@ -60,8 +60,8 @@ def test_a_session_is_lost_with_its_group() -> None:
     play(script)
 
 
-def test_an_open_session_is_not_reopened_on_another_group() -> None:
-    """Its group refuses a second session of that name. Another group would open it, without its history."""
+def test_open_session_is_reopened_on_another_group_only_after_a_drain() -> None:
+    """The session's group refuses a duplicate id. Another group would open the session without its history."""
 
     async def script(world: World) -> None:
         await world.ready(0, 1)
@@ -128,7 +128,7 @@ def test_the_least_recently_used_session_is_closed_at_the_limit(monkeypatch: pyt
     play(script)
 
 
-def test_a_session_costs_the_same_however_many_are_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cost_of_opening_a_session_is_independent_of_the_session_count(monkeypatch: pytest.MonkeyPatch) -> None:
     costs = {}
 
     async def script(world: World) -> None:

@@ -93,10 +93,10 @@ def test_a_deferred_request_is_read_in_full_and_its_connection_stays_open(monkey
     asyncio.run(script())
 
 
-def test_nothing_is_written_to_clients_that_disconnect_all_at_once(monkeypatch) -> None:
-    """uvloop raises an error at that. A token's way past the endpoint would take it to the frontend, and end that."""
+def test_write_to_a_client_whose_disconnect_is_deferred_does_not_raise(monkeypatch) -> None:
+    """uvloop raises on a write to a closed connection. On the fast path, that error would crash the frontend."""
     waiting, wrote = [], []
-    monkeypatch.setattr(connections._limiter, "enter", waiting.append)  # as behind other clients that leave
+    monkeypatch.setattr(connections._limiter, "enter", waiting.append)  # as if queued behind other disconnects
 
     async def app(scope, receive, send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": []})
@@ -141,7 +141,7 @@ def test_at_shutdown_each_connection_gets_one_more_response(monkeypatch) -> None
             assert await answer(newer) == b"5678"
             writer.write(REQUEST + b"9012")
             async with asyncio.timeout(10):
-                said = await reader.read()  # until the server closes it
+                said = await reader.read()  # until the server closes the connection
             assert said.endswith(b"9012") and b"\r\nconnection: close\r\n" in said
             writes.close(), writer.close()
         assert late == [False, True, False] and not connections.are_open()

@@ -53,7 +53,7 @@ from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
 
 
 class World:
-    """Groups that accept what they are sent, and reply when the test says so."""
+    """Fake groups that record the messages they are sent. The test triggers their replies."""
 
     def __init__(self, timeout: float = 20.0, parts: int = 1) -> None:
         self.channels: dict[int, Any] = {}
@@ -66,11 +66,11 @@ class World:
         self.dispatcher = SimpleNamespace(journal=self.journal, in_flight={})
         self.sent: list[tuple[int, Any]] = []
         self.killed: list[tuple[int, int]] = []
-        #: each time when the KV of dead groups was flushed, the groups that served
+        #: for each flush of the KV of lost groups, the groups that were serving
         self.flushed: list[Any] = []
-        #: whether groups are ordered not to copy KV
+        #: whether KV cache replication is suspended
         self.flushing = False
-        #: groups have nothing to do, and say so at once
+        #: whether the groups are idle, and so confirm a flush immediately
         self.idle = True
         self.changes = UpdateLog(frozenset())
         self.worker_groups = SimpleNamespace(
@@ -149,7 +149,7 @@ async def begin(call: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
 
 
 async def steps() -> None:
-    """Let tasks get as far as they can. On a busy machine 10 ms may be over before their next step."""
+    """Let all tasks run until they block. On a busy machine, 10 ms may pass before their next step."""
     await asyncio.sleep(0.01)
     for _ in range(50):
         await asyncio.sleep(0)
@@ -187,7 +187,7 @@ def test_request_that_crashes_a_group_is_neither_forwarded_nor_replayed() -> Non
     play(script)
 
 
-def test_group_that_failed_an_update_restarts_and_the_update_stands() -> None:
+def test_group_that_failed_an_update_restarts_and_the_update_succeeds() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         update = disk()
@@ -210,7 +210,9 @@ def test_group_that_failed_an_update_restarts_and_the_update_stands() -> None:
         ("x", False),
     ],
 )
-def test_update_that_fails_everywhere_is_rolled_back_and_mixed_weights_never_serve(said: str, spoiled: bool) -> None:
+def test_update_failing_on_the_first_group_is_rolled_back_and_mixed_weights_never_serve(
+    said: str, spoiled: bool
+) -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         call = await begin(w.control.update_weights_from_disk(disk()))
@@ -282,7 +284,7 @@ def test_promoted_standby_with_current_weights_is_not_sent_them_again() -> None:
         assert await preparing is None
         assert [message.new_version for _, message in w.sent] == ["7"]
         old = w.changes.content
-        w.changes.record(live())  # which cannot be replayed
+        w.changes.record(live())  # an update that cannot be replayed
         assert "out of date" in str(await (await next_epoch(3, old)))
         preparing = await next_epoch(4, w.changes.content)
         for _ in range(2):
@@ -400,7 +402,7 @@ def test_memory_is_not_released_while_requests_run(monkeypatch: pytest.MonkeyPat
 
 
 def test_weights_are_not_updated_where_the_cache_cannot_be_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As while generation is paused in place. A group would crash, or continue with KV of the old weights."""
+    """For example while generation is paused in place. A group would crash, or continue with KV of the old weights."""
     monkeypatch.setattr(control_guards, "RELEASE_IDLE_TIMEOUT_S", 0)
 
     async def script(w: World) -> None:
@@ -441,7 +443,7 @@ def test_update_during_a_pause_waits_for_kv_transfers() -> None:
 
 
 def test_open_update_is_rolled_back_when_its_last_group_is_lost() -> None:
-    """Groups then start with the weights of before, and not only after another update."""
+    """Groups then start with the previous weights, without waiting for another update."""
 
     async def script(w: World) -> None:
         w.control.communicator("begin", BeginWeightUpdateReqOutput)
@@ -462,7 +464,7 @@ def test_open_update_is_rolled_back_when_its_last_group_is_lost() -> None:
     play(script)
 
 
-def test_finished_updates_hold_no_memory() -> None:
+def test_finished_update_requests_are_freed() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         for _ in range(5):
@@ -481,7 +483,7 @@ def test_finished_updates_hold_no_memory() -> None:
 
 
 def test_a_flush_reaches_the_kv_of_groups_that_do_not_serve() -> None:
-    """Also of one that is lost before it has followed."""
+    """This includes a group that is lost before it has confirmed the flush."""
 
     async def script(w: World) -> None:
         flush = w.flush
@@ -591,7 +593,7 @@ def test_world_size_too_small_for_all_groups_is_refused() -> None:
     play(script)
 
 
-def test_an_update_for_which_a_rank_is_missing_is_refused_and_not_left_to_hang() -> None:
+def test_distributed_update_with_a_missing_rank_is_refused_instead_of_hanging() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         w.control.broadcast(init(5))
@@ -608,8 +610,8 @@ def test_an_update_for_which_a_rank_is_missing_is_refused_and_not_left_to_hang()
     play(script)
 
 
-def test_every_group_joins_a_process_group_with_its_own_ranks_once_it_is_back() -> None:
-    """A trainer would wait for those of a lost one."""
+def test_init_weights_update_group_waits_for_lost_groups_and_gives_each_a_rank_offset() -> None:
+    """Otherwise the trainer would wait for the ranks of a lost group."""
 
     async def script(w: World) -> None:
         w.channel(0)
@@ -627,7 +629,7 @@ def test_every_group_joins_a_process_group_with_its_own_ranks_once_it_is_back() 
     play(script)
 
 
-def test_each_rank_gets_the_tensors_that_were_made_for_it() -> None:
+def test_each_group_gets_the_serialized_tensors_of_its_own_ranks() -> None:
     async def script(w: World) -> None:
         w.known = [0, 1, 2]
         w.channel(0), w.channel(2)
@@ -646,7 +648,7 @@ def test_each_rank_gets_the_tensors_that_were_made_for_it() -> None:
 
 
 class Rolling:
-    """An update that goes from group to group, as `ControlRequests` sees it."""
+    """A rolling update, as `ControlRequests` sees it."""
 
     old = "0"
 
@@ -664,7 +666,7 @@ def rolling(w: World, needed: bool = False) -> Any:
     return update
 
 
-def test_a_group_is_idle_before_it_gets_other_weights() -> None:
+def test_group_must_be_idle_before_it_gets_new_weights() -> None:
     async def script(w: World) -> None:
         adapter = load()
         w.changes.record(adapter)
@@ -786,7 +788,7 @@ def test_group_that_a_crashed_frontend_was_updating_restarts() -> None:
 
 @pytest.mark.parametrize("refuses", [False, True])
 def test_group_has_replied_once_all_its_dp_ranks_have(refuses: bool) -> None:
-    """Of data-parallel attention. One part that failed is enough."""
+    """With data-parallel attention, each DP rank replies. The group has failed if one rank has."""
     failed = LoRAUpdateOutput(success=False, error_message="no room")
     if refuses:
         failed = RefusedReqOutput(request="object", message="no room")

@@ -1,4 +1,4 @@
-"""Requests for which the model is not made are refused."""
+"""Requests that the model does not support are refused."""
 
 from __future__ import annotations
 

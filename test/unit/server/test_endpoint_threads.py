@@ -36,7 +36,7 @@ GENERATED = {
 
 
 class Manager(StubManager):
-    """A stub with a real tokenizer, which notes on which threads it was used, and what it was given to generate."""
+    """A stub with a real tokenizer, which records the threads that use the tokenizer and the submitted prompts."""
 
     tokenizer = tokenizer_threads.ThreadLocalTokenizer()
 
@@ -81,7 +81,7 @@ def served(models: Path) -> Iterator[tuple[Any, Manager]]:
     with serving(manager, ResumableStreams(60, 1 << 20)) as app:
         app.state.openai_serving_tokenize = OpenAIServingTokenize(manager, None)
         app.state.openai_serving_detokenize = OpenAIServingDetokenize(manager)
-        # Of SGLang 0.5.23, which asks for it before the template of the tokenizer.
+        # SGLang 0.5.23 reads this attribute before the tokenizer's template.
         app.state.openai_serving_chat.template_manager.python_chat_template = None
         yield app, manager
 
@@ -92,7 +92,7 @@ def post(served: tuple[Any, Manager], path: str, body: Any, *, threads: bool) ->
     app, manager = served
     manager.threads.clear()
     manager.prompts.clear()
-    # Without it, SGLang's endpoints are as they were.
+    # Without LongPrompts, SGLang's endpoints behave as upstream's do.
     manager.long_prompts = LongPrompts(manager) if threads else SimpleNamespace()
 
     async def request() -> httpx.Response:
@@ -190,7 +190,7 @@ def test_schemas_of_tools_are_checked_once_and_in_a_thread(served: Any, monkeypa
         assert len(checked) == 3 and threading.main_thread() not in checked
 
 
-def test_a_wrong_schema_is_refused_each_time(served: Any) -> None:
+def test_invalid_tool_schema_is_refused_each_time(served: Any) -> None:
     wrong = [*tools(30), {"type": "function", "function": {"name": "g", "parameters": {"type": "nothing"}}}]
     for _ in range(2):
         body = {"model": "m", "messages": [{"role": "user", "content": "a"}], "tools": wrong}

@@ -105,7 +105,7 @@ def serve(source: Source, **keys: str | None) -> FastAPI:
 
 
 def call(app: FastAPI, *requests: tuple[str, str], key: str = "") -> list[httpx.Response]:
-    """All at the same time."""
+    """Send all requests concurrently."""
 
     async def run() -> list[httpx.Response]:
         headers = {"authorization": f"Bearer {key}"} if key else {}
@@ -150,14 +150,14 @@ def test_health_reports_whether_a_group_is_ready(path: str, states: tuple[str, .
     assert status(serve(Source(*states)), path) == expected
 
 
-def test_a_frontend_takes_requests_while_no_group_serves() -> None:
+def test_frontend_ready_probe_passes_while_no_group_serves() -> None:
     app = serve(Source("down", "starting"), api_key="user", admin_api_key="admin")
     assert (status(app, "/ready"), status(app, FRONTEND_READY)) == (503, 200), "without a key, as probes ask"
     assert not is_admin_path(FRONTEND_READY), "with --admin-port it is on the clients' port, too"
 
 
 @pytest.mark.parametrize("path", [*HEALTH, FRONTEND_READY])
-def test_health_while_starting_and_shutting_down(path: str) -> None:
+def test_health_is_503_during_startup_and_shutdown(path: str) -> None:
     source = Source()
     app = serve(source)
     source.server_status = ServerStatus.Starting
@@ -178,7 +178,7 @@ def test_hung_groups_do_not_pass_the_health_check(answers: Any) -> None:
     assert source.server_status == ServerStatus.Up
 
 
-def test_health_generates_unless_told_not_to() -> None:
+def test_health_check_generates_unless_an_environment_variable_disables_it() -> None:
     source = Source()
     source.answers = {0: False}
     app = serve(source)
@@ -231,7 +231,7 @@ def test_status_route_returns_the_managers_status() -> None:
     assert call(serve(source), ("GET", "/kevlar/status"))[0].json() == source.kevlar_status()
 
 
-def test_drain_and_restart() -> None:
+def test_drain_and_restart_routes_return_202_or_a_specific_error() -> None:
     source = Source()
     requests = [
         ("POST", f"/kevlar/groups/{path}") for path in ("0/drain", "1/restart", "1/drain", "7/drain", "x/drain")
@@ -319,7 +319,7 @@ def test_invalid_group_ids_are_rejected(group: str) -> None:
 
 
 @pytest.mark.parametrize("action", ["drain", "undrain", "restart"])
-def test_maintenance_needs_the_admin_key_where_there_is_one(action: str) -> None:
+def test_maintenance_routes_require_the_admin_key_if_one_is_set(action: str) -> None:
     source = Source()
     request = ("POST", f"/kevlar/groups/0/{action}")
     app = serve(source, api_key="user", admin_api_key="admin")
@@ -332,7 +332,7 @@ def test_maintenance_needs_the_admin_key_where_there_is_one(action: str) -> None
     assert [call(only_user, request, key=key)[0].status_code for key in ("", "user")] == [401, 202]
 
 
-def test_keys_of_the_other_endpoints() -> None:
+def test_status_requires_the_api_key_but_health_routes_do_not() -> None:
     app = serve(Source(), api_key="user", admin_api_key="admin")
     assert {status(app, path) for path in HEALTH} == {200}
     assert status(app, "/kevlar/status") == 401

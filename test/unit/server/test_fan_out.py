@@ -28,7 +28,7 @@ class Groups:
         self.undone: list[Any] = []
         self.over: list[Any] = []
         self.disagreement_ends_them = False
-        #: whom to ask first; the others follow
+        #: the group that gets a request first; the other groups follow
         self.first: tuple[int, int] | None = None
         self.timeout = timeout
         self.ask = GroupCommunicator("do_it", self)  # type: ignore[arg-type]
@@ -85,14 +85,14 @@ def test_a_call_fails_when_no_group_serves():
     asyncio.run(main())
 
 
-def test_a_group_that_does_not_reply_is_named():
+def test_timeout_error_names_the_group_that_did_not_reply():
     async def main() -> None:
         groups = Groups(A, B, timeout=0.05)
         with pytest.raises(HTTPException) as raised:
             await groups.call("x", (A, Answer()))
         assert raised.value.status_code == 504
         assert "group 1 did not reply" in raised.value.detail and groups.over == ["x"]
-        # Another did it: what the silent one serves from now on is not known.
+        # Group A applied the request, so the state of the silent group B is now unknown.
         assert groups.disagreed == [("do_it", {B})]
 
     asyncio.run(main())
@@ -152,7 +152,7 @@ def test_a_call_fails_when_all_groups_are_lost():
         with pytest.raises(HTTPException) as raised:
             await call
         assert raised.value.status_code == 503 and "lost" in raised.value.detail
-        assert groups.undone == [("x", set())]  # or every group that starts would be sent what ended them
+        assert groups.undone == [("x", set())]  # or the fatal request would be replayed to each new group
 
     asyncio.run(main())
 

@@ -1,4 +1,4 @@
-"""Tokens that go past the endpoint come as the endpoint would have written them, under uvicorn and SGLang's own app."""
+"""The fast path writes the same events as the endpoint would, under uvicorn and SGLang's own app."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ class State(SimpleNamespace):
 
 
 class Manager(StubManager):
-    """Gives the first word to the endpoint, and all others past it while that is possible.
+    """Sends the first word through the endpoint, and the other words on the fast path while that is possible.
 
-    ``back_at``: the endpoint gets this word, too, as after a move.
+    ``back_at``: the index of a word that also goes through the endpoint, as after a migration.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.past = self.back_at = 0
         self.words = WORDS
-        #: whether words go past the endpoint
+        #: whether words take the fast path
         self.directly = True
 
     async def outputs(self, obj: Any, outcome: RequestOutcome) -> AsyncGenerator[Any]:
@@ -119,13 +119,15 @@ COMPLETION = ("/v1/completions", {"model": "m", "prompt": "hi", "stream": True})
 
 
 def events(response: httpx.Response) -> list[str]:
-    """Without the time, which may be another second."""
+    """The events without their timestamps, which may differ between two requests."""
     return re.sub(r'"created":\d+', "", response.text).split("\n\n")
 
 
 @pytest.mark.parametrize("back_at", [0, 5])
 @pytest.mark.parametrize(("path", "body"), [CHAT, COMPLETION])
-def test_a_client_sees_no_difference(served: Any, manager: Manager, path: str, body: Any, back_at: int) -> None:
+def test_fast_path_sends_the_same_events_as_the_endpoint(
+    served: Any, manager: Manager, path: str, body: Any, back_at: int
+) -> None:
     manager.back_at = back_at
     direct = events(httpx.post(served[0] + path, json=body))
     assert manager.past == len(WORDS) - 2 - bool(back_at)
@@ -168,7 +170,7 @@ def test_request_with_a_weight_version_bypasses_the_fast_path(
     run(manager, test)
 
 
-def test_a_slow_client_gets_everything(served: Any, manager: Manager) -> None:
+def test_slow_client_gets_the_complete_text(served: Any, manager: Manager) -> None:
     manager.words = [f" {i:05}" * 50 for i in range(20_000)]
     path, body = CHAT
     host, port = served[0].removeprefix("http://").split(":")
@@ -183,7 +185,7 @@ def test_a_slow_client_gets_everything(served: Any, manager: Manager) -> None:
     text = re.sub(rb"\r\n[0-9a-f]+\r\n", b"", bytes(came)).decode()
     pieces = [json.loads(event[6:]) for event in re.findall(r"data: {.*}", text)]
     assert "".join(p["choices"][0]["delta"].get("content") or "" for p in pieces) == "".join(manager.words)
-    assert len(pieces) < len(manager.words)  # what waited came together
+    assert len(pieces) < len(manager.words)  # the backlog was merged into fewer events
 
 
 def test_stream_of_a_finished_request_does_not_attach_to_a_new_request_with_its_id() -> None:
@@ -204,7 +206,7 @@ def test_token_waits_only_for_earlier_tokens_of_its_own_request() -> None:
     stream = SimpleNamespace(ends=(None, entry), texts=[], write=written.append)
     request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), has_stop_strings=False)
     line = FastPathWriter(journal, request, stream, RollingLatency(), None)
-    assert not line.write(" d", [4], offset=3)  # the third one is on its way as a message
+    assert not line.write(" d", [4], offset=3)  # the third token is still in flight as a message
     assert line.write(" c", [3], offset=2) and line.write(" d", [4], offset=3)
     assert entry.delivered.tolist() == [1, 2, 3, 4] and written == [" c", " d"]
     request.waits_since -= 2 * STALL_MIN_S

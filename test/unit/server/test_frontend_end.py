@@ -18,7 +18,7 @@ from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 
 class Port:
-    """The operator's port, which is closed when the server is ending."""
+    """A fake admin port, which is closed when the server shuts down."""
 
     def __init__(self) -> None:
         self.closed = threading.Event()
@@ -37,11 +37,11 @@ def test_frontend_exit_does_not_wait_for_the_warm_up(monkeypatch: pytest.MonkeyP
 
         nobody_listens.bind(("127.0.0.1", 0))
         port, given_up = Port(), []
-        # Upstream sleeps before it asks. So it asks first when the server is ending.
+        # SGLang's warm-up sleeps before each poll, so its first poll happens during shutdown.
         asleep = SimpleNamespace(**{**vars(time), "sleep": lambda _: port.closed.wait(60)})
         monkeypatch.setattr(http_server, "time", asleep)
         monkeypatch.setattr(http_server, "kill_process_tree", given_up.append)
-        monkeypatch.setattr(http_server, "requests", http_server.requests)  # to have it back afterwards
+        monkeypatch.setattr(http_server, "requests", http_server.requests)  # so that it is restored afterwards
         monkeypatch.setattr(http_server, "_global_state", MagicMock())
         args = ServerArgs(model_path="none", device="cpu", port=nobody_listens.getsockname()[1])
         for name, value in {"server_args": args, "warmup_thread_kwargs": {"server_args": args}}.items():

@@ -78,7 +78,7 @@ def test_a_request_taken_over_from_another_frontend_is_not_refused() -> None:
 
 
 class Groups:
-    """In place of `Failover`."""
+    """A fake of `Failover`."""
 
     make_abort = SimpleNamespace
 
@@ -96,7 +96,7 @@ class Groups:
 
 
 async def end(node: Node, seconds: float, groups: Any) -> None:
-    """As `KevlarTokenizerManager.sigterm_watchdog` does."""
+    """Shut the node down as `KevlarTokenizerManager.sigterm_watchdog` does."""
     last = GracefulShutdown(groups, [ResumableStreamsPlugin(node.runs)], lambda: 0, seconds, [node.peers.relayed])
     await last.end()
     await node.peers.close()

@@ -32,7 +32,7 @@ async def echo_twice(scope, receive, send):
 
 
 def exchange(*pieces, app=echo_twice, pause_s=0.0):
-    """All that the server sends on a connection until it closes it."""
+    """Send ``pieces``, and return all bytes that the server sends until it closes the connection."""
 
     async def script():
         async with serving(app) as port, asyncio.timeout(30):
@@ -92,7 +92,7 @@ def test_a_larger_head_gets_431_and_never_reaches_the_application(part, size):
     assert response.startswith(b"HTTP/1.1 431 ") and response.endswith(b"larger than 64 KiB.") and not called
 
 
-def test_the_limit_holds_for_each_request_of_a_connection():
+def test_head_size_limit_applies_to_each_request_of_a_connection():
     large = b"cookie: %b\r\n" % (b"a" * (MAX_HEAD_BYTES // 2))
     response = exchange(*[post(large)] * 4, post(large * 3), pause_s=0.05)
     assert response.count(b"HTTP/1.1 200 OK") == 4 and b"HTTP/1.1 431 " in response
@@ -110,7 +110,7 @@ def short_head_timeout(monkeypatch):
 
 @pytest.mark.usefixtures("short_head_timeout")
 @pytest.mark.parametrize("earlier", [b"", post()], ids=["first request", "second request"])
-def test_a_head_that_trickles_gets_408(earlier):
+def test_request_head_that_arrives_too_slowly_gets_408(earlier):
     response = exchange(earlier + b"POST / HTTP/1.1\r\n", *[b"a: b\r\n"] * 200, pause_s=0.05)
     assert b"HTTP/1.1 408 " in response and response.count(b"[body]") == 2 * bool(earlier)
 

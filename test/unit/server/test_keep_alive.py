@@ -1,4 +1,4 @@
-"""A stream that stalls gets bytes that its clients ignore, and only between two events."""
+"""A stalled stream gets keep-alive bytes that clients ignore, and only between two events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EVENT = b"data: 1\n\n"
 
 @pytest.fixture
 def written(monkeypatch):
-    """Plays a response in virtual time, in which a number is a pause. Returns (time, bytes) of all that is written."""
+    """Plays a response in virtual time; a step that is a number is a pause. Returns (time, bytes) of each write."""
     loop = VirtualLoop()
     monkeypatch.setattr(keep_alive, "time", SimpleNamespace(monotonic=loop.time))
 
@@ -69,13 +69,13 @@ def test_non_streaming_responses_get_no_keep_alive(written, headers):
     assert written(headers, EVENT, 100) == [(0, EVENT)]
 
 
-def test_an_interval_of_zero_sends_none(written):
+def test_interval_of_zero_disables_keep_alives(written):
     assert written(SSE, EVENT, 100, interval_s=0) == [(0, EVENT)]
 
 
 @pytest.mark.parametrize("decoder", [OpenAIDecoder, AnthropicDecoder])
 @pytest.mark.parametrize(("headers", "event"), [(SSE, EVENT), (RESUMABLE, b"id: r:1.0\n" + EVENT)])
-def test_the_sdks_see_no_further_event(written, decoder, headers, event):
+def test_openai_and_anthropic_sdks_ignore_keep_alives(written, decoder, headers, event):
     pieces = [piece for _, piece in written(headers, event, 100, event)]
     assert len(pieces) > 2 and [each.data for each in decoder().iter_bytes(iter(pieces))] == ["1", "1"]
 

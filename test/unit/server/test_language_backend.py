@@ -74,7 +74,7 @@ def test_a_streaming_program_gets_text_increments(backend: Any) -> None:
     manager = Manager()
     state = program.run(backend=backend(manager), temperature=0, stream=True)
     pieces = [piece for piece in state.text_iter() if piece]
-    # How many is a matter of threads: some may have come together.
+    # The number of pieces depends on thread timing: some may have been merged.
     assert pieces and "".join(pieces) == "a word"
     assert manager.closed == 1
 

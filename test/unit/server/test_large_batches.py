@@ -51,7 +51,7 @@ def test_a_request_refused_during_preparation_leaves_no_state(manager) -> None: 
 
 
 def parts(number: int, outputs: int = 1):
-    """Generators as upstream makes them. The first one has so many ``outputs``, the others one."""
+    """Sub-request generators as SGLang makes them. The first yields ``outputs`` outputs, and the others one each."""
 
     async def part(index: int):
         for token in range(outputs if index == 0 else 1):

@@ -108,7 +108,7 @@ def test_waiting_for_output_needs_no_timer(manager, monkeypatch) -> None:  # noq
 
 @pytest.mark.parametrize("stream", [True, False])
 def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:  # noqa: F811
-    """Its images would hold shared memory that other requests need, until the next garbage collection."""
+    """The request's images would hold shared memory that other requests need, until the next garbage collection."""
 
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
@@ -128,7 +128,7 @@ def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:  
 
 
 @pytest.mark.parametrize(("kind", "ends"), [("text/event-stream", True), ("application/json", False)])
-def test_the_endpoint_of_a_stream_ends_with_its_client(kind, ends) -> None:
+def test_streaming_endpoint_is_cancelled_when_its_client_disconnects(kind, ends) -> None:
     """Other endpoints, such as a weight update, continue."""
 
     async def endpoint(scope, receive, send) -> None:

@@ -1,4 +1,4 @@
-"""What a frontend does as sglang-router does: limits of requests and of their time, probes, ids of requests."""
+"""Frontend features that match sglang-router: concurrency limits, request timeouts, probe paths and request ids."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def limited(app: Callable[..., Awaitable[None]], **flags: Any) -> tuple[Limits, 
 
 
 def answering(stream: bool, begins: bool) -> Callable[..., Awaitable[None]]:
-    """An endpoint that ends when its client has left."""
+    """An endpoint that returns when its client disconnects."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         if begins:
@@ -71,7 +71,7 @@ def test_a_request_that_takes_too_long_ends_with_an_error(stream: bool, begins: 
 
 
 def test_a_timer_that_fires_early_still_ends_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of an event loop do, by less than its clock can tell."""
+    """Event loop timers can fire early, by less than the resolution of the loop's clock."""
     plain = asyncio.timeout_at
     monkeypatch.setattr(asyncio, "timeout_at", lambda when: plain(when - 0.05))
 

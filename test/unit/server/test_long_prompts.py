@@ -1,4 +1,4 @@
-"""The real tokenizer manager with a real tokenizer and no worker group: what is submitted is held."""
+"""The real tokenizer manager with a real tokenizer and no worker group, so submitted requests are held."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def manager(models: Path, tmp_path: Path) -> Any:
 
 def run(manager: Any, test: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
-        manager.event_loop = asyncio.get_running_loop()  # or it would start to search for groups
+        manager.event_loop = asyncio.get_running_loop()  # or the manager would start to search for groups
         async with asyncio.timeout(60):
             await test()
         manager.long_prompts.threads.close()
@@ -106,7 +106,7 @@ async def until(condition: Callable[[], Any]) -> None:
 
 
 class Gate:
-    """Stands in a tokenizer: it waits, with the thread it is in, until it is opened."""
+    """Blocks the tokenizer, and the thread that calls it, until ``opened`` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.entered = threading.Event()
@@ -122,7 +122,7 @@ class Gate:
 
 
 def test_the_event_loop_stays_responsive_while_4_mb_are_tokenized(manager: Any) -> None:
-    set_context_length(manager, 300_000)  # so that it might fit, by its length
+    set_context_length(manager, 300_000)  # so that the text is not refused by its length alone
 
     async def test() -> None:
         client = Client(manager, text=text_of(4 << 20))
@@ -131,7 +131,7 @@ def test_the_event_loop_stays_responsive_while_4_mb_are_tokenized(manager: Any) 
         while not client.task.done():
             turns += 1
             await asyncio.sleep(0.001)
-        assert turns > 50  # on the loop there is none
+        assert turns > 50  # tokenizing on the event loop would allow no iteration
         with pytest.raises(ValueError, match=r"\(\d{7} tokens\) (is longer|exceeds)"):
             client.task.result()
 
@@ -233,7 +233,7 @@ def test_an_abort_ends_a_request_whose_text_is_being_tokenized(
         assert {output["meta_info"]["finish_reason"]["type"] for output in client.outputs} == {"abort"}
         await until(lambda: manager.failover.dispatcher.in_flight.keys() == ({"other"} if batch else set()) - expected)
         await client.leave()
-        # An abort of all is one of those that were there.
+        # abort_all applies only to the requests that existed at that time.
         later = Client(manager, text=text, rid="later")
         await until(lambda: "later" in manager.failover.dispatcher.in_flight)
         await asyncio.sleep(0.01)
@@ -277,7 +277,7 @@ def test_the_event_loop_stays_responsive_within_a_batch(manager: Any, fields: di
             assert not client.task.done(), client.task
             turns += 1
             await asyncio.sleep(0)
-        assert turns >= 100 / 16  # upstream prepares and sends them in one
+        assert turns >= 100 / 16  # SGLang prepares and sends the whole batch in one iteration
         await client.leave()
 
     run(manager, test)

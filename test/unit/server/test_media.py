@@ -34,7 +34,7 @@ MIB = 1 << 20
 def launch() -> Iterator[str]:
     launch = os.urandom(4).hex()
     yield launch
-    gone(lambda: files(launch))  # the thread that made them forgets its last work a moment later
+    gone(lambda: files(launch))  # the thread that made the files drops its last task a moment later
 
 
 def files(launch: str) -> list[str]:
@@ -64,7 +64,7 @@ def keep(memory: MediaMemory, *items: MultimodalDataItem, **fields: Any) -> Mult
 
 
 def received(message: Any) -> Any:
-    """As a rank takes it in."""
+    """The message as a rank receives it."""
     there = pickle.loads(pickle.dumps(message))
     for item in there.mm_items:
         item.feature = item.feature.materialize()
@@ -101,8 +101,8 @@ def test_files_left_by_a_killed_group_are_deleted_at_the_next_attempt(launch: st
 
 
 @pytest.mark.parametrize("other_host", [False, True])
-def test_features_outlive_a_logout(launch: str, other_host: bool) -> None:
-    """systemd then deletes all files that the user has in /dev/shm."""
+def test_features_survive_the_deletion_of_their_shared_memory_files(launch: str, other_host: bool) -> None:
+    """At logout, systemd deletes all files that the user has in /dev/shm."""
     memory = MediaMemory(launch, MIB)
     item = image()
     features = item.feature
@@ -125,7 +125,7 @@ def test_copies_of_a_request_share_their_features(launch: str) -> None:
     assert memory.used == 0
 
 
-def test_the_next_frontend_deletes_what_a_killed_one_has_left(launch: str) -> None:
+def test_restarted_frontend_deletes_the_media_files_of_a_killed_frontend(launch: str) -> None:
     for name in (f"kevlar-{launch}-media7", f"kevlar-{launch}-other"):
         open(f"/dev/shm/{name}", "w").close()
     MediaMemory(launch, MIB)
@@ -147,8 +147,8 @@ def test_features_are_sent_by_value_when_shared_memory_is_short(
     assert given == [] and torch.equal(pickle.loads(pickle.dumps(message)).mm_items[0].feature, features)
 
 
-def test_recordings_of_any_rate_can_be_read() -> None:
-    """On a CPU this needs the Python part of a torchaudio that is made for CUDA."""
+def test_audio_is_resampled_to_16_khz() -> None:
+    """On a CPU host, resampling needs the Python part of a CUDA build of torchaudio."""
     recording = io.BytesIO()
     with wave.open(recording, "wb") as file:
         file.setnchannels(2)
@@ -159,7 +159,7 @@ def test_recordings_of_any_rate_can_be_read() -> None:
     assert read.shape == (16_000,) and abs(read[8_000] - 1000 / 32768) < 1e-3
 
 
-def test_a_batch_beyond_the_budget_is_not_told_to_try_again(launch: str) -> None:
+def test_batch_larger_than_the_media_budget_gets_400_without_retry_after(launch: str) -> None:
     memory = MediaMemory(launch, 100 * 1176 * 4)
     outcome = RequestOutcome()
     held = inputs(image(60))
@@ -233,7 +233,7 @@ def test_a_group_on_another_host_gets_features_by_value(launch: str) -> None:
     assert arrived.mm_items[0].pad_values == kept.mm_items[0].pad_values
 
 
-def test_the_router_tells_images_apart(launch: str) -> None:
+def test_different_images_give_different_routing_tokens(launch: str) -> None:
     memory = MediaMemory(launch, MIB)
     one, other = (keep(memory, image(fill=fill)) for fill in (0.1, 0.2))
     tokens = array("q", [1] * 30)
@@ -250,7 +250,7 @@ def test_an_identity_given_by_the_client_is_preserved(launch: str) -> None:
     assert (item.hash, item.pad_value) == (42, pad)
 
 
-def test_features_that_can_be_read_once_are_refused(launch: str) -> None:
+def test_cuda_ipc_feature_transport_is_refused(launch: str) -> None:
     with pytest.raises(fastapi.HTTPException, match="--mm-feature-transport cuda_ipc"):
         keep(MediaMemory(launch, MIB, "cuda_ipc"), image())
 

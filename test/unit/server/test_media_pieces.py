@@ -15,7 +15,7 @@ from sglang_kevlar.cluster.sessions.link import Ended, Joined
 from sglang_kevlar.cluster.source import CHUNK_BYTES, MAX_IN_FLIGHT_BYTES, ChunkedSender
 
 
-def test_large_requests_arrive_whole_and_in_order() -> None:
+def test_large_requests_arrive_intact_and_in_order() -> None:
     payloads = [
         b"before",
         os.urandom(MAX_FRAME_BYTES + CHUNK_BYTES // 2),

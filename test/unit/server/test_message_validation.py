@@ -1,4 +1,4 @@
-"""Requests that would end the scheduler that receives them, or raise when they are sent, are refused before."""
+"""Requests that would crash a scheduler, or that cannot be serialized, are refused before they are sent."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 
 @pytest.fixture(autouse=True, params=["pickle", "msgpack"])
 def codec(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Upstream has two, chosen by SGLANG_USE_PICKLE_IPC."""
+    """SGLang has two IPC codecs, chosen by SGLANG_USE_PICKLE_IPC."""
     monkeypatch.setattr(io_struct, "_USE_PICKLE_IPC", request.param == "pickle")
     return request.param
 
@@ -96,7 +96,7 @@ def test_a_return_logprob_list_for_one_prompt_is_read_as_in_sglang(given: list[b
     assert message.return_logprob is bool(given)
 
 
-def test_the_refusal_itself_can_be_sent() -> None:
+def test_error_message_for_an_id_with_a_surrogate_can_be_encoded() -> None:
     with pytest.raises(InvalidRequestError) as refused:
         check_request(tokenized("a\ud800", [1]))
     str(refused.value).encode()
@@ -110,7 +110,7 @@ def test_sglangs_health_check_ids_are_refused() -> None:
 def test_valid_requests_pass() -> None:
     check_request(tokenized("mine", [1], sampling_params=SamplingParams(stop=["é"], top_k=-1, stop_token_ids=[2, 3])))
     check_request(tokenized("mine", []))
-    # Without log-probs, upstream does not read where they begin.
+    # Without return_logprob, SGLang does not read logprob_start_len.
     check_request(tokenized("mine", [1], logprob_start_len=-5))
     check_message(LoadLoRAAdapterReqInput(lora_name="a", lora_path="/p"))
 
@@ -133,7 +133,7 @@ def test_values_get_the_type_that_sglang_declares(codec: str) -> None:
         assert type(request.sampling_params.max_new_tokens) is int
 
 
-def test_control_requests_have_the_same_check(codec: str) -> None:
+def test_control_requests_are_validated_too(codec: str) -> None:
     wrong = LoadLoRAAdapterReqInput(lora_name="a", lora_path="/p", pinned="sometimes")
     if codec == "msgpack":
         with pytest.raises(InvalidRequestError, match="pinned: Expected `bool"):

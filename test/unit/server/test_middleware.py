@@ -24,7 +24,7 @@ SSE = b"text/event-stream; charset=utf-8"
 
 
 class Exchange:
-    """One request through the middleware; what a client would get."""
+    """One request through the middleware. Records what a client would receive."""
 
     def __init__(self) -> None:
         self.sent: list[dict[str, Any]] = []
@@ -77,7 +77,7 @@ def chunk(body: bytes, more: bool = True) -> dict[str, Any]:
 
 
 def stream(*steps: Any, content_type: bytes = SSE) -> Any:
-    """An app that streams. A step is a chunk, "token" (the manager hands one over), a Failure, or an exception."""
+    """An app that streams. A step is a chunk, "token" (the manager delivers a token), a Failure, or an exception."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send(start(content_type))
@@ -200,7 +200,7 @@ def test_failure_after_the_first_token_is_one_event_and_no_regular_end(
     assert exchange.complete and sum(not m.get("more_body", True) for m in exchange.sent) == 1
 
 
-def test_a_responses_stream_ends_with_its_response_whatever_the_texts_in_it_say() -> None:
+def test_responses_stream_ends_with_response_failed_even_if_its_text_looks_like_sse() -> None:
     first = b'event: response.created\ndata: {"sequence_number":0,"response":{"instructions":"the data: it"}}\n\n'
     last = b'event: response.output_text.delta\ndata: {"sequence_number":7,"delta":"data: "}\n\n'
     exchange = run(stream("token", first, last, NO_GROUP), "v1_responses_request")
@@ -230,7 +230,7 @@ def test_exception_without_a_failure_before_the_first_token_leaves_the_response_
     assert exchange.sent == []
 
 
-def test_exception_without_a_failure_after_the_first_token_cuts_the_response() -> None:
+def test_exception_without_a_failure_after_the_first_token_truncates_the_response() -> None:
     exchange = Exchange()
     with pytest.raises(KeyError):
         run(stream("token", b"a", KeyError("bug")), exchange=exchange)
@@ -277,7 +277,7 @@ def test_non_streaming_failure_replaces_the_endpoints_response(upstream_status: 
         (500, [(b"X-Should-Retry", b"true")], []),
     ],
 )
-def test_every_5xx_of_sglang_says_whether_to_retry(status: int, own: Any, expected: Any) -> None:
+def test_every_5xx_of_sglang_gets_a_retry_header(status: int, own: Any, expected: Any) -> None:
     response = start(b"application/json", status)
     response["headers"] += own
 
@@ -354,7 +354,7 @@ def test_failure_after_the_end_changes_nothing() -> None:
     assert len([m for m in exchange.sent if not m.get("more_body", True)]) == 1
 
 
-def test_endpoint_that_returns_without_a_response_after_a_failure() -> None:
+def test_failure_is_sent_if_the_endpoint_returns_without_a_response() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         scope["kevlar"].fail(NO_GROUP)
 
@@ -383,7 +383,7 @@ def test_stream_that_ends_without_a_token_is_complete() -> None:
     assert exchange.body == b'{"done":true}\n' and exchange.complete
 
 
-def test_the_outcome_is_found_from_the_request_and_receive_is_the_servers_own() -> None:
+def test_outcome_is_reachable_from_the_request_and_receive_is_not_wrapped() -> None:
     exchange = Exchange()
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -400,7 +400,7 @@ def test_the_outcome_is_found_from_the_request_and_receive_is_the_servers_own() 
 
 
 @pytest.mark.parametrize("kind", ["lifespan", "websocket"])
-def test_other_protocols_pass(kind: str) -> None:
+def test_lifespan_and_websocket_scopes_pass_through(kind: str) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         assert "kevlar" not in scope
         await send({"type": f"{kind}.x"})

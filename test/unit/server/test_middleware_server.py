@@ -1,4 +1,4 @@
-"""OutcomeMiddleware under uvicorn: the connection's own behaviour, which no in-process client has."""
+"""OutcomeMiddleware under uvicorn: the behaviour of real connections, which an in-process client does not show."""
 
 from __future__ import annotations
 

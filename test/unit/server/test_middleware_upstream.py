@@ -1,7 +1,7 @@
 """OutcomeMiddleware on SGLang's own HTTP app and endpoint code, with a stub in place of the tokenizer manager.
 
-What SGLang makes of an aborted request differs per endpoint (error chunk and [DONE], HTTPException in the middle of
-a stream, 500 "Internal server error", ...); what the client gets must not.
+SGLang reports an aborted request differently on each endpoint (error chunk and [DONE], HTTPException in the middle of
+a stream, 500 "Internal server error", ...). The client must get the same failure from all of them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def served() -> Iterator[tuple[Any, StubManager]]:
 
 @pytest.fixture
 def poison(served: tuple[Any, StubManager]) -> Iterator[tuple[Any, StubManager]]:
-    """The app while every request fails in a way that would come again."""
+    """The app while every request fails with a non-retryable error."""
     app, manager = served
     manager.failure, manager.fail_after, manager.started = POISON, 0, 0
     yield app, manager
@@ -55,7 +55,7 @@ def post(
     manager.fail_after = fail_after
 
     async def request() -> httpx.Response:
-        # As a server does: what the app raises after its response is not the client's.
+        # As with a real server, an exception after the response does not reach the client.
         transport = httpx.ASGITransport(app, raise_app_exceptions=False)
         async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
             return await client.post(path, json={**REQUESTS[path], "stream": stream}, headers=headers)
@@ -77,7 +77,7 @@ def message_of(body: Any) -> str:
 
 @pytest.mark.parametrize("path", REQUESTS)
 @pytest.mark.parametrize("stream", [False, True])
-def test_success_is_complete(served: Any, path: str, stream: bool) -> None:
+def test_successful_response_is_complete(served: Any, path: str, stream: bool) -> None:
     response = post(served, path, stream, fail_after=None)
     assert response.status_code == 200, response.text
     assert "world" in response.text or path.startswith("/api")
@@ -86,7 +86,7 @@ def test_success_is_complete(served: Any, path: str, stream: bool) -> None:
 
 @pytest.mark.parametrize("path", REQUESTS)
 @pytest.mark.parametrize(("stream", "fail_after"), [(False, 0), (False, 2), (True, 0)])
-def test_failure_before_anything_was_delivered(served: Any, path: str, stream: bool, fail_after: int) -> None:
+def test_failure_before_any_output_gets_503(served: Any, path: str, stream: bool, fail_after: int) -> None:
     response = post(served, path, stream, fail_after)
     assert response.status_code == 503, response.text
     assert response.headers["retry-after"] == "5"
@@ -96,7 +96,7 @@ def test_failure_before_anything_was_delivered(served: Any, path: str, stream: b
 
 
 @pytest.mark.parametrize("path", REQUESTS)
-def test_failure_in_the_middle_of_a_stream(served: Any, path: str) -> None:
+def test_mid_stream_failure_ends_with_one_error_event(served: Any, path: str) -> None:
     response = post(served, path, stream=True, fail_after=2)
     assert response.status_code == 200
     assert "Hello" in response.text
@@ -118,7 +118,7 @@ def test_failure_in_the_middle_of_a_stream(served: Any, path: str) -> None:
 @pytest.mark.parametrize("path", REQUESTS)
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("key", [{}, {"Idempotency-Key": "k"}])
-def test_every_endpoint_says_not_to_retry_a_500(
+def test_every_endpoint_marks_a_500_as_non_retryable(
     poison: tuple[Any, StubManager], path: str, stream: bool, key: dict[str, str]
 ) -> None:
     response = post(poison, path, stream, fail_after=0, headers=key)
@@ -142,7 +142,7 @@ def test_an_endpoint_that_raises_returns_a_non_retryable_500(
 @pytest.mark.parametrize("key", [{}, {"Idempotency-Key": "k"}])
 @pytest.mark.parametrize("path", ["/api/chat", "/api/generate"])
 @pytest.mark.parametrize("stream", [False, True])
-def test_ollamas_endpoints_say_which_value_is_wrong(
+def test_ollama_endpoints_return_400_that_names_the_invalid_value(
     poison: tuple[Any, StubManager], path: str, stream: bool, key: dict[str, str]
 ) -> None:
     poison[1].failure = ValueError("max_new_tokens must be at least 0, got -1.")

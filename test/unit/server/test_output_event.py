@@ -1,4 +1,4 @@
-"""What SGLang does with the event of a request: it waits, sets and clears it."""
+"""`OutputEvent` supports what SGLang does with a request's event: wait, set and clear."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sglang_kevlar.server.output_event import OutputEvent
 def test_a_waiter_wakes_up_for_each_output() -> None:
     async def script() -> None:
         event = OutputEvent()
-        event.wait().cancel()  # its client has left
+        event.wait().cancel()  # this waiter's client has disconnected
         waiter = event.wait()
         assert not waiter.done()
         event.set()

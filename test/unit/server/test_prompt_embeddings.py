@@ -1,4 +1,4 @@
-"""A prompt of embeddings becomes one of tokens whose embeddings are replaced."""
+"""A prompt of ``input_embeds`` becomes a prompt of placeholder tokens with positional embedding overrides."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def message() -> Any:
     return tokenized("a", [], input_embeds=[*ROWS], input_ids=None)
 
 
-def test_each_embedding_has_its_place() -> None:
+def test_input_embeds_become_positional_overrides() -> None:
     placed, model = message(), Model()
     place_embeddings(placed, model, first_stage=True)
     assert placed.input_embeds is None and len(placed.input_ids) == 3
@@ -46,7 +46,7 @@ def test_each_embedding_has_its_place() -> None:
     assert named.get_input_embeddings() == "named"
 
 
-def test_later_stages_get_the_result_of_the_first() -> None:
+def test_later_pipeline_stages_get_only_placeholder_tokens() -> None:
     placed = message()
     place_embeddings(placed, Model(), first_stage=False)
     assert placed.input_embeds is placed.positional_embed_overrides is None and len(placed.input_ids) == 3

@@ -1,4 +1,4 @@
-"""Calls that no group could serve as a whole are refused before their first part is sent."""
+"""Calls that no group could serve completely are refused before their first sub-request is sent."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_streaming_session_generates_one_response_at_a_time(call: dict[str, An
     play(script)
 
 
-def test_a_session_takes_no_embeddings() -> None:
+def test_session_request_with_input_embeds_is_refused() -> None:
     async def script(world: World) -> None:
         call = GenerateReqInput(input_embeds=[[0.5]], session_params={"id": "s"})
         with pytest.raises(ValueError, match="cannot have input_embeds"):
@@ -58,7 +58,7 @@ def test_a_session_takes_no_embeddings() -> None:
 
 
 @pytest.mark.parametrize("kind", [GenerateReqInput, EmbeddingReqInput])
-def test_an_adapter_is_named_and_its_id_must_be_known(kind: Any) -> None:
+def test_unknown_lora_id_is_refused_unless_lora_path_is_given(kind: Any) -> None:
     async def script(world: World) -> None:
         sessions, adapters = world.actor.sessions, LoRARegistry([LoRARef("id", "name", "path", False)])
         fields: dict[str, Any]

@@ -1,4 +1,4 @@
-"""The request that the log gives to copy when the server is ready."""
+"""The example request in the startup banner, which is logged when the server is ready."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ def test_the_url_is_usable_for_any_listen_address(host: str, url: str) -> None:
         ({"is_generation": False}, "/v1/embeddings"),
     ],
 )
-def test_the_request_fits_the_model(manager: dict, path: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_example_request_uses_a_route_that_the_model_supports(
+    manager: dict, path: str, caplog: pytest.LogCaptureFixture
+) -> None:
     usual = {"served_model_name": "m", "is_generation": True, "tokenizer": SimpleNamespace(chat_template="x")}
     server = SimpleNamespace(ssl_certfile="c", host="::", port=1, api_key=None)
     kevlar = KevlarArgs(admin_host="0.0.0.0", admin_port=2)

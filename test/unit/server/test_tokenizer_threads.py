@@ -1,4 +1,4 @@
-"""Long texts in threads: one tokenizer for all of them and the event loop, slow tokenizers, errors, contexts."""
+"""Tokenizer threads: sharing a tokenizer with the event loop, slow tokenizers, errors and context variables."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def run(threads: TokenizerThreads, test: Any) -> None:
 
 
 @pytest.mark.parametrize("changing", [False, True])
-def test_loop_and_threads_use_a_tokenizer_that_came_with_settings(tokenizer: Any, changing: bool) -> None:
+def test_loop_and_threads_share_a_tokenizer_with_truncation_and_padding(tokenizer: Any, changing: bool) -> None:
     """SGLang disables these settings at the first text, which fails while a thread holds the Rust object."""
     expected = tokenizer(TEXT)["input_ids"]
     tokenizer.backend_tokenizer.enable_truncation(10)
@@ -87,7 +87,7 @@ def test_a_thread_sees_sglangs_later_changes_to_the_tokenizer(tokenizer: Any) ->
 
 
 def test_a_slow_tokenizer_does_not_block_the_event_loop() -> None:
-    """It is Python, and holds the interpreter's lock: the loop gets it all the same."""
+    """A slow tokenizer is Python code that holds the GIL, but the event loop still gets to run."""
     turned = threading.Event()
 
     class Slow:
@@ -140,7 +140,7 @@ def test_a_cancelled_callers_capacity_is_freed_when_its_text_is_done(monkeypatch
         assert end.wait(20)
 
     async def test() -> None:
-        task = asyncio.create_task(threads.run(work, characters=100))  # alone: taken whatever its length
+        task = asyncio.create_task(threads.run(work, characters=100))  # a lone text is accepted at any length
         while not begun.is_set():
             await asyncio.sleep(0.001)
         task.cancel()

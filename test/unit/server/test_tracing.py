@@ -1,4 +1,4 @@
-"""The span of a redirect, in SGLang's own classes where OpenTelemetry is installed."""
+"""The trace span of a migration, with SGLang's own classes if OpenTelemetry is installed."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_the_span_is_as_long_as_the_stall() -> None:
 
 
 @pytest.mark.parametrize("context", [Recorder(False), trace.TraceNullContext()])
-def test_without_tracing_nothing_happens(context: Any) -> None:
+def test_no_span_is_recorded_without_tracing(context: Any) -> None:
     redirect_span(context, REDIRECT)
     assert getattr(context, "calls", []) in ([], context)
 

@@ -46,7 +46,7 @@ def test_a_negative_number_of_log_probs_counts_as_zero() -> None:
 
 
 def test_a_stop_token_of_another_model_never_reaches_a_scheduler() -> None:
-    # Beside a request with min_new_tokens it would be looked up, too.
+    # In a batch with a request that has min_new_tokens, this request's stop tokens would be looked up too.
     sampling = SamplingParams(stop_token_ids=[7, 128009])
     message = tokenized("mine", [1], sampling_params=sampling)
     check_vocabulary(message, VOCABULARY)
