@@ -44,7 +44,7 @@ from sglang_kevlar.config.keys import ClusterKey
 
 
 class World:
-    """A frontend with one healthy peer, to which tests connect others."""
+    """A frontend with one healthy peer. Tests connect further peers to the frontend."""
 
     def __init__(self, listener: Listener, heard: Heard, key: ClusterKey) -> None:
         self.listener, self.heard, self.key = listener, heard, key
@@ -153,7 +153,9 @@ GARBAGE = {
 }
 
 
-def test_garbage_from_an_authenticated_peer_gets_one_reply_and_a_hang_up(world: World, context: zmq.Context) -> None:
+def test_garbage_from_an_authenticated_peer_gets_one_reply_and_is_disconnected(
+    world: World, context: zmq.Context
+) -> None:
     before = world.listener.connections
     peers = {what: raw(context, world) for what in GARBAGE}
     for what, peer in peers.items():
@@ -333,7 +335,7 @@ def test_connection_flood_does_not_disturb_a_joined_peer(world: World) -> None:
     world.is_served()
 
 
-def test_garbage_flood_from_an_authenticated_peer_costs_no_memory(world: World) -> None:
+def test_garbage_flood_from_an_authenticated_peer_uses_bounded_memory(world: World) -> None:
     over = threading.Event()
     sent = [0]
 

@@ -19,7 +19,7 @@ WAIT = 3_000
 @pytest.fixture
 def context() -> Iterator[zmq.Context]:
     context = zmq.Context()
-    context.linger = 0  # of all its sockets: one to a server that does not let it in never gets its message away
+    context.linger = 0  # for all sockets, because a client that the server rejects can never send its message
     yield context
     context.destroy(linger=0)
 
@@ -48,7 +48,7 @@ def dialled(context: zmq.Context, key: keys.ClusterKey | None, endpoint: str) ->
     return client
 
 
-def test_a_holder_of_the_key_is_heard(context: zmq.Context) -> None:
+def test_client_with_the_cluster_key_can_connect(context: zmq.Context) -> None:
     key = made()
     admission = keys.admit_only(context, key)
     server, endpoint = listening(context, key)
@@ -59,7 +59,7 @@ def test_a_holder_of_the_key_is_heard(context: zmq.Context) -> None:
 
 
 @pytest.mark.parametrize("which", ["none", "another", "its own pair behind the server's public key"])
-def test_others_are_not(context: zmq.Context, which: str) -> None:
+def test_client_without_the_cluster_key_cannot_connect(context: zmq.Context, which: str) -> None:
     key, other = made(), made()
     admission = keys.admit_only(context, key)
     server, endpoint = listening(context, key)
@@ -78,7 +78,7 @@ def test_others_are_not(context: zmq.Context, which: str) -> None:
     admission.stop()
 
 
-def test_a_key_from_a_file_and_from_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_is_loaded_from_a_file_or_from_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(keys.ENVIRONMENT, raising=False)
     assert keys.load(None) is None
     file = tmp_path / "key"
@@ -90,14 +90,14 @@ def test_a_key_from_a_file_and_from_the_environment(tmp_path: Path, monkeypatch:
     assert loaded.secret.decode() not in repr(loaded)
 
 
-def test_a_key_that_is_written_to_a_file_is_its_owners_alone(tmp_path: Path) -> None:
+def test_generated_key_file_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     with open(tmp_path / "key", "w") as file:
-        os.fchmod(file.fileno(), 0o644)  # as most shells make it
+        os.fchmod(file.fileno(), 0o644)  # the mode with which most shells create a file
         subprocess.run([sys.executable, "-m", "sglang_kevlar.cluster.keys"], stdout=file, check=True)
     assert keys.load(str(tmp_path / "key")) is not None
 
 
-def test_what_is_no_key_is_refused_by_name_and_not_repeated(tmp_path: Path) -> None:
+def test_invalid_exposed_or_missing_key_file_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "key"
     for text in ("", "too short", "x" * 41, "\x00" * 40):
         file.write_text(text)
@@ -123,12 +123,14 @@ def test_what_is_no_key_is_refused_by_name_and_not_repeated(tmp_path: Path) -> N
         ("*", False),
     ],
 )
-def test_loopback(host: str, loopback: bool) -> None:
+def test_loopback_hosts_are_recognized(host: str, loopback: bool) -> None:
     assert keys.is_loopback(host) is loopback
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_key_that_an_editor_on_windows_saved(encoding: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_saved_by_a_windows_editor_is_loaded(
+    encoding: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     key = made()
     file = tmp_path / "key"
     file.touch(0o600)
@@ -139,7 +141,7 @@ def test_a_key_that_an_editor_on_windows_saved(encoding: str, tmp_path: Path, mo
         assert keys.load(None) == key
 
 
-def test_a_file_that_is_no_text_says_so(tmp_path: Path) -> None:
+def test_binary_key_file_is_refused_as_not_utf_8(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.touch(0o600)
     file.write_bytes(b"\x80" * 40)

@@ -93,7 +93,7 @@ def test_one_frontend_that_routes_to_the_group_is_enough(frontends: list[Fronten
     assert ask(frontends[0].url, frontends[1].url) == (0, "")
 
 
-def test_probe_fails_while_a_frontend_lacks_the_group(frontends: list[Frontend]) -> None:
+def test_probe_fails_while_a_frontend_does_not_know_the_group(frontends: list[Frontend]) -> None:
     frontends += [Frontend(status(w1="ready")), Frontend(status(w0="ready"))]
     code, error = ask(frontends[0].url, frontends[1].url)
     assert code == 1 and error.strip() == f"{frontends[1].url}: has no group named w1"

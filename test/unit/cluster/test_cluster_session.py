@@ -79,7 +79,7 @@ def refusal(effects: list[Effect]) -> RefusedMessage:
 # Refused joins.
 
 
-def test_mismatched_group_is_told_each_difference_with_both_values() -> None:
+def test_refusal_of_a_mismatched_group_lists_each_difference_with_both_values() -> None:
     refused = refusal(table().on_message(b"A", join(dtype="bfloat16", tp=2, other={"seed": "1"}), 0.0))
     assert "dtype: 'float32' here, 'bfloat16' there" in refused.reason
     assert "tp: 1 here, 2 there" in refused.reason
@@ -225,7 +225,7 @@ def test_group_retries_after_a_permanent_refusal() -> None:
     ) == [Dial()]
 
 
-def test_attempts_back_off_up_to_a_cap() -> None:
+def test_connection_attempts_back_off_up_to_a_cap() -> None:
     end, now, waits = group(), 0.0, list[float]()
     for _ in range(12):
         while end.phase == "apart":

@@ -46,7 +46,7 @@ def peers() -> Iterator[list[subprocess.Popen[bytes]]]:
         peer.wait()
 
 
-def test_stopped_frontend_keeps_a_session_until_it_reads_its_end(
+def test_messages_stay_in_their_session_when_a_stopped_frontend_resumes(
     peers: list[subprocess.Popen[bytes]],
 ) -> None:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[1]), *sys.path])}
@@ -116,7 +116,7 @@ def test_a_frontend_polls_before_it_has_an_event_loop() -> None:
     asyncio.run(run())
 
 
-def test_killed_process_is_detected_long_before_its_lease(peers: list[subprocess.Popen[bytes]]) -> None:
+def test_killed_process_is_detected_long_before_its_lease_expires(peers: list[subprocess.Popen[bytes]]) -> None:
     key = made_key()
     with listening(key, lease=500.0) as (listener, heard):
         pid = start(peers, listener, "group", key)
@@ -138,7 +138,7 @@ def test_messages_sent_before_a_close_arrive_first() -> None:
         assert at_frontend.of(Ended)[0].kind == "left"
 
 
-def test_reused_descriptor_is_not_taken_for_the_old_connection(
+def test_reused_descriptor_is_not_mistaken_for_the_old_connection(
     peers: list[subprocess.Popen[bytes]],
 ) -> None:
     with listening(None, lease=500.0) as (listener, heard):
@@ -191,7 +191,7 @@ def test_group_that_stops_reading_is_dropped_without_blocking(
         listener.requests(session, 1, b"to nobody")
 
 
-def test_another_host_needs_a_key() -> None:
+def test_non_loopback_address_needs_a_cluster_key() -> None:
     with pytest.raises(ClusterKeyError, match=r"only a loopback address can be listened on, not 0\.0\.0\.0"):
         SocketRouter("0.0.0.0:0", None)
     with dialling("10.1.2.3:5", None) as (dialler, _), pytest.raises(ClusterKeyError, match="only a loopback address"):
@@ -209,11 +209,11 @@ def test_host_name_is_resolved_for_listening() -> None:
         assert heard.of(NotJoined)[0].reason == "cannot connect"
 
 
-def test_frontends_of_one_host_need_no_key_and_no_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unix_socket_needs_no_key_and_no_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(router_module, "UNJOINED_TIMEOUT_S", 0.2)
     path = str(tmp_path / "peers")
     with socket.socket(socket.AF_UNIX) as killed:
-        killed.bind(path)  # it leaves the file
+        killed.bind(path)  # a killed process leaves its socket file behind
     listener = Listener(f"{UNIX}{path}", None, sessions(), heard := Heard())
     with dialling(listener.address, None) as (dialler, at_group), socket.socket(socket.AF_UNIX) as stranger:
         turn(listener, dialler, until=lambda: heard.of(Joined) and at_group.of(WelcomeMessage))
@@ -221,14 +221,14 @@ def test_frontends_of_one_host_need_no_key_and_no_port(tmp_path: Path, monkeypat
         turn(listener, dialler, until=lambda: listener.connections == 2)
         turn(listener, dialler, until=lambda: listener.connections == 1)
         while stranger.recv(1000):
-            pass  # ZMQ's greeting, and then the end
+            pass  # ZMQ's greeting, and then EOF
         dialler.outputs(1, b"x")
         turn(listener, dialler, until=lambda: heard.of(OutputsMessage))
     turn(listener, until=lambda: heard.of(Ended))
     listener.close("the test is over", None)
 
 
-def test_failed_attempts_leak_no_descriptors() -> None:
+def test_failed_connection_attempts_leak_no_descriptors() -> None:
     with dialling("127.0.0.1:1", None) as (dialler, heard):
         turn(dialler, until=lambda: heard.of(NotJoined))
         before = len(os.listdir("/proc/self/fd"))

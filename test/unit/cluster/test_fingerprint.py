@@ -1,4 +1,4 @@
-"""Two directories have one digest when they hold the same model, wherever they lie."""
+"""Two directories have the same digest if they hold the same model, whatever their paths."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def model(tmp_path: Path) -> Path:
     return directory
 
 
-def test_a_copy_has_the_same_digest_and_notes_are_ignored(model: Path, tmp_path: Path) -> None:
+def test_copy_has_the_same_digest_and_unrelated_files_are_ignored(model: Path, tmp_path: Path) -> None:
     copy = tmp_path / "elsewhere"
     shutil.copytree(model, copy)
     (copy / "README.md").write_text("mine")
@@ -45,7 +45,7 @@ def test_a_change_of_the_model_changes_the_digest(model: Path, change) -> None:
     assert digest_of_directory(str(model)) != before
 
 
-def test_weights_far_behind_the_header_are_sampled(tmp_path: Path) -> None:
+def test_digest_samples_weights_far_past_the_header(tmp_path: Path) -> None:
     directory = tmp_path / "m"
     directory.mkdir()
     weights = directory / "model.safetensors"

@@ -1,4 +1,4 @@
-"""The longest frame arrives, with a cluster key as without one, and a longer one does not."""
+"""A frame of the maximum size arrives, with or without a cluster key, and a larger frame does not."""
 
 from __future__ import annotations
 
@@ -49,21 +49,27 @@ def check(receiver: zmq.Socket[bytes], sender: zmq.Socket[bytes], limit: int) ->
 
 
 @pytest.mark.parametrize("block", [0, 3 * LIMIT])
-def test_blocks_of_a_shadow(network: shadow_sockets.Network, block: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frame_limit_applies_to_shadow_blocks(
+    network: shadow_sockets.Network, block: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(shadow_sockets, "MAX_FRAME_BYTES", LIMIT)
     store, endpoint = network.listen("127.0.0.1", block)
     check(store, network.dial(endpoint), max(LIMIT, block))
 
 
 @pytest.mark.parametrize("over", ["tcp", "ipc"])
-def test_weights(network: shadow_sockets.Network, over: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frame_limit_applies_to_weight_transfers(
+    network: shadow_sockets.Network, over: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(shadow_sockets, "MAX_FRAME_BYTES", LIMIT)
     monkeypatch.setattr(weight_sockets, "MAX_MESSAGE_BYTES", 2 * LIMIT)
     source, endpoint = weight_sockets.listen(network, "127.0.0.1" if over == "tcp" else f"ipc://{tmp_path}/weights")
     check(source, network.dial(endpoint), 2 * LIMIT)
 
 
-def test_both_ways_between_a_frontend_and_a_group(key: keys.ClusterKey | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_largest_frame_passes_both_ways_and_a_larger_one_disconnects_the_group(
+    key: keys.ClusterKey | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for module in (server_socket, sockets):
         monkeypatch.setattr(module, "MAX_FRAME_BYTES", LIMIT)
     frontend = server_socket.SocketRouter("127.0.0.1:0", key)

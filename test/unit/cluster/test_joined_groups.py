@@ -31,7 +31,7 @@ def kinds(events: list[Any]) -> list[type]:
     return [type(event) for event in events]
 
 
-def test_ids_follow_the_local_ones_and_stay_with_their_names() -> None:
+def test_remote_group_ids_follow_the_local_ids_and_are_stable_by_name() -> None:
     t = table()
     assert [event.group for event in t.joined("s1", identity("a"), state(), 0.0)] == [2]
     assert [event.group for event in t.joined("s2", identity("b"), state(), 0.0)] == [3]
@@ -89,7 +89,7 @@ def test_silence_and_suspicions_deprioritize_a_group_without_losing_it() -> None
     assert t.on_silence("gone", True) == []
 
 
-def test_a_missing_group_counts_until_it_is_forgotten() -> None:
+def test_disconnected_group_stays_in_the_table_until_it_expires() -> None:
     t = table()
     t.joined("s1", identity("a"), state(), 0.0)
     t.joined("s2", identity("b"), state(role="standby"), 0.0)

@@ -1,4 +1,4 @@
-"""What a node without a gateway sees of its own ranks."""
+"""Failure detection for the local ranks of a node that has no gateway."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_long_step_is_reported_as_busy_and_then_as_a_hang(rank: Rank) -> None:
     assert rank.poll(0.1) is None and not rank.watch.busy
 
 
-def test_a_stopped_rank(rank: Rank) -> None:
+def test_stopped_rank_is_reported_as_a_loss(rank: Rank) -> None:
     rank.process.send_signal(signal.SIGSTOP)
     while Path(f"/proc/{rank.process.pid}/stat").read_text().rpartition(")")[2].split()[0] != "T":
         time.sleep(0.01)
@@ -66,7 +66,7 @@ def test_a_stopped_rank(rank: Rank) -> None:
     assert loss is not None and loss.kind == "stopped"
 
 
-def test_a_rank_with_a_debugger_is_slow_and_not_dead(rank: Rank) -> None:
+def test_rank_paused_by_a_debugger_gets_a_longer_deadline(rank: Rank) -> None:
     rank.page.forward(0)
     with stopped_by_a_debugger(rank.process.pid):
         assert rank.poll(HELD_UP_TIME) is None and rank.watch.held_up == [f"rank1 {HELD_UP}"]
@@ -74,7 +74,7 @@ def test_a_rank_with_a_debugger_is_slow_and_not_dead(rank: Rank) -> None:
     assert loss is not None and loss.kind == "hang"
 
 
-def test_a_rank_may_wait_for_one_of_another_node_that_is_held_up(rank: Rank) -> None:
+def test_rank_may_wait_for_a_paused_rank_on_another_node(rank: Rank) -> None:
     rank.page.forward(0)
     assert rank.poll(HELD_UP_TIME, held_up_elsewhere=True) is None and rank.watch.held_up == []
     assert rank.poll(ARGS.hang_timeout - 0.5) is None, "it has all of its own time"

@@ -1,4 +1,4 @@
-"""Epochs of a group on several hosts: whatever is lost when, ranks that are started together are of one epoch."""
+"""Epochs of a multi-node group: under any order of failures, ranks that start together belong to the same epoch."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_the_first_node_waits_until_all_nodes_have_joined() -> None:
     assert nodes.missing() == []
 
 
-def test_an_epoch_is_one_of_each_node_by_its_own_count() -> None:
+def test_group_is_ready_when_every_node_is_ready_in_its_own_epoch_number() -> None:
     nodes = joined(h1=state(0, "down"), h2=state(7, "down"))
     assert nodes.begin(MEETING) == [Order("s1", 0, MEETING), Order("s2", 7, MEETING)]
     assert nodes.on_state(1, state(1, "ready")) == []
@@ -48,7 +48,7 @@ def test_an_epoch_is_one_of_each_node_by_its_own_count() -> None:
     assert nodes.ready
 
 
-def test_each_node_is_told_once_that_a_rank_elsewhere_is_held_up() -> None:
+def test_each_node_is_notified_once_of_a_paused_rank_on_another_node() -> None:
     nodes = joined(h1=state(0, "down"), h2=state(0, "down"))
     nodes.begin(MEETING)
     nodes.on_state(1, state(1, "ready", suspicions=["rank1 is held up"]))
@@ -77,7 +77,7 @@ def test_an_epoch_that_ends_on_one_node_ends_on_all_with_its_cause() -> None:
     assert nodes.missing() == []
 
 
-def test_a_lost_node_is_waited_for_and_counts_as_no_failure() -> None:
+def test_lost_node_ends_the_epoch_as_a_transient_failure_and_is_waited_for() -> None:
     nodes = joined(h1=state(0, "down"))
     nodes.begin(MEETING)
     nodes.on_state(1, state(1, "ready"))
@@ -86,12 +86,12 @@ def test_a_lost_node_is_waited_for_and_counts_as_no_failure() -> None:
     ]
     assert nodes.end("why") == []
     assert nodes.missing() == ["node 1: nothing heard for 3.0 s"]
-    # It is there again before it has ended what it ran.
+    # The node rejoins before it has ended its old epoch.
     assert nodes.on_joined(1, "s2", "h1", state(1, "ready")) == [Kill("s2", 1, "it belongs to an earlier session")]
     assert nodes.missing() == ["node 1: its epoch 1 has not ended"]
 
 
-def test_a_node_that_stops_on_purpose_is_told_to_end_its_ranks_when_that_is_known() -> None:
+def test_node_that_shuts_down_ends_the_epoch_and_is_ordered_to_kill_its_ranks() -> None:
     nodes = joined(h1=state(0, "down"))
     nodes.begin(MEETING)
     nodes.on_state(1, state(1, "ready"))
@@ -100,7 +100,7 @@ def test_a_node_that_stops_on_purpose_is_told_to_end_its_ranks_when_that_is_know
     assert kill == Kill("s1", 1, "this node shuts down")
 
 
-def test_no_second_order_before_the_first_is_answered() -> None:
+def test_no_second_start_order_before_the_node_has_acted_on_the_first() -> None:
     """Otherwise the node's next epoch could not be matched to its order."""
     nodes = joined(h1=state(0, "down"))
     nodes.begin(MEETING)
@@ -113,7 +113,7 @@ def test_no_second_order_before_the_first_is_answered() -> None:
     assert nodes.missing() == []
 
 
-def test_a_follower_does_only_what_is_meant_for_its_state() -> None:
+def test_follower_accepts_only_an_order_that_matches_its_state() -> None:
     follower = Follower()
     assert not follower.on_order(1, MEETING, epoch=2, running=False)
     assert not follower.on_order(2, MEETING, epoch=2, running=True)
@@ -138,7 +138,7 @@ def test_orders_survive_encoding() -> None:
 
 @dataclass
 class Node:
-    """A later node, as its supervisor is, and both directions of its session."""
+    """A model of a follower node's supervisor, and of both directions of its session."""
 
     orders: Follower = field(default_factory=Follower)
     epoch: int = 0
@@ -159,7 +159,7 @@ class Node:
 
 
 class World:
-    """The first node's view and two others, with everything between them on its way for as long as it likes."""
+    """The first node's view and two follower nodes. Messages between the nodes may be delayed for any time."""
 
     def __init__(self) -> None:
         self.head = Nodes([1, 2])
@@ -223,11 +223,11 @@ class World:
     def check(self) -> None:
         if self.meeting is not None and self.head.ready:
             for node in self.nodes.values():
-                # It may have crashed since, without a report yet; it has not started another epoch.
+                # The node may have crashed since, without a report yet; it has not started another epoch.
                 assert node.meeting == self.meeting
 
     def settle(self) -> None:
-        """Nothing else goes wrong."""
+        """Run the protocol without further failures."""
         for _ in range(50):
             for what in ("join", "to head", "to node", "start", "ready", "begin"):
                 for rank in self.nodes:

@@ -1,4 +1,4 @@
-"""Which ranks of a group are on which of its hosts: as upstream spreads them, or refused by name."""
+"""The ranks of a group are divided among its nodes as in SGLang, and an uneven division is refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The supervisors of a group on two hosts, as real processes with light members: what ends on one ends on the other."""
+"""Real supervisors of a two-node group, with fake members: an epoch that ends on one node also ends on the other."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class Node:
 
 
 class Group:
-    """Both nodes, and the gateway's end of the first one's socket."""
+    """Both nodes, and the gateway's end of the first node's control socket."""
 
     def __init__(self, directory: Path, flags: tuple[dict[str, str], dict[str, str]] = ({}, {})) -> None:
         with zmq.Context() as context, context.socket(zmq.DEALER) as probe:
@@ -119,7 +119,7 @@ class Group:
         self.nodes: list[Node] = []
 
     def start(self, rank: int, behavior: Sequence[Any] = (), fail_fast: bool = False) -> Node:
-        """``behavior``: the function that its rank calls before it is ready, and the arguments."""
+        """``behavior`` is the function that the node's rank calls before it is ready, followed by the arguments."""
         node = Node(self._directory / f"n{rank}", rank, self.at, self._flags[rank], behavior, fail_fast)
         self.nodes.append(node)
         if rank == 0:
@@ -127,7 +127,7 @@ class Group:
         return node
 
     def report(self, phase: str, after: int = -1, cause: str = "", timeout: float = 20) -> GroupReportMessage:
-        """The first node's next report of this phase, or of any if it is empty, of an epoch behind ``after``."""
+        """The first node's next report with this ``phase`` (any phase if empty) and an epoch later than ``after``."""
         seen = []
         while self.router.poll(timeout * 1000):
             self.identity, data = self.router.recv_multipart()
@@ -189,7 +189,7 @@ def test_a_group_is_not_ready_before_all_of_its_ranks_are(group: Group) -> None:
 
 
 @pytest.mark.parametrize("victim", [(0, "rank0"), (0, "detokenizer"), (1, "rank1")])
-def test_a_process_that_dies_on_one_node_ends_the_epoch_on_both(both: Group, victim: tuple[int, str]) -> None:
+def test_process_crash_on_one_node_ends_the_epoch_on_both_nodes(both: Group, victim: tuple[int, str]) -> None:
     rank, name = victim
     before = group_ready = both.report("ready")
     pids = [pid_of(group_ready, "rank0"), pid_of(group_ready, "detokenizer"), both.nodes[1].pid("rank1")]
@@ -203,7 +203,7 @@ def test_a_process_that_dies_on_one_node_ends_the_epoch_on_both(both: Group, vic
     assert len(set(both.nodes[0].meetings)) == 2
 
 
-def test_a_fenced_epoch_ends_on_both(both: Group) -> None:
+def test_fenced_epoch_ends_on_both_nodes(both: Group) -> None:
     before = both.report("ready")
     pids = [pid_of(before, "rank0"), both.nodes[1].pid("rank1")]
     both.kill(before.epoch)
@@ -211,7 +211,7 @@ def test_a_fenced_epoch_ends_on_both(both: Group) -> None:
     assert gone(*pids)
 
 
-def test_a_stopped_rank_of_the_second_node_is_found_there(both: Group) -> None:
+def test_second_node_detects_its_stopped_rank(both: Group) -> None:
     both.report("ready")
     os.kill(both.nodes[1].pid("rank1"), signal.SIGSTOP)
     down = both.report("down")
@@ -220,7 +220,7 @@ def test_a_stopped_rank_of_the_second_node_is_found_there(both: Group) -> None:
 
 
 @pytest.mark.parametrize("traced", [0, 1])
-def test_ranks_of_the_second_node_wait_for_one_with_a_debugger(group: Group, traced: int) -> None:
+def test_ranks_of_the_second_node_wait_for_a_rank_paused_by_a_debugger(group: Group, traced: int) -> None:
     group.start(0)
     second = group.start(1, [member_behaviors.wait_for_file, "go"])
     behaviors.assign(second.run_dir, "rank1.serve", member_behaviors.hang_in_forward_pass)
@@ -253,7 +253,7 @@ def test_the_second_nodes_launcher_sees_its_supervisors_heartbeat(both: Group) -
     eventually(lambda: page.read() != before)
 
 
-def test_a_second_node_that_dies_is_waited_for(both: Group) -> None:
+def test_crash_of_the_second_node_keeps_the_group_down_until_the_node_returns(both: Group) -> None:
     before = both.report("ready")
     pids = [pid_of(before, "rank0"), both.nodes[1].pid("rank1")]
     both.nodes[1].signal(signal.SIGKILL)
@@ -266,7 +266,7 @@ def test_a_second_node_that_dies_is_waited_for(both: Group) -> None:
     assert both.report("ready").epoch > before.epoch
 
 
-def test_a_first_node_that_dies_ends_the_ranks_of_the_second(both: Group) -> None:
+def test_crash_of_the_first_node_ends_the_ranks_of_the_second(both: Group) -> None:
     before = both.report("ready")
     rank = both.nodes[1].pid("rank1")
     both.nodes[0].signal(signal.SIGKILL)
@@ -277,7 +277,7 @@ def test_a_first_node_that_dies_ends_the_ranks_of_the_second(both: Group) -> Non
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_node_that_is_silent_for_a_lease_is_lost_on_the_other(both: Group, rank: int) -> None:
+def test_node_ends_its_ranks_when_the_other_node_is_silent_for_a_lease(both: Group, rank: int) -> None:
     before = both.report("ready")
     pids = {0: pid_of(before, "rank0"), 1: both.nodes[1].pid("rank1")}
     both.nodes[rank].signal(signal.SIGSTOP)
@@ -287,7 +287,7 @@ def test_a_node_that_is_silent_for_a_lease_is_lost_on_the_other(both: Group, ran
     assert gone(*pids.values())
 
 
-def test_a_second_node_that_is_stopped_on_purpose_leaves(both: Group) -> None:
+def test_second_node_leaves_the_group_on_sigterm(both: Group) -> None:
     before = both.report("ready")
     pids = [pid_of(before, "rank0"), both.nodes[1].pid("rank1")]
     both.nodes[1].signal(signal.SIGTERM)
@@ -297,7 +297,7 @@ def test_a_second_node_that_is_stopped_on_purpose_leaves(both: Group) -> None:
     eventually(lambda: gone(*pids))
 
 
-def test_a_first_node_that_is_stopped_ends_the_ranks_of_the_second_which_waits_for_it(both: Group) -> None:
+def test_second_node_ends_its_ranks_and_waits_when_the_first_node_gets_sigterm(both: Group) -> None:
     both.report("ready")
     rank = both.nodes[1].pid("rank1")
     both.nodes[0].signal(signal.SIGTERM)
@@ -319,7 +319,7 @@ def test_a_failed_start_on_the_second_node_is_reported_and_retried(group: Group)
     group.report("ready", after=down.epoch)
 
 
-def test_a_first_start_that_fails_by_itself_ends_the_first_node_and_one_that_lost_a_node_does_not(group: Group) -> None:
+def test_first_node_exits_if_a_rank_fails_the_first_start_but_not_if_a_node_is_lost(group: Group) -> None:
     first = group.start(0, fail_fast=True)
     second = group.start(1, [member_behaviors.hang])
     group.report("starting", after=0)
@@ -333,7 +333,7 @@ def test_a_first_start_that_fails_by_itself_ends_the_first_node_and_one_that_los
     assert second.process.poll() is None
 
 
-def test_other_flags_are_refused_by_name(tmp_path: Path) -> None:
+def test_node_with_mismatched_flags_is_refused_and_the_flags_are_named(tmp_path: Path) -> None:
     group = Group(tmp_path, ({"nnodes": "2", "max_running_requests": "4"}, {"nnodes": "3"}))
     try:
         group.start(0)
@@ -346,7 +346,7 @@ def test_other_flags_are_refused_by_name(tmp_path: Path) -> None:
         group.end()
 
 
-def test_a_second_process_of_one_node_is_refused(both: Group, tmp_path: Path) -> None:
+def test_duplicate_node_rank_starts_no_rank_and_does_not_disturb_the_group(both: Group, tmp_path: Path) -> None:
     before = both.report("ready")
     twin = Node(tmp_path / "twin", 1, both.at, {})
     try:

@@ -1,4 +1,4 @@
-"""What a group reads in the instance metadata of each cloud, from a stand-in on loopback."""
+"""Preemption notices in the instance metadata of each cloud, read from a fake metadata server on loopback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 @pytest.fixture
 def cloud(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cloud]:
     monkeypatch.setattr(spot_watch, "POLL_INTERVAL_S", 0.01)
-    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # it knows nothing of this machine
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # a proxy cannot reach this machine's metadata
     monkeypatch.delenv("no_proxy", raising=False)
     spot_watch._azure_name.cache_clear()
     cloud = Cloud()
@@ -45,7 +45,7 @@ def heard(cloud: Cloud, kind: str, count: int = 1) -> list[Notice]:
     return got
 
 
-def test_aws(cloud: Cloud) -> None:
+def test_aws_termination_and_rebalance_notices_are_reported(cloud: Cloud) -> None:
     token = ("X-aws-ec2-metadata-token", "secret")
     at = datetime.now(UTC) + timedelta(seconds=120)
     cloud.items = {
@@ -63,12 +63,12 @@ def test_aws(cloud: Cloud) -> None:
     assert heard(cloud, "aws") == [Notice("AWS may soon take the machine back", None)]
 
 
-def test_google(cloud: Cloud) -> None:
+def test_google_preemption_notice_is_reported(cloud: Cloud) -> None:
     cloud.items = {"GET /computeMetadata/v1/instance/preempted": (("Metadata-Flavor", "Google"), "TRUE")}
     assert heard(cloud, "google") == [Notice("Google takes the machine back", 30.0)]
 
 
-def test_azure(cloud: Cloud) -> None:
+def test_azure_preemption_notice_is_reported(cloud: Cloud) -> None:
     header = ("Metadata", "true")
     event = {"EventType": "Preempt", "Resources": ["other", "me"], "NotBefore": ""}
     cloud.items = {
@@ -78,7 +78,7 @@ def test_azure(cloud: Cloud) -> None:
     assert heard(cloud, "azure") == [Notice("Azure is to preempt the machine", 0.0)]
 
 
-def test_a_group_serves_until_azures_event_is_near_and_learns_of_a_withdrawal(cloud: Cloud) -> None:
+def test_azure_notice_is_imminent_only_near_its_time_and_can_be_withdrawn(cloud: Cloud) -> None:
     header, name = ("Metadata", "true"), "GET /metadata/instance/compute/name?api-version=2021-02-01&format=text"
     cloud.items = {name: (header, "me")}
 
@@ -93,7 +93,7 @@ def test_a_group_serves_until_azures_event_is_near_and_learns_of_a_withdrawal(cl
         for seconds in ([7 * 86400], [], [7 * 86400], [200]):
             announce(*seconds)
             got.append(await asyncio.wait_for(told.get(), 20))
-            cloud.items.pop(name, None)  # the name is asked for once
+            cloud.items.pop(name, None)  # the name is fetched only once
         watching.cancel()
         return got
 
@@ -112,7 +112,9 @@ def test_azure_events_for_other_machines_and_short_pauses_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("protocol", ["HTTP/1.0", "SSH-2.0"])
-def test_no_notice_and_no_cloud(cloud: Cloud, caplog: pytest.LogCaptureFixture, protocol: str) -> None:
+def test_missing_metadata_service_is_logged_and_yields_no_notice(
+    cloud: Cloud, caplog: pytest.LogCaptureFixture, protocol: str
+) -> None:
     cloud.server.RequestHandlerClass.protocol_version = protocol
     assert control.of_aws(None, None, NOW) is None and control.of_google("FALSE") is None
 

@@ -1,4 +1,4 @@
-"""A request that upstream refuses leaves its session as it was."""
+"""A request that SGLang refuses leaves its client session unchanged."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_refused_turn_does_not_end_the_running_one(refused: dict[str, Any]) ->
 
 
 @only_on("v0_5", "later releases refuse `replace`")
-def test_all_requests_of_a_session_are_forgotten() -> None:
+def test_replace_without_a_rid_drops_all_requests_of_the_session() -> None:
     session = TurnSession(100, "s")
     finish(create(session, "one"))
     finish(create(session, "two", rid="one"))

@@ -82,7 +82,7 @@ class FakeLocalGroup:
 
 
 class Frontend:
-    """The sessions of a frontend, and an actor that opens what is ready."""
+    """The sessions of a frontend, and an actor that opens a channel to each ready group."""
 
     def __init__(self, address: str, launch: str, **differences: Any) -> None:
         args = KevlarArgs(worker_groups=0, listen=address, lease=5.0)
@@ -134,7 +134,7 @@ class World:
             self.shared.start()
             self.group.become("ready", 1)
             await self.until(lambda: self.first.channel is not None and self.second.channel is not None, "both joined")
-            # The second may join before the first, and is then the first for a moment.
+            # The second frontend may join before the first, and is then the primary for a moment.
             told = "both are told who may change the group"
             await self.until(lambda: self.may_change(self.first) and not self.may_change(self.second), told)
             yield
@@ -200,7 +200,7 @@ def test_each_frontend_gets_only_the_outputs_of_its_requests(play) -> None:
     play(script)
 
 
-def test_any_frontend_hands_its_requests_over(play) -> None:
+def test_any_frontend_can_hand_off_its_own_requests(play) -> None:
     """The id is that of the request in the group that computed the prompt, which may be this one."""
 
     async def script(w: World) -> None:
@@ -208,7 +208,7 @@ def test_any_frontend_hands_its_requests_over(play) -> None:
         w.second.channel.send(CopyKvEarlyReq(rid="b~2;", **order, arrives=True))
         (copy,) = await w.told(1)
         assert copy.arrives and list(copy.tokens) == [1, 2]
-        w.first.channel.send(CopyKvEarlyReq(rid="b~2;", **order))  # it is another frontend's
+        w.first.channel.send(CopyKvEarlyReq(rid="b~2;", **order))  # the request belongs to another frontend
         w.first.channel.send(tokenized("a~1;", [1]))
         w.first.channel.send(TransferKvReq(rid="a~1;", **order, source="h:1", room=7))
         w.first.channel.send(TransferKvReq(rid="ended", **order, source="h:1", room=8))
@@ -222,7 +222,7 @@ def test_any_frontend_hands_its_requests_over(play) -> None:
     play(script)
 
 
-def test_a_frontend_aborts_only_its_own(play) -> None:
+def test_frontend_aborts_only_its_own_requests(play) -> None:
     async def script(w: World) -> None:
         for rid in ("a~1;", "c~1;"):
             w.first.channel.send(tokenized(rid, [1]))
@@ -237,7 +237,7 @@ def test_a_frontend_aborts_only_its_own(play) -> None:
     play(script)
 
 
-def test_an_id_that_runs_already_is_refused_and_the_other_request_is_left_alone(play) -> None:
+def test_duplicate_request_id_is_refused_and_the_running_request_is_unaffected(play) -> None:
     async def script(w: World) -> None:
         w.first.channel.send(tokenized("a~1;", [1]))
         await w.told(1)
@@ -255,7 +255,7 @@ def test_only_the_primary_changes_the_group_and_replies_go_to_the_sender(play) -
         assert "only from the first frontend" in (w.second.channel.refusal(FlushCacheReqInput()) or "")
         assert w.second.channel.refusal(GetInternalStateReq()) is None
         w.second.channel.send(ShadowPlanReq(content="0"))
-        w.second.channel.send(FlushCacheReqInput())  # on its way when it was no longer the first
+        w.second.channel.send(FlushCacheReqInput())  # in flight when its sender stopped being the primary
         w.second.channel.send(GetInternalStateReq())
         w.first.channel.send(GetInternalStateReq())
         assert {type(message) for message in await w.told(2)} == {GetInternalStateReq}
@@ -281,7 +281,7 @@ def test_only_the_primary_changes_the_group_and_replies_go_to_the_sender(play) -
 
 
 def test_a_query_gets_the_reply_of_each_dp_rank(play, monkeypatch) -> None:
-    """Parts of a group with data-parallel attention."""
+    """With data-parallel attention, each DP rank of the group replies."""
     monkeypatch.setattr(World, "parts", 2)
 
     async def script(w: World) -> None:
@@ -295,7 +295,7 @@ def test_a_query_gets_the_reply_of_each_dp_rank(play, monkeypatch) -> None:
     play(script)
 
 
-def test_a_change_marks_the_group_down_for_other_frontends_until_it_restarts(play, monkeypatch) -> None:
+def test_weight_update_marks_the_group_down_for_other_frontends_until_it_restarts(play, monkeypatch) -> None:
     monkeypatch.setattr(shared_group, "CHANGES_GRACE_S", 0.3)
 
     async def script(w: World) -> None:
@@ -333,7 +333,7 @@ def test_a_loss_is_reported_with_its_cause_and_no_output_follows(play) -> None:
     play(script)
 
 
-def test_orders_of_a_frontend_reach_the_group(play) -> None:
+def test_kill_order_of_a_frontend_reaches_the_group(play) -> None:
     async def script(w: World) -> None:
         w.second.sessions.kill(0, w.second.channel.epoch, "an operator", planned=True)
         await w.until(lambda: bool(w.group.killed), "killed")
@@ -371,7 +371,7 @@ def test_a_malformed_payload_ends_the_session_and_the_gateway_reconnects(play) -
         w.first.sessions.listener.requests(session, 1, b"garbage")
         await w.until(lambda: bool(w.first.of(GroupLost)), "over")
         await w.until(lambda: len(w.first.of(GroupReady)) == 2, "joined again")
-        # The frontend knows first; what the group sends before it knows is dropped.
+        # The frontend learns of the new session first. Until the group does, its outputs are dropped.
         await w.until(lambda: w.shared._diallers[0].end.phase == "joined", "it knows")
         w.shared._diallers[0].outputs(1, b"garbage")
         await w.until(lambda: len(w.first.of(GroupLost)) == 2, "over")
@@ -433,7 +433,7 @@ def test_a_leaving_group_does_not_wait_for_a_frontend_that_cannot_use_it(play) -
     play(script)
 
 
-def test_a_name_stands_for_frontends_that_come_and_go(play, monkeypatch) -> None:
+def test_group_follows_the_frontends_that_a_dns_name_resolves_to(play, monkeypatch) -> None:
     port, there = free_port(), ["127.0.0.3", "127.0.0.4"]
     monkeypatch.setattr(lookup, "LOOKUP_INTERVAL_S", 0.05)
     monkeypatch.setattr(found_addresses, "STALE_ADDRESS_TTL_S", 0.5)
@@ -467,7 +467,7 @@ def test_a_name_stands_for_frontends_that_come_and_go(play, monkeypatch) -> None
         await w.until(lambda: w.may_change(first) and not w.may_change(second), "the first of them may change it")
         there.append("127.0.0.5")
         await joined("127.0.0.3", "127.0.0.4", "127.0.0.5")
-        there.clear()  # the look-up fails for long, or a frontend ends and still has requests
+        there.clear()  # the DNS lookup keeps failing, or a frontend shuts down and still has requests
         await asyncio.sleep(1.0)
         await joined("127.0.0.3", "127.0.0.4", "127.0.0.5")
         second.sessions.close()
@@ -482,7 +482,7 @@ def test_a_name_stands_for_frontends_that_come_and_go(play, monkeypatch) -> None
     play(script)
 
 
-def test_a_group_fetches_its_flags(play, monkeypatch) -> None:
+def test_group_fetches_its_flags_from_a_frontend(play, monkeypatch) -> None:
     monkeypatch.setattr("sglang_kevlar.cluster.join.version", lambda _: SAME.upstream)
 
     async def script(w: World) -> None:
@@ -523,7 +523,7 @@ def test_a_rank_queries_the_sources_of_its_weights(play) -> None:
     play(script)
 
 
-def test_a_group_that_speaks_another_version_is_told_so_before_it_starts(play, monkeypatch) -> None:
+def test_group_with_another_protocol_version_is_refused_before_it_starts(play, monkeypatch) -> None:
     monkeypatch.setattr("sglang_kevlar.cluster.join.AskMessage", partial(AskMessage, version=2))
 
     async def script(w: World) -> None:

@@ -82,7 +82,7 @@ def test_arbitrary_bytes_are_decoded_or_refused(payload: bytes) -> None:
             pass
 
 
-def test_only_listed_types_travel_and_only_in_their_direction() -> None:
+def test_only_listed_types_are_sent_and_only_in_their_direction() -> None:
     with pytest.raises(wire.NotEncodableError):
         wire.decode_output(wire.encode(FlushCacheReqInput()))
     with pytest.raises(wire.NotEncodableError, match="UpdateWeightsFromIPCReqInput is not sent"):

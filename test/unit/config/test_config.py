@@ -153,12 +153,12 @@ def test_config_imports_nothing_heavy():
 def test_stock_execs_sglangs_own_server_with_the_remaining_flags(monkeypatch):
     became = []
     monkeypatch.setattr(os, "execv", lambda path, argv: became.append(argv))
-    with pytest.raises(SystemExit):  # execv does not return; what follows it here does not matter
+    with pytest.raises(SystemExit):  # the real execv does not return, so the code after it does not matter
         cli.split_args(["--stock", "--model-path", "m", "--worker-groups", "-1"])
     assert became == [[sys.executable, "-m", "sglang_kevlar.runtime.stock", "--model-path", "m"]]
 
 
-def test_help_shows_both_ours_and_sglangs(capfd):
+def test_help_shows_our_flags_and_sglangs(capfd):
     done = warm.program(PROGRAMS / "print_help.py")
     assert done.returncode == 0, done.stderr
     ours, _, theirs = done.stdout.partition("\nSGLang\n")

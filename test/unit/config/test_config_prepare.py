@@ -49,7 +49,7 @@ class Done(NamedTuple):
 
 
 def outcomes(top: Path, cases: dict[str, tuple[list[str], int | None]]) -> dict[str, Done]:
-    """What becomes of each command line of `runtime.launcher.prepare`, on a host with so many GPUs."""
+    """The outcome of `runtime.launcher.prepare` for each case: a command line, and the host's number of GPUs."""
     calls = []
     for name, (argv, gpus) in cases.items():
         (top / name).mkdir()
@@ -91,7 +91,7 @@ def done(tmp_path_factory) -> dict[str, Done]:
     return done
 
 
-def test_preparation_writes_the_record_and_the_plan(done):
+def test_preparation_writes_the_server_args_and_the_plan(done):
     plan = done["good"].plan
     assert (plan.tp_size, plan.pp_size, plan.port, plan.launch_id) == (2, 1, 35123, "abc")
     assert plan.kevlar.worker_groups == 3
@@ -126,7 +126,7 @@ def test_an_unreadable_model_file_is_skipped_when_copying(tmp_path, monkeypatch)
         ("unsupported", "--encoder-only:"),
         ("broken model", "error: cannot load the model '"),
         ("no weights", "/empty: there are no weights in this folder (.safetensors, .bin, .pt)"),
-        # `config.flag_errors` finds most of them before, but not on a host that joins.
+        # `config.flag_errors` finds most of these errors earlier, but not on a host that joins.
         ("no folder", "error: --model-path /no/such: no such directory"),
         ("no name", "no/such--model is not a local directory. Looking it up on the model hub."),
         ("no name", "cannot load the model 'no/such--model', which is not a local directory: "),
@@ -147,11 +147,11 @@ def test_a_command_line_that_sglang_cannot_parse_exits_2_in_one_line(done):
     assert "usage:" not in refused.stderr
 
 
-def test_ranks_may_each_have_a_daemon_of_their_own(done):
+def test_each_rank_may_have_its_own_weight_cache_daemon(done):
     assert done["daemons"].status == 0, done["daemons"].stderr
 
 
-def test_tracing_needs_packages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tracing_is_refused_without_its_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     checks.tracing(False)
     with pytest.raises(prepare.LaunchRefusedError, match="pip install"):

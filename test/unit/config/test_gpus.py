@@ -19,7 +19,7 @@ from sglang_kevlar.runtime.launcher import engine_environment
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[int], None]:
-    """Puts a GPU into this machine, whose driver runs CUDA up to this version; 0: it has no library."""
+    """Adds a fake GPU whose driver supports CUDA up to the given version. With 0, the driver library is missing."""
     load = gpu_driver.ctypes.CDLL
 
     def put(version: int) -> None:

@@ -54,7 +54,7 @@ def hierarchical(**args: object) -> Any:
 def test_a_restarting_group_needs_sglangs_memory_reserve() -> None:
     upstream = Path(find_spec("sglang").origin).parent / "srt/mem_cache/pool_host/base.py"
     assert "HICACHE_HOST_MEMORY_RESERVE_BYTES: int = 10 * (1024**3)\n" in upstream.read_text()
-    # The last rank of a group that comes back finds the memory of three ranks taken, and asks for that of two.
+    # The last rank of a restarting group finds the memory of three ranks in use, and asks for the memory of two.
     view, enough = hierarchical(hicache_size=30), (3 + 2) * 30 * GB + 10 * 1024**3
     assert group_count.share(None, view, 2, enough) == ""
     message = group_count.share(None, view, 2, enough - 1)

@@ -1,4 +1,4 @@
-"""The support matrix knows every flag, and refuses by name."""
+"""The support matrix covers every SGLang flag, and each refusal names its flag."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_an_unknown_field_is_reported():
     assert support_matrix.unknown(["tp_size", "brand_new"]) == ["brand_new"]
 
 
-def test_a_new_flag_of_a_later_release_is_served_with_a_warning(server_args_class, monkeypatch):
+def test_new_flag_of_a_later_release_is_accepted_with_a_warning(server_args_class, monkeypatch):
     server_args = server_args_class(model_path="none", decode_log_interval=7)
     known = support_matrix.known_fields() - {"decode_log_interval"} | {"dropped_since"}
     monkeypatch.setattr(support_matrix, "known_fields", lambda: known)
@@ -113,7 +113,7 @@ def test_defaults_are_not_refused(defaults):
         ("encoder_only", True, "--encoder-only:"),
     ],
 )
-def test_refused_by_name_and_with_a_reason(defaults, field, value, shown):
+def test_unsupported_flag_is_refused_by_name_with_a_reason(defaults, field, value, shown):
     [message] = refusals(defaults, **{field: value})
     assert message.startswith(shown)
     assert len(message) > len(shown) + 10
@@ -146,9 +146,9 @@ def test_unsupported_environment_variables_are_refused(defaults, name):
     assert refusals(defaults, environment={name: "0"}) == []
 
 
-def test_no_flag_is_both_refused_for_every_use_and_served():
+def test_only_partly_supported_flags_are_listed_as_both_refused_and_served():
     both = {row.field for row in REFUSED} & {row.field for row in SERVED}
-    # One value of the first is refused, and the other is served on the command line.
+    # Only one value of `load_format` is refused, and `nnodes` is supported on the command line.
     assert both == {"load_format", "nnodes"}
 
 
@@ -173,14 +173,14 @@ def test_each_flag_in_use_has_its_recovery_mode(defaults):
     }  # fmt: skip
 
 
-def test_one_row_applies_to_each_algorithm_of_speculation():
+def test_one_row_applies_to_each_speculative_algorithm():
     rows = [row for row in SERVED if row.field == "speculative_algorithm"]
     for value, tested in (("EAGLE", 1), ("ngram", 1), ("DFLASH", 0), (None, None)):
         found = [bool(row.ran) for row in rows if row.applies(value)]
         assert found == ([] if tested is None else [bool(tested)]), value
 
 
-def test_the_tests_that_rows_name_exist():
+def test_every_test_file_named_in_the_matrix_exists():
     named = {row.ran for row in (*SERVED, *KINDS) if row.ran} | set(recommended.RAN.values())
     assert {name for name in named if not (ROOT / name).is_file()} == set()
 
@@ -192,7 +192,7 @@ def test_help_lists_each_recovery_mode():
     assert max(map(len, text.splitlines())) <= 100
 
 
-def test_recommended_commands_start_as_the_readme_says():
+def test_readme_counts_of_recommended_commands_are_current():
     found = recommended.counts()
     message = [f"{found[outcome]} {words}" for outcome, words in zip(recommended.OUTCOMES, README_WORDS, strict=True)]
     assert len(recommended.commands()) == 43 and found["refused"] <= 4

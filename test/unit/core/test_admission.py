@@ -38,14 +38,14 @@ def test_only_the_head_of_each_queue_key_is_examined():
     ("room", "degraded", "waiting", "waits"),
     [
         (True, False, 0, False),
-        (False, False, 0, False),  # with all groups up their own queues do it, as upstream
-        (True, False, 3, True),  # while many are given out
+        (False, False, 0, False),  # with all groups up, requests wait in the groups' own queues, as in SGLang
+        (True, False, 3, True),  # while many held requests are being dispatched
         (True, True, 0, False),
         (False, True, 0, True),
         (True, True, 1, True),  # no request overtakes the held ones
     ],
 )
-def test_a_new_request_waits_behind_others_and_after_a_loss_of_capacity(room, degraded, waiting, waits):
+def test_new_request_waits_behind_held_requests_or_for_capacity_while_degraded(room, degraded, waiting, waits):
     assert must_wait(room, degraded, waiting) is waits
 
 

@@ -1,4 +1,4 @@
-"""The circuit breaker over all histories of tries, each made as soon as it is allowed or later."""
+"""The circuit breaker under any sequence of attempts, each made as soon as the breaker allows it or later."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 
 FIRST, LONGEST = 300.0, 86400.0
-#: seconds after it is allowed, or at once, and whether it works
+#: For each attempt: its delay in seconds after the breaker allows it, and whether it succeeds.
 _TRIES = st.lists(st.tuples(st.floats(0.0, 1e6), st.booleans()), max_size=60)
 
 
@@ -48,7 +48,7 @@ def test_breaker_opens_after_consecutive_failures_for_a_bounded_time(
             breaker.failed(now)
         assert breaker.is_open(now) == (in_a_row >= failures)
         length = breaker.open_until - now
-        # What works again is back within the time that it had failed for, and the first length.
+        # A method that has recovered is retried within the duration of its failure plus the first interval.
         assert length <= min(LONGEST, now - since + FIRST) + 1e-3
 
 

@@ -85,13 +85,13 @@ def test_started_request_without_partial_outputs_is_not_restarted_by_a_drain() -
         world.drain(old.group, moves_at=0)
         world.actor.route()
         assert await world.actor.drainer.migrate_away(old.group) == 1 and _on(world, "a", old.group)
-        entry.started = False  # it only waits there
+        entry.started = False  # the request is only queued there
         assert await world.actor.drainer.migrate_away(old.group) == 0 and _on(world, "a", 1 - old.group)
 
     play(script)
 
 
-def test_requests_leave_a_group_that_a_debugger_holds_up_and_it_serves_again_when_it_is_free() -> None:
+def test_requests_migrate_off_a_group_paused_by_a_debugger_and_the_group_serves_again_afterwards() -> None:
     async def script(world: World) -> None:
         await world.ready(0)
         for rid in ("a", "fixed"):
@@ -104,10 +104,10 @@ def test_requests_leave_a_group_that_a_debugger_holds_up_and_it_serves_again_whe
         await world.ready(1)
         await asyncio.sleep(RETRY)
         assert _on(world, "a", 1) and _on(world, "fixed", 0)
-        await world.output(0, (world.wire("fixed"), [6], "y", None))  # it is slow, but progresses
+        await world.output(0, (world.wire("fixed"), [6], "y", None))  # the group is slow, but progresses
         await asyncio.sleep(ARGS.hang_timeout - 2 * RETRY)
         assert world.text["fixed"] == "xy" and not world.refusals()
-        await asyncio.sleep(4 * RETRY)  # it has stalled for as long as a hung group may
+        await asyncio.sleep(4 * RETRY)  # the request has now stalled for the hang timeout
         assert world.refusals() == {"fixed": "not_continuable"}
         assert not world.killed and set(world.actor.groups.router.groups) == {1}
         world.trust(0)
@@ -139,7 +139,7 @@ def test_drains_do_not_count_against_max_redirects() -> None:
     check_books(journal)
 
 
-def test_a_group_that_leaves_serves_until_another_one_has_its_requests() -> None:
+def test_leaving_group_serves_until_its_requests_migrate_or_finish() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit("a")

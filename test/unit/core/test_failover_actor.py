@@ -1,4 +1,4 @@
-"""The actor: outputs, losses, attaching (many groups and faults at once: test/sim)."""
+"""The failover actor: outputs, group losses and attaching. test/sim covers many groups and faults at once."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOut
 # ---- outputs
 
 
-def test_outputs_reach_the_client_under_its_id():
+def test_outputs_reach_the_client_under_its_request_id():
     async def script(w: World) -> None:
         await w.ready(0)
         outcome = RequestOutcome()
@@ -110,7 +110,7 @@ def test_requests_of_a_lost_group_resume_after_their_last_token():
 @pytest.mark.parametrize(("stop", "stood_still"), [([], 9.0), (["stop"], 1.8)])
 def test_text_held_back_for_a_stop_string_is_not_counted_as_a_stall(stop, stood_still):
     params = SamplingParams(max_new_tokens=100)
-    params.stop_strs = stop  # as upstream does with its tokenizer
+    params.stop_strs = stop  # as SGLang does with its tokenizer
 
     async def script(w: World) -> None:
         await w.ready(0, 1)
@@ -161,7 +161,7 @@ def test_outputs_that_arrived_before_the_fence_are_delivered_in_order():
         w.submit("a")
         wire, group = w.wire(), w.attempt().group
         channel = w.actor.groups.channels[group]
-        # All in one go: the receiving task has been woken for the first message when the loss is acted on.
+        # The receiving task has already been woken for the first message when the actor handles the loss.
         channel.put(str_batch((wire, [1], "1", None)))
         await asyncio.sleep(0)
         channel.put(str_batch((wire, [2], "2", None)))
@@ -187,7 +187,7 @@ def test_request_submitted_between_crash_and_failover_goes_to_a_survivor():
     play(script)
 
 
-def test_request_that_must_not_run_again_is_refused_with_its_id():
+def test_non_resumable_request_is_refused_with_its_id():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         outcome = RequestOutcome()
@@ -206,7 +206,7 @@ def test_request_that_must_not_run_again_is_refused_with_its_id():
     play(script)
 
 
-def test_weights_that_change_while_a_request_waits_end_it():
+def test_held_request_is_refused_if_the_weights_change_before_it_resumes():
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit("a")
@@ -236,7 +236,7 @@ def test_a_group_serves_only_once_it_is_connected_cleared_and_up_to_date():
     play(script)
 
 
-def test_requests_of_a_group_that_is_checked_again_move_when_it_is_lost():
+def test_requests_migrate_if_their_group_is_lost_during_a_recheck():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit("a")
@@ -270,7 +270,7 @@ def test_frontend_survives_running_out_of_file_descriptors_for_a_channel(monkeyp
     play(script)
 
 
-def test_a_group_is_told_of_changes_from_the_moment_it_was_brought_up_to_date():
+def test_group_is_marked_up_to_date_while_it_waits_for_the_lock_to_serve():
     async def script(w: World) -> None:
         w.actor.on_event(GroupReady(begin(w.known[0], 1), {}))
         await w.actor.lock.acquire()  # for instance a long batch of another group
@@ -286,7 +286,7 @@ def test_a_group_is_told_of_changes_from_the_moment_it_was_brought_up_to_date():
     play(script)
 
 
-def test_a_suspect_gets_nothing_while_another_serves():
+def test_suspect_group_gets_no_requests_while_another_group_serves():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.suspect(0)
@@ -306,7 +306,7 @@ def test_a_suspect_gets_nothing_while_another_serves():
 
 
 @pytest.mark.parametrize("drained", [True, False])
-def test_prefixes_are_followed_after_a_suspicion_and_not_after_a_drain(drained):
+def test_prefix_affinity_survives_a_suspicion_but_not_a_drain(drained):
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit("busy")
@@ -330,7 +330,7 @@ def test_prefixes_are_followed_after_a_suspicion_and_not_after_a_drain(drained):
     play(script)
 
 
-def test_a_standby_serves_only_for_a_group_that_cannot():
+def test_standby_group_serves_only_while_an_active_group_is_down():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         assert set(w.actor.groups.router.groups) == {0}
@@ -343,10 +343,10 @@ def test_a_standby_serves_only_for_a_group_that_cannot():
     play(script, KevlarArgs(worker_groups=2, standby_groups=1))
 
 
-def test_a_standby_serves_when_all_others_have_left_on_purpose():
+def test_standby_group_serves_when_all_active_groups_have_left():
     async def script(w: World) -> None:
         await w.ready(0, 1)
-        w.groups.active = 0  # it is known no more
+        w.groups.active = 0  # the active group has left the table
         w.lose(0)
         await asyncio.sleep(0.01)
         assert set(w.actor.groups.router.groups) == {1}
@@ -382,7 +382,7 @@ def test_routing_prefixes_have_the_namespaces_of_the_radix_cache():
     assert len({each.tobytes() for each in [blocks(), *named]}) == 4 and blocks() == blocks()
 
 
-def test_a_prompt_is_hashed_once_however_often_it_moves(monkeypatch):
+def test_prompt_is_hashed_once_however_often_the_request_migrates(monkeypatch):
     hashed = []
     real = in_flight_module.block_hashes
     monkeypatch.setattr(in_flight_module, "block_hashes", lambda *args: hashed.append(args) or real(*args))
@@ -420,7 +420,7 @@ def in_flight() -> InFlight:
         (["hello", "!"], "hello", ["", "!"]),
         (["he", "llo w", "x"], "hello", ["", " w", "x"]),
         (["", "hel", "lo"], "hello", ["", "", ""]),
-        (["naïve 日", "本"], "naïve ", ["日", "本"]),  # the first character was not complete when it was lost
+        (["naïve 日", "本"], "naïve ", ["日", "本"]),  # the first character was incomplete when the group was lost
         (["x", "y"], "", ["x", "y"]),
     ],
 )
@@ -431,14 +431,14 @@ def test_text_repeated_by_the_new_group_is_stripped(chunks, delivered, new):
 
 
 @pytest.mark.parametrize("chunks", [["help"], ["he", "y you"], ["hello".upper()], ["world hello"]])
-def test_other_text_is_a_mismatch(chunks):
+def test_text_that_differs_from_the_delivered_text_is_a_mismatch(chunks):
     request = in_flight()
     with pytest.raises(TextMismatchError):
         for chunk in chunks:
             request.new_text(chunk, "hello")
 
 
-def test_a_mismatch_ends_the_request_by_name_and_on_the_group():
+def test_text_mismatch_fails_the_request_and_aborts_it_on_the_group():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit("a")

@@ -1,4 +1,4 @@
-"""The actor: which requests are held, admitted and aborted."""
+"""The failover actor: which requests are held, admitted and aborted."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from sglang_kevlar.server.outcome import RequestOutcome
 # ---- holding
 
 
-def test_a_full_hold_queue_refuses_after_the_call():
+def test_full_hold_queue_refuses_a_request_after_submit_returns():
     async def script(w: World) -> None:
         outcome = RequestOutcome()
         for rid in "ab":
             w.submit(rid)
         w.submit("c", outcome=outcome)
-        assert not w.aborted  # upstream is not done with the request yet
+        assert not w.aborted  # SGLang is not done with the request yet
         await asyncio.sleep(0)
         assert w.refusals() == {"c": "queue_full"}
         assert (outcome.failure.status, outcome.failure.retry_after) == (503, RETRY_AFTER)
@@ -50,7 +50,7 @@ def test_admitted_batch_is_held_completely_beyond_the_queue_limit():
 
 
 @pytest.mark.parametrize("noise", [False, True])
-def test_a_held_request_ends_after_its_time(noise):
+def test_held_request_is_refused_after_the_hold_timeout(noise):
     async def script(w: World) -> None:
         await asyncio.sleep(3)  # the actor has been waiting for events before
         outcome = RequestOutcome()
@@ -79,7 +79,7 @@ def test_after_a_crash_new_requests_wait_for_capacity_behind_migrated_ones():
     play(script)
 
 
-def test_an_idle_group_takes_a_request_larger_than_it():
+def test_idle_group_takes_a_request_larger_than_its_capacity():
     async def script(w: World) -> None:
         await w.ready(0, capacity=20)
         w.submit("a", prompt=30)
@@ -93,7 +93,7 @@ def test_freed_capacity_dispatches_held_requests():
         await w.ready(0, capacity=60)
         for rid, prompt in (("a", 40), ("b", 40), ("c", 5)):
             w.submit(rid, prompt=prompt, max_new_tokens=10)
-        w.actor.abort(AbortReq(rid="b"))  # the one in the way leaves
+        w.actor.abort(AbortReq(rid="b"))  # the request at the head of the queue leaves
         await asyncio.sleep(0.01)
         w.submit("d", prompt=30, max_new_tokens=10)
         assert [rid.split("~")[0] for rid in w.requests(0)] == ["a"] and "c" in w.actor.dispatcher.hold
@@ -145,7 +145,7 @@ def test_refusal_of_a_large_batch_yields_to_the_event_loop():
     play(script)
 
 
-def test_abort_of_a_held_request():
+def test_aborted_held_request_is_never_dispatched():
     async def script(w: World) -> None:
         w.submit()
         w.actor.abort(AbortReq(rid="a", abort_message="bye"))
@@ -178,7 +178,7 @@ def test_held_requests_are_ended_over_several_loop_iterations(aborted):
     play(script, KevlarArgs(worker_groups=1, hold_queue=1000, hold_timeout=5))
 
 
-def test_an_aborted_request_is_not_moved():
+def test_aborted_request_is_not_migrated():
     async def script(w: World) -> None:
         await w.ready(0, 1)
         w.submit()

@@ -1,4 +1,4 @@
-"""The actor: many requests of a lost group migrate in several portions, and other requests are served in between."""
+"""The failover actor: a lost group's requests migrate in chunks, and other requests are served in between."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST
 from sglang_kevlar.core.failover import MESSAGES_PER_ITERATION
 
 MANY = 3 * DISPATCH_TOKENS_PER_ITERATION // REQUEST_COST
-#: two that serve and a standby: after a loss as many serve as before
+#: Two active groups and a standby group, so that as many groups serve after a loss as before.
 ARGS = KevlarArgs(worker_groups=3, standby_groups=1, hold_queue=MANY, hold_timeout=10.0)
 RIDS = [f"r{number:03d}" for number in range(MANY)]
 
 
 async def many(w: World) -> None:
-    """All of them run on group 0, and "other" on group 1."""
+    """Run all requests of `RIDS` on group 0, and the request "other" on group 1."""
     await w.ready(0, 1, 2, capacity=1_000_000)
     for number, rid in enumerate(RIDS):
         w.actor.submit(*_request(rid, MANY - number), pinned_group=0)
@@ -45,7 +45,7 @@ def moved(w: World) -> list[str]:
     ]
 
 
-def test_other_streams_get_tokens_between_portions_of_a_migration():
+def test_other_streams_get_tokens_between_chunks_of_a_migration():
     async def script(w: World) -> None:
         await many(w)
         await begun(w)
@@ -55,7 +55,7 @@ def test_other_streams_get_tokens_between_portions_of_a_migration():
         assert len(moved(w)) < MANY
         await asyncio.sleep(0.01)
         assert moved(w) == RIDS and not len(w.actor.dispatcher.hold)
-        # The longest first, as they were fenced.
+        # The longest requests migrate first, in the order in which they were fenced.
         sent = [rid.split("~")[0] for group in (1, 2) for rid in w.requests(group) if rid[0] == "r"]
         assert sorted(sent) == RIDS and all(w.actor.journal.get(rid).redirects == 1 for rid in RIDS)
         for group in (1, 2):
@@ -65,7 +65,7 @@ def test_other_streams_get_tokens_between_portions_of_a_migration():
     play(script, ARGS)
 
 
-def test_portion_has_fewer_requests_if_contexts_are_long():
+def test_migration_chunk_has_fewer_requests_if_contexts_are_long():
     async def script(w: World) -> None:
         await w.ready(0, 1, 2, capacity=10_000_000)
         for rid in RIDS[:3]:
@@ -80,7 +80,7 @@ def test_portion_has_fewer_requests_if_contexts_are_long():
     play(script, ARGS)
 
 
-def test_a_new_request_waits_behind_those_that_are_being_moved():
+def test_new_request_waits_behind_migrating_requests():
     async def script(w: World) -> None:
         await many(w)
         await begun(w)
@@ -95,7 +95,7 @@ def test_a_new_request_waits_behind_those_that_are_being_moved():
     play(script, ARGS)
 
 
-def test_group_may_crash_between_portions_of_a_migration():
+def test_group_may_crash_between_chunks_of_a_migration():
     async def script(w: World) -> None:
         await many(w)
         await begun(w)
@@ -113,7 +113,7 @@ def test_group_may_crash_between_portions_of_a_migration():
     play(script, ARGS)
 
 
-def test_many_non_resumable_requests_are_refused_in_portions():
+def test_many_non_resumable_requests_are_refused_in_chunks():
     async def script(w: World) -> None:
         await w.ready(0, 1, 2)
         for rid in RIDS:

@@ -43,7 +43,7 @@ def test_simultaneous_kills_make_no_request_a_suspect():
         w.submit()
         for epoch in (1, 2, 3):
             first = w.attempt().group
-            # One after the other: what the first had is sent to the second, which is dead already.
+            # The first group's request is sent to the second group, which has already crashed.
             w.lose(first, epoch)
             await asyncio.sleep(0.001)
             w.lose(1 - first, epoch)

@@ -16,7 +16,7 @@ def test_stalled_stream_is_reported():
         for rid in "abc":
             w.submit(rid)
             await w.output(0, (w.wire(rid), [1], "x", None))
-        for token in range(40):  # their usual time between tokens is 0.05 s
+        for token in range(40):  # their usual inter-token latency is 0.05 s
             await w.output(0, *((w.wire(rid), [token], "x", None) for rid in "abc"))
             await asyncio.sleep(0.04)
         await asyncio.sleep(2.0)
@@ -60,7 +60,7 @@ def test_retraction_is_named_as_the_cause_of_a_stall():
     play(script)
 
 
-def test_a_client_that_gives_up_leaves_a_trace_too():
+def test_stall_is_reported_even_if_the_client_aborts():
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit()

@@ -1,4 +1,4 @@
-"""Which ends of a request count against its group."""
+"""Which finish reasons count as internal errors of the request's group."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_internal_errors_count_against_a_group_and_client_errors_do_not() -> Non
 
 
 @pytest.mark.parametrize("begin", finish_reasons._CAPACITY)
-def test_a_full_pool_is_no_fault_of_the_group(begin: str) -> None:
+def test_full_kv_pool_is_not_an_internal_error(begin: str) -> None:
     assert not is_internal_error(abort(500, f"{begin} and more"))
     source = inspect.getsource(schedule_batch)
     assert begin in source, "upstream says it in other words now"

@@ -1,4 +1,4 @@
-"""The journal: every rule, and a model of it under any order of calls."""
+"""The journal: a test for each rule, and a comparison with a model under any order of calls."""
 
 from __future__ import annotations
 
@@ -72,13 +72,13 @@ def test_resume_state_is_what_was_delivered(journal):
     assert entry.delivered.tolist() == [7, 8, 9]
 
 
-def test_reserved_tokens_are_context_and_a_bounded_future(journal):
+def test_reserved_tokens_are_the_context_plus_a_bounded_number_of_new_tokens(journal):
     entry = running(journal, max_new_tokens=20)
     assert entry.attempt.reserved_tokens == 30
     journal.deliver(entry, [1] * 5)
     assert entry.reserved_tokens == 30
     assert entry.attempt.reserved_tokens == 30
-    journal.deliver(entry, [1] * 20)  # more than asked for: never a negative future
+    journal.deliver(entry, [1] * 20)  # more than max_new_tokens: the remainder is never negative
     assert entry.reserved_tokens == 35
     assert running(journal, "b", max_new_tokens=10**6).reserved_tokens == 10 + RESERVE_NEW_TOKENS
 
@@ -91,14 +91,14 @@ def lose(journal: Journal, entry: Entry, group: int, innocent: bool = False):
     return journal.refusal(entry)
 
 
-def test_poison_after_crashes_without_progress(journal):
+def test_request_is_poison_after_two_crashes_without_progress(journal):
     entry = running(journal)
     assert lose(journal, entry, 0) is None
     refusal = lose(journal, entry, 1)
     assert refusal.kind == "poison" and "request a" in refusal.message and "0, 1" in refusal.message
 
 
-def test_a_request_that_only_waited_is_not_suspected(journal):
+def test_request_that_was_only_queued_is_not_suspected(journal):
     entry = running(journal)
     for group in range(ARGS.max_redirects):
         if entry.attempt is None:
@@ -108,7 +108,7 @@ def test_a_request_that_only_waited_is_not_suspected(journal):
 
 
 def crash(journal: Journal, entry: Entry, group: int, after: float):
-    """The group ends by itself, ``after`` seconds after it was sent the request, which it did not begin to run."""
+    """The group crashes ``after`` seconds after it was sent the request, and before it began to run the request."""
     if entry.attempt is None:
         journal.begin_attempt(entry, group, 1, now=100.0)
     sent_at = entry.attempt.sent_at
@@ -147,7 +147,7 @@ def test_progress_clears_the_suspicion_and_an_empty_delivery_does_not(journal):
     assert lose(journal, entry, 2).kind == "poison"
 
 
-def test_planned_fences_are_no_crashes_but_count_as_migrations(journal):
+def test_planned_fences_count_as_migrations_but_not_as_crashes(journal):
     entry = running(journal)
     for group in range(ARGS.max_redirects):
         assert lose(journal, entry, group, innocent=True) is None

@@ -32,7 +32,7 @@ def test_no_loop_iteration_exceeds_the_budget(left) -> None:
             seen = len(passed)
         assert passed == [number for number in range(1000) if not 100 <= number < 100 + left]
 
-    for _ in range(2):  # in a new event loop it begins anew
+    for _ in range(2):  # the limiter resets in a new event loop
         passed.clear()
         asyncio.run(come())
 

@@ -1,4 +1,4 @@
-"""Membership: every rule of failure detection, and every false alarm it has to stand."""
+"""Membership: every rule of failure detection, and every false alarm that it must not raise."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def lost(events) -> GroupLost:
 # Reports
 
 
-def test_ready_once_per_epoch_and_roles():
+def test_ready_is_reported_once_per_epoch_and_roles_follow_the_flags():
     membership = ready(KevlarArgs(worker_groups=3, standby_groups=1))
     assert [g.role for g in membership.groups.values()] == ["active", "active", "standby"]
     assert [g.lifecycle.state for g in membership.groups.values()] == ["joining", "starting", "starting"]
@@ -106,7 +106,7 @@ def test_older_epoch_is_ignored():
     assert membership.groups[0].lifecycle.is_ready and membership.groups[0].epoch == 2
 
 
-def test_a_lost_epoch_never_comes_back_and_is_killed_again():
+def test_lost_epoch_that_reports_ready_stays_down_and_is_killed_again():
     membership = ready()
     events = membership.on_process_exit(0, 1, "rank0", 101)
     assert [type(e) for e in events] == [GroupLost, KillGroupMessage]
@@ -114,7 +114,7 @@ def test_a_lost_epoch_never_comes_back_and_is_killed_again():
     assert membership.on_report(report(1, "ready"), 102) == [KillGroupMessage(0, 1, "rank0 exited", "exit")]
     assert membership.groups[0].shown == "down"
     assert membership.on_process_exit(0, 1, "detokenizer", 102) == []
-    # the supervisor knows better why, and when it tries again
+    # The supervisor reports a more precise cause, and the time until its next start.
     assert membership.on_report(report(1, "down", cause="rank0: signal 9", retry_in=2.0), 103) == []
     assert membership.groups[0].lifecycle.cause == "rank0: signal 9"
     assert membership.groups[0].retry_in(103.5) == pytest.approx(1.5)
@@ -122,7 +122,7 @@ def test_a_lost_epoch_never_comes_back_and_is_killed_again():
 
 
 @pytest.mark.parametrize("phase", ["down", "stopped"])
-def test_supervisor_reports_the_end(phase):
+def test_down_or_stopped_report_is_a_loss(phase):
     events = ready().on_report(report(1, phase, cause="rank0: signal 11"), 101)
     assert events == [GroupLost(0, 1, "rank0: signal 11", "report", 0.0)]
 
@@ -145,7 +145,7 @@ def test_frontend_that_starts_late_learns_the_current_state():
     assert membership.on_report(report(1, "ready", group=1), 100) == [ready_now(membership, 1, 1)]
 
 
-def test_report_with_dead_processes_is_not_taken_into_service():
+def test_ready_report_with_an_exited_process_is_fenced():
     membership = GroupMembership(ARGS)
     events = membership.on_report(report(4, "ready"), 100, gone=frozenset({"rank0"}))
     assert events == [KillGroupMessage(0, 4, "rank0 exited", "exit")]
@@ -167,7 +167,7 @@ def test_supervisor_exit_is_a_loss():
 # Operator
 
 
-def test_drain_stays_through_restarts():
+def test_drain_persists_across_restarts():
     membership = ready()
     membership.groups[0].moves_at = 100.0
     assert membership.groups[0].shown == "draining"
@@ -184,7 +184,7 @@ def test_drain_stays_through_restarts():
     assert membership.groups[0].lifecycle.is_ready
 
 
-def test_a_draining_group_is_still_watched():
+def test_crash_of_a_draining_group_is_detected():
     membership = ready()
     membership.groups[0].moves_at = 100.0
     assert lost(membership.on_process_exit(0, 1, "rank0", 101)).kind == "exit"
@@ -194,7 +194,7 @@ def test_a_draining_group_is_still_watched():
 
 
 @pytest.mark.parametrize("name", ["rank0", "detokenizer"])
-def test_stopped_longer_than_grace(name):
+def test_process_stopped_longer_than_the_grace_period_is_a_loss(name):
     watcher = Watcher(ready())
     event = watcher.watch(5, stopped=[name])
     assert event is not None and event.kind == "stopped" and name in event.cause
@@ -202,26 +202,26 @@ def test_stopped_longer_than_grace(name):
     assert isinstance(watcher.events[0], GroupSuspect)
 
 
-def test_stopped_shorter_than_grace():
+def test_process_stopped_within_the_grace_period_is_only_suspect():
     watcher = Watcher(ready())
-    for _ in range(20):  # again and again: each stop is judged alone
+    for _ in range(20):  # each stop is judged separately
         assert watcher.watch(ARGS.stop_grace, stopped=["rank0"]) is None
         assert watcher.watch(1.0) is None
     assert watcher.membership.groups[0].lifecycle.is_ready
     assert [type(e) for e in watcher.events] == [GroupSuspect, GroupTrusted] * 20
 
 
-def test_a_debugger_makes_a_process_slow_and_not_dead():
+def test_process_paused_by_a_debugger_is_suspect_but_not_lost():
     watcher = Watcher(ready())
-    beats = {name: watcher.beat(Phase.FORWARD) for name in ("rank0", "rank1")}  # one waits for the other
+    beats = {name: watcher.beat(Phase.FORWARD) for name in ("rank0", "rank1")}  # rank 1 waits for rank 0
     assert watcher.watch(HELD_UP_TIME, beats=beats, traced=["rank0"]) is None
     (suspect,) = watcher.events
     assert suspect.held_up and suspect.why == f"rank0 {HELD_UP}"
-    assert watcher.watch(3.0) is None  # the debugger has left it, and it works
+    assert watcher.watch(3.0) is None  # the debugger has detached, and the rank runs again
     assert watcher.events[1:] == [GroupTrusted(0, 1)] and watcher.membership.groups[0].lifecycle.is_ready
 
 
-def test_a_rank_of_another_host_that_is_held_up_is_waited_for():
+def test_rank_may_wait_for_a_paused_rank_on_another_node():
     watcher = Watcher(ready())
     beats = {"rank0": watcher.beat(Phase.FORWARD)}
     there = {"suspicions_elsewhere": [f"node 1: rank1 {HELD_UP}"]}
@@ -232,7 +232,7 @@ def test_a_rank_of_another_host_that_is_held_up_is_waited_for():
     assert watcher.watch(1.0) is None and watcher.membership.groups[0].lifecycle.is_ready
 
 
-def test_a_debugger_that_never_leaves_is_a_hang():
+def test_debugger_that_never_detaches_is_a_hang():
     watcher = Watcher(ready())
     beats = {"rank0": watcher.beat(Phase.FORWARD, tokens=0)}
     event = watcher.watch(2 * HELD_UP_TIME, beats=beats, traced=["rank0"])
@@ -240,7 +240,7 @@ def test_a_debugger_that_never_leaves_is_a_hang():
     assert 0 < watcher.now - watcher.start - HELD_UP_TIME - ARGS.hang_timeout < 1
 
 
-def test_a_look_at_the_stack_of_a_process_changes_nothing():
+def test_brief_pause_for_a_stack_dump_causes_no_event():
     watcher = Watcher(ready())
     for _ in range(20):
         assert watcher.watch(ARGS.stop_grace, traced=["rank0"]) is None
@@ -249,8 +249,8 @@ def test_a_look_at_the_stack_of_a_process_changes_nothing():
 
 
 @pytest.mark.parametrize("seen_running", [0, 2])
-def test_a_process_that_is_stopped_again_and_again_is_slow_and_not_dead(seen_running):
-    """A CPU limiter stops and continues it many times a second, so most polls or all of them find it stopped."""
+def test_process_throttled_by_repeated_stops_is_suspect_but_not_lost(seen_running):
+    """A CPU limiter stops and continues the process many times a second, so most or all polls find it stopped."""
     watcher = Watcher(ready())
     for turn in range(1000):
         stops = {"stopped": ["rank0"], "runs": {"rank0": turn}}
@@ -259,7 +259,7 @@ def test_a_process_that_is_stopped_again_and_again_is_slow_and_not_dead(seen_run
     assert watcher.membership.groups[0].lifecycle.held_up
     assert [e.held_up for e in watcher.events if isinstance(e, GroupSuspect)][-1]
     event = watcher.watch(1.0, stopped=["rank0"], runs={"rank0": 1000})
-    assert event is not None and event.kind == "stopped"  # the limiter crashed, and left it stopped
+    assert event is not None and event.kind == "stopped"  # the limiter crashed, and left the process stopped
 
 
 def test_stopped_supervisor_is_only_suspect():
@@ -278,7 +278,7 @@ def test_silent_supervisor_is_only_suspect():
 
 
 @pytest.mark.parametrize("phase", ["starting", "down"])
-def test_a_group_that_does_not_serve_needs_a_supervisor_that_reports(phase):
+def test_silent_supervisor_of_a_non_serving_group_needs_replacing(phase):
     membership = ready()
     membership.on_report(report(2, phase), 100)
     now = 100.0
@@ -298,7 +298,7 @@ def test_a_group_that_does_not_serve_needs_a_supervisor_that_reports(phase):
     assert look(SUPERVISOR_HANGS + 1, OBSERVE_INTERVAL)
 
 
-def test_serving_group_needs_no_supervisor():
+def test_silent_supervisor_of_a_serving_group_is_not_replaced():
     membership = ready()
     assert not any(membership.needs_another_supervisor(0, 100 + 0.1 * tick) for tick in range(10_000))
 
@@ -306,7 +306,7 @@ def test_serving_group_needs_no_supervisor():
 # Hangs
 
 
-def test_forward_past_its_deadline():
+def test_forward_pass_past_its_deadline_is_a_hang():
     watcher = Watcher(ready())
     beat = watcher.beat(Phase.FORWARD, tokens=200)
     event = watcher.watch(20, beats={"rank0": beat})
@@ -322,7 +322,7 @@ def test_long_prefill_has_a_long_deadline():
 
 
 @pytest.mark.parametrize(("phase", "limit"), [(Phase.CONTROL, 10.0), (Phase.DETOKENIZE, 3.0)])
-def test_other_deadlines(phase, limit):
+def test_control_or_detokenize_phase_past_its_deadline_is_a_hang(phase, limit):
     watcher = Watcher(ready())
     beat = watcher.beat(phase, tokens=100_000)
     assert watcher.watch(limit - 0.1, beats={"rank0": beat}) is None
@@ -331,7 +331,7 @@ def test_other_deadlines(phase, limit):
 
 
 @pytest.mark.parametrize("phase", [Phase.STARTING, Phase.WAITING])
-def test_phases_without_deadline(phase):
+def test_starting_and_waiting_phases_have_no_deadline(phase):
     watcher = Watcher(ready())
     assert watcher.watch(3600, beats={"rank0": watcher.beat(phase)}) is None
     assert watcher.events == []
@@ -362,7 +362,7 @@ def test_an_idle_rank_may_wait_for_a_busy_one(phase, limit):
     assert event is not None and "rank1" in event.cause
 
 
-def test_an_idle_rank_may_wait_for_one_on_another_host():
+def test_idle_rank_may_wait_for_a_busy_rank_on_another_node():
     membership = ready()
     watcher = Watcher(membership)
     beats = {"rank0": watcher.beat(Phase.IDLE)}
@@ -372,7 +372,7 @@ def test_an_idle_rank_may_wait_for_one_on_another_host():
     assert event is not None and event.kind == "hang"
 
 
-def test_a_detokenizer_that_does_not_listen_is_hung_however_busy_the_ranks_are():
+def test_detokenizer_without_heartbeats_is_hung_even_if_the_ranks_progress():
     watcher = Watcher(ready())
     stands_still = watcher.beat(Phase.LISTENING)
     event = None
@@ -388,7 +388,7 @@ def test_kind_of_loss_is_taken_from_the_supervisors_report():
     assert [(e.kind, e.cause) for e in events] == [("network", "node 1 (b): silent")]
 
 
-def test_starting_group_is_not_judged():
+def test_starting_group_is_not_checked_for_hangs_or_stops():
     membership = GroupMembership(ARGS)
     membership.on_report(report(1, "starting"), 100)
     watcher = Watcher(membership)
@@ -397,15 +397,15 @@ def test_starting_group_is_not_judged():
         assert watcher.look(beats=beats, stopped=["rank0"]) == []
 
 
-def test_steps_are_progress():
-    """Many steps, each just within the deadline: never a hang."""
+def test_slow_forward_passes_that_make_progress_are_not_a_hang():
+    """Each step finishes just within the deadline."""
     watcher = Watcher(ready())
     for steps in range(20):
         assert watcher.watch(2.9, beats={"rank0": watcher.beat(Phase.FORWARD, steps=steps)}) is None
     assert watcher.events == []
 
 
-def test_a_rank_that_runs_or_waits_for_a_cpu_gets_longer_but_not_for_ever():
+def test_rank_that_uses_or_waits_for_a_cpu_gets_a_longer_but_bounded_deadline():
     watcher = Watcher(ready())
     beat = watcher.beat(Phase.FORWARD)
     limit = 3.01
@@ -421,7 +421,7 @@ def test_a_rank_that_runs_or_waits_for_a_cpu_gets_longer_but_not_for_ever():
     assert "rank0 in FORWARD" in suspect.why
 
 
-def test_a_rank_that_sleeps_in_its_phase_does_not_get_longer():
+def test_rank_that_sleeps_in_its_phase_gets_no_longer_deadline():
     watcher = Watcher(ready())
     beat = watcher.beat(Phase.FORWARD)
     event = None
@@ -432,11 +432,11 @@ def test_a_rank_that_sleeps_in_its_phase_does_not_get_longer():
     assert event is not None and event.detect_s < 3.3
 
 
-# Our own pauses
+# Pauses of the monitor
 
 
 @pytest.mark.parametrize("pause", [1.0, 30.0, 86400.0])
-def test_our_own_pause_is_no_evidence(pause):
+def test_pause_of_the_monitor_is_not_a_failure_of_the_group(pause):
     watcher = Watcher(ready())
     beats = {"rank0": watcher.beat(Phase.FORWARD)}
     watcher.look(beats=beats)
@@ -445,7 +445,7 @@ def test_our_own_pause_is_no_evidence(pause):
     assert watcher.membership.groups[0].lifecycle.is_ready
 
 
-def test_slow_frontend_still_detects():
+def test_slow_frontend_still_detects_a_stopped_rank():
     """Every poll is a second late. Stops and hangs are detected after as many polls as a fast loop would need."""
     watcher = Watcher(ready())
     looks = 0
@@ -455,7 +455,7 @@ def test_slow_frontend_still_detects():
     assert looks == int(ARGS.stop_grace / MAX_TICK) + 2
 
 
-def test_time_that_does_not_advance_or_steps_back_is_no_evidence():
+def test_clock_that_stalls_or_steps_back_causes_no_loss():
     watcher = Watcher(ready())
     beats = {"rank0": watcher.beat(Phase.FORWARD)}
     for step in (0.0, -5.0, 0.0, -50.0) * 100:
@@ -465,7 +465,7 @@ def test_time_that_does_not_advance_or_steps_back_is_no_evidence():
 # Internal errors
 
 
-def test_error_budget():
+def test_group_is_lost_when_it_exhausts_its_error_budget_within_the_window():
     args = KevlarArgs(worker_groups=1, error_budget=3, error_window=10.0)
     membership = ready(args)
     for now in (101, 107, 112, 118, 123):  # never three within ten seconds
@@ -474,7 +474,7 @@ def test_error_budget():
     assert lost(events).kind == "errors" and lost(events).detect_s == 6
     assert membership.on_internal_error(0, 1, 124) == []
     assert membership.on_report(report(2, "ready"), 130) == [ready_now(membership, 0, 2)]
-    assert membership.on_internal_error(0, 2, 130) == []  # the new incarnation has a budget of its own
+    assert membership.on_internal_error(0, 2, 130) == []  # the new epoch has a budget of its own
 
 
 def test_errors_of_requests_with_a_common_fingerprint_count_once():

@@ -1,4 +1,4 @@
-"""Membership under arbitrary input: what holds whatever the order and the nonsense of what arrives."""
+"""Membership under arbitrary input: the invariants that hold for events in any order, including invalid events."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class Checker:
         self.ready: set[tuple[int, int]] = set()
         self.lost: set[tuple[int, int]] = set()
         self.fenced: set[tuple[int, int]] = set()
-        #: whether it is held up, too
+        #: The suspect epochs, and whether each is also paused (`held_up`).
         self.suspect: dict[tuple[int, int], bool] = {}
         self.last_ready = {}
 
@@ -85,7 +85,7 @@ class Checker:
         if isinstance(event, GroupReady):
             assert key not in self.ready and key not in self.fenced
             assert event.epoch > self.last_ready.get(event.group, -1)
-            # the one before it was given up first
+            # The group's previous epoch was declared lost first.
             assert all(k in self.lost for k in self.ready if k[0] == event.group)
             self.last_ready[event.group] = event.epoch
             self.ready.add(key)
@@ -105,7 +105,7 @@ class Checker:
 
 @settings(max_examples=120, deadline=None)
 @given(st.lists(st.tuples(steps, st.floats(-1, 20)), max_size=60))
-def test_invariants(script):
+def test_event_stream_invariants_hold_for_arbitrary_input(script):
     membership = GroupMembership(ARGS)
     checker = Checker()
     now = 100.0
@@ -119,6 +119,6 @@ def test_invariants(script):
             serving = (g.id, g.epoch) in checker.ready - checker.lost
             assert serving == g.lifecycle.is_ready
             assert g.retry_in(now) >= 0
-        # whatever was ready and is not served any more was announced as lost
+        # Every epoch that was ready and is no longer current was announced as lost.
         current = {(g.id, g.epoch) for g in membership.groups.values()}
         assert checker.ready - current <= checker.lost

@@ -16,7 +16,7 @@ def nan(status: int = 500) -> dict:
 
 
 async def output(world: World, tokens: list[int], reason: dict | None = None, rid: str = "a") -> int:
-    """Returns the group that has sent it."""
+    """Send an output of the request, and return the group that sent it."""
     group = world.attempt(rid).group
     await world.output(group, (world.wire(rid), tokens, "", reason))
     return group
@@ -47,7 +47,7 @@ def test_a_retry_that_succeeds_discards_the_kv_once_for_all_requests(groups):
 
 
 @pytest.mark.parametrize(("status", "err_type"), [(400, "BadRequestError"), (500, "InternalServerError")])
-def test_a_request_that_fails_again_is_to_blame_and_flushes_nothing(status, err_type):
+def test_request_that_fails_again_is_blamed_and_no_kv_is_discarded(status, err_type):
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit()
@@ -60,7 +60,7 @@ def test_a_request_that_fails_again_is_to_blame_and_flushes_nothing(status, err_
     play(script)
 
 
-def test_a_retry_that_samples_other_tokens_flushes_nothing():
+def test_retry_that_samples_other_tokens_discards_no_kv():
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit()
@@ -82,7 +82,7 @@ def test_a_request_that_cannot_be_retried_is_not_blamed():
     play(script)
 
 
-def test_corruption_that_returns_is_discarded_with_backoff_and_counts_against_its_group():
+def test_recurring_kv_corruption_is_discarded_with_backoff_and_counts_against_the_group():
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit(max_new_tokens=100)

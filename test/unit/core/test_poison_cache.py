@@ -1,4 +1,4 @@
-"""A group that crashes on a request names it. That request is refused, and no other request becomes a suspect."""
+"""A crashing group names the poison request. That request is refused, and no other request becomes a suspect."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_other_requests_resume_at_once_when_the_poison_request_is_known() -> Non
 
 
 @pytest.mark.parametrize("number", [1, 2**70])
-def test_an_equal_request_ends_no_further_group_for_a_while(number: int) -> None:
+def test_repeat_of_a_poison_request_is_refused_without_another_crash(number: int) -> None:
     async def script(w: World) -> None:
         await w.ready(0, 1)
         # SGLang pickles what it sends, so a client may send numbers of any size here.

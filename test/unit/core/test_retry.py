@@ -1,4 +1,4 @@
-"""A request that its group fails is tried in another one, which shows whether the group or the request is the cause."""
+"""A failed request is retried on another group, which shows whether the first group or the request is the cause."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ INTERNAL = {"type": "abort", "status_code": 500, "message": "Grammar accept_toke
 
 
 async def fail(world: World, rid: str, tokens: list[int] | None = None) -> int:
-    """The group of this request fails it with an internal error. Returns the group."""
+    """Fail the request on its group with an internal error, and return the group."""
     group = world.attempt(rid).group
     await world.output(group, (world.wire(rid), tokens or [], "?" * len(tokens or []), INTERNAL))
     return group
@@ -43,7 +43,7 @@ def test_group_is_blamed_if_the_retry_succeeds_elsewhere() -> None:
     play(script)
 
 
-def test_no_group_is_blamed_for_a_request_that_two_of_them_fail() -> None:
+def test_no_group_is_blamed_for_a_request_that_fails_on_two_groups() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
@@ -58,7 +58,7 @@ def test_no_group_is_blamed_for_a_request_that_two_of_them_fail() -> None:
     play(script)
 
 
-def test_a_request_that_fails_late_and_then_ends_well_counts() -> None:
+def test_group_is_blamed_only_once_the_retry_passes_the_failed_position() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
@@ -71,7 +71,7 @@ def test_a_request_that_fails_late_and_then_ends_well_counts() -> None:
     play(script)
 
 
-def test_a_client_s_own_mistake_is_not_tried_again() -> None:
+def test_client_error_is_not_retried() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
@@ -83,7 +83,7 @@ def test_a_client_s_own_mistake_is_not_tried_again() -> None:
 
 
 @pytest.mark.parametrize("why", ["only one group serves", "it cannot go on elsewhere", "it is a health probe"])
-def test_without_another_group_the_client_gets_the_error_at_once(why: str) -> None:
+def test_client_gets_the_error_at_once_if_no_retry_is_possible(why: str) -> None:
     async def script(world: World) -> None:
         await world.ready(*((0,) if "only" in why else (0, 1)))
         world.submit("a", return_hidden_states="cannot" in why)
@@ -96,7 +96,7 @@ def test_without_another_group_the_client_gets_the_error_at_once(why: str) -> No
     play(script)
 
 
-def test_the_first_error_is_told_if_the_other_group_cannot_even_begin() -> None:
+def test_client_gets_the_first_error_if_the_retry_cannot_start() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
@@ -110,7 +110,7 @@ def test_the_first_error_is_told_if_the_other_group_cannot_even_begin() -> None:
     play(script)
 
 
-def test_a_client_that_leaves_meanwhile_gets_its_end() -> None:
+def test_failed_request_with_a_pending_abort_is_aborted_and_not_retried() -> None:
     async def script(world: World) -> None:
         await world.ready(0, 1)
         world.submit("a")
@@ -121,7 +121,7 @@ def test_a_client_that_leaves_meanwhile_gets_its_end() -> None:
     play(script)
 
 
-def test_group_is_restarted_at_its_eighth_error_unless_the_requests_are_alike() -> None:
+def test_group_is_lost_at_its_eighth_error_and_requests_that_fail_everywhere_do_not_count() -> None:
     async def script(world: World) -> None:
         membership = GroupMembership(KevlarArgs(worker_groups=2))
         for group in (0, 1):
@@ -134,7 +134,7 @@ def test_group_is_restarted_at_its_eighth_error_unless_the_requests_are_alike() 
 
         world.groups.on_internal_error = count  # type: ignore[method-assign]
         await world.ready(0, 1)
-        for number in range(24):  # each would fail anywhere
+        for number in range(24):  # each of these requests would fail on any group
             world.submit(f"bad {number}", prompt=number + 1)
             assert await fail(world, f"bad {number}", [5]) != await fail(world, f"bad {number}", [5])
         assert len(reasons(world)) == 24 and not lost

@@ -38,12 +38,12 @@ def prompt(blocks: int, seed: int = 0, namespace: str = "") -> array[int]:
     return block_hashes(tokens(blocks, seed), namespace)
 
 
-def test_no_group_no_choice():
+def test_router_without_groups_chooses_none_and_has_no_capacity():
     assert RequestRouter(KevlarArgs()).choose([]) is None
     assert not RequestRouter(KevlarArgs()).has_room(0)
 
 
-def test_least_busy_by_tokens_then_requests():
+def test_least_loaded_group_is_chosen_by_tokens_then_requests():
     r = router(3)
     r.started(0, 50, [])
     r.started(1, 20, [])
@@ -54,7 +54,7 @@ def test_least_busy_by_tokens_then_requests():
     assert r.choose([]) == 2
 
 
-def test_a_cached_prefix_is_followed():
+def test_request_goes_to_the_group_with_its_cached_prefix():
     r = router()
     r.started(1, 10, prompt(3))
     assert r.choose(prompt(3)) == 1
@@ -71,11 +71,11 @@ def test_the_longest_prefix_wins():
     assert r.choose(prompt(4)) == 2
 
 
-def test_a_later_block_alone_is_no_prefix():
+def test_block_hash_depends_on_the_preceding_blocks():
     assert block_hashes(tokens(2)[BLOCK:]) != block_hashes(tokens(2))[1:]
 
 
-def test_namespaces_are_kept_apart():
+def test_prefixes_do_not_match_across_namespaces():
     r = router()
     r.started(1, 10, prompt(3, namespace="lora"))
     assert r.choose(prompt(3, namespace="lora")) == 1
@@ -88,17 +88,17 @@ def test_cached_prefix_is_ignored_if_only_another_group_has_capacity():
     assert r.choose(prompt(1), tokens=20) == 1
     assert r.choose(prompt(1), tokens=21) == 0
     r.started(0, 79, [])
-    assert r.choose(prompt(1), tokens=30) == 1  # it would have to wait there, too
+    assert r.choose(prompt(1), tokens=30) == 1  # the request would have to wait on the other group, too
 
 
-def test_a_much_busier_group_is_not_followed():
+def test_cached_prefix_is_ignored_if_its_group_is_much_busier():
     r = router()
     for _ in range(KevlarArgs().balance_abs_threshold):
         r.started(1, 1, prompt(1))
     assert r.choose(prompt(1)) == 1
     r.started(1, 1, prompt(1))
     assert r.choose(prompt(1)) == 0
-    for _ in range(3 * KevlarArgs().balance_abs_threshold):  # the same difference between two busy groups is little
+    for _ in range(3 * KevlarArgs().balance_abs_threshold):  # between two busy groups, the same difference is small
         r.started(0, 1, [])
         r.started(1, 1, [])
     assert r.choose(prompt(1)) == 1
@@ -110,7 +110,7 @@ def test_spread_ignores_prefixes():
     assert r.choose(prompt(3), spread=True) == 0
 
 
-def test_finished_of_another_epoch_or_a_gone_group_changes_nothing():
+def test_finish_on_a_removed_group_or_an_old_epoch_changes_no_load():
     r = router()
     r.started(0, 10, [])
     r.remove(0)
@@ -132,7 +132,7 @@ def test_capacity_is_counted_per_group():
     assert not r.has_room(41)
 
 
-def test_only_groups_with_the_weights_of_a_request_are_asked():
+def test_only_groups_with_the_requests_weights_are_candidates():
     r = router()
     r.started(0, 10, [])
     give(r, 0, "new")
@@ -161,12 +161,12 @@ def test_prefixes_are_forgotten_after_a_weight_update():
     assert r.choose(prompt(3), weights="new") == 0
 
 
-def test_memory_is_bounded_and_forgets_the_oldest(monkeypatch):
+def test_prefix_index_is_bounded_and_evicts_the_least_recently_used(monkeypatch):
     monkeypatch.setattr(prefix_index, "MAX_BLOCKS", 4)
     r = router()
     r.started(1, 1, prompt(2, seed=1))
     r.started(1, 1, prompt(2, seed=2))
-    r.started(1, 1, prompt(2, seed=1))  # used again: now the youngest
+    r.started(1, 1, prompt(2, seed=1))  # used again: now the most recent
     r.started(1, 1, prompt(2, seed=3))
     assert len(r.groups[1].prompts.blocks) == 4
     assert r.choose(prompt(2, seed=1)) == 1
@@ -220,7 +220,7 @@ def test_exact_groups_are_preferred_while_they_have_capacity():
 # ---- policies
 
 
-def test_a_policy_decides_for_new_requests_only():
+def test_routing_policy_applies_only_to_new_requests():
     for policy in ("round_robin", "random", "power_of_two"):
         r = router(3, policy=policy)
         r.started(0, 10, prompt(3))
@@ -228,7 +228,7 @@ def test_a_policy_decides_for_new_requests_only():
         assert {r.choose(prompt(3), spread=True) for _ in range(9)} == {2}, "moved requests go where there is room"
 
 
-def test_round_robin_takes_turns():
+def test_round_robin_cycles_through_the_serving_groups():
     r = router(3, policy="round_robin")
     r.started(1, 500, prompt(3))
     assert [r.choose(prompt(3)) for _ in range(5)] == [0, 1, 2, 0, 1]
@@ -236,7 +236,7 @@ def test_round_robin_takes_turns():
     assert [r.choose([]) for _ in range(3)] == [0, 1, 0]
 
 
-def test_random_takes_each_as_often():
+def test_random_policy_chooses_all_groups_about_equally_often():
     r = router(3, policy="random")
     r.started(1, 500, prompt(3))
     chosen = Counter(r.choose(prompt(3)) for _ in range(300))
@@ -263,7 +263,7 @@ def test_power_of_two_never_takes_the_busiest_of_three():
     assert chosen[0] > chosen[2] > 70 and not chosen[1]
 
 
-def test_thresholds_of_cache_aware():
+def test_cache_aware_policy_honors_its_cache_and_balance_thresholds():
     r = router(cache_threshold=0.5)
     r.started(1, 10, prompt(2))
     assert r.choose(prompt(3)) == 1 and r.choose(prompt(4)) == 0
@@ -305,7 +305,7 @@ def test_a_routing_key_stays_with_its_group(monkeypatch, policy):
     assert len(r._keys) == len(first)
 
 
-def test_the_load_of_other_clients_counts():
+def test_load_from_other_clients_counts_in_routing():
     r = router()
     r.started(0, 10, [])
     r.groups[0].lifecycle.elsewhere = 3

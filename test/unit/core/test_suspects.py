@@ -1,4 +1,4 @@
-"""One of many requests ends every group that runs it: it alone is refused, whatever else runs."""
+"""One poison request among many crashes every group that runs it. Only that request is refused."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ POISON = "poison"
 
 
 async def step(w: World) -> list[int]:
-    """Every group runs one pass over what it has: each request gets a token, unless the poison is among them."""
+    """Run one forward pass on every group. Each request gets a token, unless its group has the poison request."""
     running: dict[tuple[int, int], list[InFlight]] = {}
     for request in list(w.actor.dispatcher.in_flight.values()):
         if (attempt := request.entry.attempt) is not None:
@@ -73,7 +73,7 @@ def test_after_a_first_crash_a_suspect_waits_a_second_at_most() -> None:
     assert trials.may_go(new, settled=False, now=0.0), "others do not wait for it"
 
 
-def test_a_trial_keeps_others_back_until_it_has_a_token_or_its_time_is_over() -> None:
+def test_suspect_on_trial_blocks_other_requests_until_its_first_token_or_a_timeout() -> None:
     from sglang_kevlar.core.journal import Attempt
 
     trials = SuspectTrials()

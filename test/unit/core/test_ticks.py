@@ -1,4 +1,4 @@
-"""What is due regularly is due at the same moments, also when a timer fires early or late."""
+"""Periodic work stays aligned to its interval, even if a timer fires early or late."""
 
 from __future__ import annotations
 

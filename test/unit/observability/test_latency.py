@@ -1,4 +1,4 @@
-"""Rolling latencies: what is counted where, what is forgotten, and how far off a quantile may be."""
+"""Rolling latencies: how TTFT and ITL are counted, when samples expire, and how accurate the quantiles are."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_ttft_and_itl_are_counted_separately() -> None:
     assert latency.seconds(101.0, 100) == []
 
 
-def test_several_tokens_at_once_share_the_time_and_not_the_wait() -> None:
+def test_tokens_of_one_chunk_share_its_itl_but_the_longest_wait_is_not_divided() -> None:
     latency = RollingLatency()
     latency.tokens(5.0, 0.4, 8, first=False)
     [row] = latency.seconds(6.0, -1)
@@ -29,13 +29,13 @@ def test_several_tokens_at_once_share_the_time_and_not_the_wait() -> None:
     assert row[2] is None and row[3] is None
 
 
-def test_time_in_which_tokens_were_held_back_is_no_wait():
+def test_longest_wait_excludes_the_time_in_which_tokens_were_held_back():
     latency = RollingLatency()
     latency.tokens(5.0, 0.4, 8, first=False, steps=8)
     assert latency.seconds(6.0, -1)[0][6] == 50.0
 
 
-def test_a_quantile_is_at_most_a_quarter_too_much() -> None:
+def test_quantile_overestimates_by_about_a_quarter_at_most() -> None:
     chance = random.Random(3)
     waits = sorted(chance.lognormvariate(-3.5, 0.8) for _ in range(5000))
     latency = RollingLatency()
@@ -54,7 +54,7 @@ def test_latency_beyond_the_last_bucket_is_shown_exactly() -> None:
     assert latency.rolling(2.0)["first_token_ms"] == {"p50": 400_000.0, "p99": 400_000.0, "max": 400_000.0}
 
 
-def test_the_rolling_minute_forgets() -> None:
+def test_rolling_window_drops_samples_older_than_a_minute() -> None:
     latency = RollingLatency()
     assert latency.rolling(0.5)["first_token_ms"] == NOTHING
     for second in range(90):

@@ -1,4 +1,4 @@
-"""The record of failovers: counts that are final when the line is written, and bounded."""
+"""Failover events: a log line is written once its counts are final, and the history is bounded."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
     assert [(line["rid"], line["kind"]) for line in lines("refused")] == [("c", "no_group")]
 
 
-def test_metrics_of_a_failover(world: World) -> None:
+def test_failover_updates_its_metrics(world: World) -> None:
     world.lose("a", "b")
     world.events.held("a")
     world.now += 2.0
@@ -172,7 +172,7 @@ def test_request_lost_again_before_it_resumed_belongs_to_the_later_failover(worl
     assert [(line["group"], line["recomputed_tokens"]) for line in lines("failover")] == [(0, 0), (1, 9)]
 
 
-def test_new_requests_that_wait_or_are_refused_need_no_failover(world: World, lines: Any) -> None:
+def test_held_or_refused_new_requests_log_no_failover(world: World, lines: Any) -> None:
     world.events.held("n")
     world.now += 1
     world.events.dispatched("n")
@@ -185,7 +185,7 @@ def test_new_requests_that_wait_or_are_refused_need_no_failover(world: World, li
     assert not lines("redirect") and not lines("failover") and not world.metrics.of("resumed")
 
 
-def test_history_is_bounded_and_what_it_drops_is_written(world: World, lines: Any) -> None:
+def test_history_is_bounded_and_an_evicted_failover_is_logged(world: World, lines: Any) -> None:
     world.lose("stuck")
     for _ in range(HISTORY):
         world.lose()
@@ -195,7 +195,7 @@ def test_history_is_bounded_and_what_it_drops_is_written(world: World, lines: An
     assert not world.metrics.of("resumed")
 
 
-def test_close_writes_what_is_open_once(world: World, lines: Any) -> None:
+def test_close_logs_each_unsettled_failover_once(world: World, lines: Any) -> None:
     world.lose("a")
     world.events.close()
     world.events.close()

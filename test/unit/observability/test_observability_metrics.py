@@ -1,4 +1,4 @@
-"""Metrics in prometheus_client's multiprocess mode, each case in processes of its own (it is decided at import)."""
+"""Metrics in prometheus_client's multiprocess mode, which is chosen at import, so each case has its own processes."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_every_metric_is_exported(tmp_path: Path) -> None:
 
 
 def test_labelled_counters_start_at_zero(tmp_path: Path) -> None:
-    """With `increase()` Prometheus sees no event of a counter that appears with it. Group 7 joins, 8 stands by."""
+    """Prometheus's `increase()` misses an event that creates its counter. Group 7 joins, and group 8 is a standby."""
     (tmp_path / "before").mkdir()
     before = values(["start", "join_groups"], tmp_path / "before")
     after = values(["start", "join_groups", "record_events"], tmp_path)
@@ -73,8 +73,8 @@ def test_labelled_counters_start_at_zero(tmp_path: Path) -> None:
     assert len(changed) > 10 and {before.get(name) for name in changed} == {0}
 
 
-def test_groups_that_are_known_no_more_have_no_metrics(tmp_path: Path) -> None:
-    """Also after a restart, which finds the counters of the process before."""
+def test_removed_groups_have_no_metrics(tmp_path: Path) -> None:
+    """This also holds after a restart, which finds the counters of the previous process."""
     before = run(["start", "report_load", "scrape"], tmp_path).stdout
     assert 'sglang:num_queue_reqs{group_name="pod-8",model_name="llama",worker_group="8"} 4.0' in before
     assert "sglang_kevlar_wanted_groups 3.0" in before
@@ -110,19 +110,21 @@ def test_only_gauges_of_dead_processes_are_removed(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} == {*names[os.getpid()], f"counter_{dead.pid}.db"}
 
 
-def test_without_directory_it_does_not_start() -> None:
+def test_metrics_fail_to_start_without_the_multiprocess_directory() -> None:
     done = run(["start"], None)
     assert "RuntimeError: PROMETHEUS_MULTIPROC_DIR is not set" in done.stderr
 
 
-def test_import_before_the_directory_was_set_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metrics_fail_to_start_if_the_directory_is_set_after_the_import(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("LATE_DIRECTORY", str(tmp_path))
     done = run(["set_directory_after_import", "start"], None)
     assert "imported before PROMETHEUS_MULTIPROC_DIR" in done.stderr
 
 
-def test_a_full_disk_costs_metrics_and_not_the_process(tmp_path: Path) -> None:
-    """The disk has no space for a new entry or a new file. Once it has, every metric has its full value."""
+def test_full_disk_drops_metrics_without_crashing_the_process(tmp_path: Path) -> None:
+    """The disk has no space for a new entry or a new file. Once space is freed, every metric has its full value."""
     front = with_small_disk(tmp_path, 1024)
     full = run(["fill_disk", "count", "scrape"], tmp_path, front)
     assert full.returncode == 0, full.stderr

@@ -1,4 +1,4 @@
-"""How long a group was gone, and what the time went to."""
+"""The duration of a group's outage, and its breakdown into phases."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ STARTUP = {
 }
 
 
-def test_the_parts_add_up_to_the_time_since_the_loss() -> None:
+def test_outage_phases_add_up_to_the_time_since_the_loss() -> None:
     outages = Outages()
     outages.ready(0, 5, 5, STARTUP)
     assert outages.serves(0, 6) is None, "it was not lost before"

@@ -18,7 +18,7 @@ def seen(phase: Phase, tokens: int = 0, since: float = 0.0, **others) -> Observa
 
 
 def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
-    """Ten polls a second, each of ``what(time)``."""
+    """An activity log of ten polls a second, each of which observes ``what(time)``."""
     doings = ActivityLog()
     for tenth in range(round(begin * 10), round(end * 10) + 1):
         doings.record(tenth / 10, what(tenth / 10))
@@ -41,7 +41,7 @@ def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
         (lambda at: seen(Phase.IDLE), "the replica was idle for 2.0 s"),
     ],
 )
-def test_outage_names_its_slow_phases(what, told):
+def test_stall_explanation_names_the_groups_activity(what, told):
     assert watched(what).between(100.0, 102.0, requests=5) == told
 
 
@@ -61,21 +61,21 @@ def test_stall_of_an_unobserved_group_has_no_explanation():
 
 
 def told(gap: float, waited: float, tokens: int = 1) -> bool:
-    """Whether a stream counts as stalled if it got so many tokens after ``waited`` seconds, and its usual ITL is
+    """Whether a stream counts as stalled if it got ``tokens`` tokens after ``waited`` seconds, and its usual ITL is
     ``gap``."""
     stalls = StallDetector(lambda now: gap)
     stalls.on_output(object(), "a", 100.0 - waited, 100.0, tokens, retracted=False)
     return bool(stalls.over(100.0 + 2 * STALL_MERGE_WINDOW_S))
 
 
-def test_usual_itl_is_no_stall():
+def test_usual_itl_is_not_a_stall():
     assert told(0.02, STALL_MIN_S + 0.1) and not told(0.02, STALL_MIN_S)
     assert told(0.5, 0.5 + 0.5 * STALL_ITL_FACTOR + 0.1) and not told(0.5, 0.5 * STALL_ITL_FACTOR), "a slow model"
     assert not told(0.1, 3.0, tokens=25), "they come together"
     assert not told(float("inf"), 60.0), "nobody knows yet what is usual"
 
 
-def test_streams_that_continue_together_are_reported_once():
+def test_streams_that_resume_together_are_reported_as_one_stall():
     stalls, one, other = StallDetector(lambda now: 0.01), object(), object()
     stalls.on_output(one, "a", 98.0, 100.0, 1, retracted=False)
     stalls.on_output(other, "b", 98.0, 100.0, 1, retracted=False)

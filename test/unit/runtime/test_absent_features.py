@@ -43,7 +43,7 @@ def test_features_that_are_on_by_default_are_switched_off() -> None:
         ([], {"allow_chaos": True}, "--allow-chaos", "chaos"),
     ],
 )
-def test_a_flag_that_asks_for_an_absent_feature_is_refused_with_the_package(
+def test_flag_of_an_absent_feature_is_refused_and_names_the_package(
     argv: list[str], flags: dict[str, Any], flag: str, package: str
 ) -> None:
     with pytest.raises(LaunchRefusedError, match=f"^{flag}: needs the package sglang_kevlar.{package},"):

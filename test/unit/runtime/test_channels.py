@@ -55,7 +55,7 @@ def test_a_channel_keeps_a_message_until_it_is_taken_and_drains_it_first():
     asyncio.run(main())
 
 
-def test_waiting_for_a_connection_ends_with_the_channel():
+def test_waiting_for_a_connection_ends_when_the_channel_closes():
     async def main() -> None:
         with tempfile.TemporaryDirectory() as directory:
             paths = Paths(directory)
@@ -90,7 +90,7 @@ def test_connecting_times_out_if_the_group_never_connects(monkeypatch):
 
 
 def test_a_promoted_standby_is_connected(tmp_path) -> None:
-    """The sockets of an epoch that waits are there ahead, and go when another one waits in its place."""
+    """A warm standby's sockets are bound before its promotion, and removed when another standby replaces it."""
 
     async def main() -> None:
         paths = Paths(str(tmp_path))

@@ -72,7 +72,7 @@ def test_a_malformed_message_is_ignored(path: str) -> None:
 
 
 def test_a_descriptor_that_does_not_arrive_is_not_kept(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when the keeper can open no more files: the kernel leaves it out."""
+    """The kernel drops the descriptor from the message when the keeper cannot open more files."""
     ask = persistent_memory._ask
     monkeypatch.setattr(persistent_memory, "_ask", lambda path, message, _=None: ask(path, message))
     with pytest.raises(OSError, match="can keep no more descriptors"):

@@ -36,13 +36,13 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
 
 
 def templates(group: Group) -> list[int]:
-    """Pids of all templates so far."""
+    """The pids of all fork servers started so far."""
     file = group.run_dir / "templates"
     return [int(line) for line in file.read_text().split()] if file.exists() else []
 
 
 def is_warm(report: GroupReportMessage) -> bool:
-    """Whether all its members are forks: a fork has the command line of its template."""
+    """Whether all members in the report are forks. A fork has the command line of its fork server."""
     lines = [Path(f"/proc/{member.pid}/cmdline").read_bytes() for member in report.members]
     warm = [b"fake_template" in line for line in lines]
     assert len(set(warm)) == 1
@@ -81,7 +81,7 @@ def test_members_collect_garbage_although_the_fork_server_did_not(group: Group) 
 def test_the_fork_server_disables_arrows_background_thread(
     group: Group, monkeypatch: pytest.MonkeyPatch, told: str | None
 ) -> None:
-    """Unless the operator says otherwise."""
+    """A value that the operator has set takes precedence."""
     monkeypatch.delenv("JE_ARROW_MALLOC_CONF", raising=False)
     if told is not None:
         monkeypatch.setenv("JE_ARROW_MALLOC_CONF", told)
@@ -270,7 +270,7 @@ def test_orphans_that_exit_together_with_members_are_reaped(group: Group) -> Non
     group.start()
     first = group.ready()
     left = int((group.run_dir / "child1").read_text())
-    # It sees all these ends at once, and gets one signal for them.
+    # The supervisor sees all these exits at once, and gets one signal for them.
     group.process.send_signal(signal.SIGSTOP)
     for name in ("rank0", "rank1", "detokenizer"):
         os.kill(pid_of(first, name), signal.SIGKILL)

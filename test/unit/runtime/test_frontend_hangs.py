@@ -1,4 +1,4 @@
-"""What the launcher takes for a hang of a frontend or gateway, and what not. Its clock is simulated."""
+"""How the launcher detects a hung frontend or gateway, on a simulated clock."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Frontend:
         self.now = time.monotonic()
 
     def silent_for(self, seconds: float, step: float = POLL_INTERVAL_S) -> float | None:
-        """After how many seconds it is taken for hung, at the latest when ``seconds`` have passed."""
+        """The seconds until the frontend is declared hung, or None if that does not happen within ``seconds``."""
         began = self.now
         while self.now < began + seconds:
             self.now += step
@@ -67,7 +67,7 @@ def test_a_stalled_event_loop_is_a_hang(frontend, hang_timeout: float, limit: fl
     assert watched.silent_for(limit - 1) is None, "told in every look"
 
 
-def test_a_frontend_with_a_debugger_is_left_alone_for_minutes(frontend) -> None:
+def test_frontend_paused_by_a_debugger_gets_a_longer_deadline(frontend) -> None:
     watched = frontend(10.0)
     watched.page.listen()
     assert watched.silent_for(2 * POLL_INTERVAL_S) is None
@@ -77,7 +77,7 @@ def test_a_frontend_with_a_debugger_is_left_alone_for_minutes(frontend) -> None:
 
 
 def test_a_loop_that_uses_cpu_gets_more_time(frontend, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It waits for a CPU half of the time, and uses one for a tenth: a huge request on a busy machine."""
+    """The loop waits for a CPU half of the time and runs for a tenth, as with a huge request on a busy machine."""
     watched = frontend(10.0)
     monkeypatch.setattr(ProcessWatch, "cpu_time", lambda _: CpuTime(0.1 * watched.now, 0.5 * watched.now))
     watched.page.listen()
@@ -87,7 +87,7 @@ def test_a_loop_that_uses_cpu_gets_more_time(frontend, monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize("pause", [60.0, 86400.0])
 def test_a_pause_of_the_launcher_is_not_a_hang(frontend, pause: float) -> None:
-    """As when the machine was suspended, or the launcher was."""
+    """This happens when the machine or the launcher is suspended."""
     watched = frontend(10.0)
     for _ in range(20):
         watched.page.listen()

@@ -24,7 +24,7 @@ def read(reader: HeartbeatReader) -> Heartbeat:
     return beat
 
 
-def test_no_page_is_no_heartbeat(tmp_path: Path) -> None:
+def test_missing_page_reads_as_no_heartbeat(tmp_path: Path) -> None:
     reader = HeartbeatReader(str(tmp_path / "page"))
     assert reader.read() is None
     writer = HeartbeatWriter(str(tmp_path / "page"))
@@ -34,7 +34,7 @@ def test_no_page_is_no_heartbeat(tmp_path: Path) -> None:
     assert HeartbeatReader(str(tmp_path / "page")).read() is None
 
 
-def test_phases_tokens_and_times(tmp_path: Path) -> None:
+def test_reader_sees_the_phase_tokens_and_times_of_each_write(tmp_path: Path) -> None:
     writer = HeartbeatWriter(str(tmp_path / "page"))
     reader = HeartbeatReader(str(tmp_path / "page"))
     before = time.monotonic_ns()
@@ -67,17 +67,17 @@ def test_idle_keeps_its_start_and_renews_its_beat(tmp_path: Path) -> None:
 
 
 def test_the_page_is_in_memory_that_cannot_be_deleted(tmp_path: Path) -> None:
-    """Not on the disk, and without a name in /dev/shm, where systemd deletes all files of a user who logs out."""
+    """The page is neither on disk nor named in /dev/shm, where systemd deletes all files of a user who logs out."""
     path = tmp_path / "page"
     writer = HeartbeatWriter(str(path))
     assert path.stat().st_nlink == 0
-    writer = HeartbeatWriter(str(path))  # in the place of the first one
+    writer = HeartbeatWriter(str(path))  # replaces the first writer
     writer.forward(5)
     assert read(HeartbeatReader(str(path))).tokens == 5
 
 
 def test_a_reader_out_of_descriptors_opens_the_page_later(tmp_path: Path) -> None:
-    """The launcher watches loops, and must not end because of that."""
+    """The launcher reads the heartbeats of event loops, and must not exit when it runs out of descriptors."""
     page = str(tmp_path / "page")
     writer, reader = HeartbeatWriter(page), HeartbeatReader(page)
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -93,7 +93,7 @@ def test_a_reader_out_of_descriptors_opens_the_page_later(tmp_path: Path) -> Non
 WRITER = PROGRAMS / "write_heartbeats.py"
 
 
-def test_reader_never_sees_half_a_write(tmp_path: Path) -> None:
+def test_reader_never_sees_a_torn_write(tmp_path: Path) -> None:
     page = str(tmp_path / "page")
     process = subprocess.Popen([sys.executable, WRITER, page])
     try:

@@ -1,4 +1,4 @@
-"""What `launch_server` makes of SGLang's ServerArgs and of its keyword arguments."""
+"""How `launch_server` turns SGLang's ServerArgs and its own keyword arguments into flags."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_flags_reproduce_the_server_args(given: dict[str, object]) -> None:
         assert getattr(made, name) == getattr(server_args, name)
 
 
-def test_adapters_by_name_become_a_list() -> None:
+def test_dict_of_lora_paths_becomes_a_list() -> None:
     server_args = ServerArgs(model_path="m", lora_paths={"a": "/p"})
     assert prepare_server_args(flags_of(server_args)).lora_paths == [{"lora_name": "a", "lora_path": "/p"}]
 
@@ -70,7 +70,7 @@ def test_settings_are_checked_before_anything_starts(monkeypatch: pytest.MonkeyP
     assert health_url == "http://127.0.0.1:31234/health" and callback is None
 
 
-def test_a_server_that_cannot_start_says_why(capfd: pytest.CaptureFixture) -> None:
+def test_server_that_cannot_start_reports_the_reason(capfd: pytest.CaptureFixture) -> None:
     with pytest.raises(embedded.ServerFailed, match="status 2"):
         embedded.serve(["--worker-groups=-1"], "http://127.0.0.1:1/health", None)
     assert "--worker-groups" in capfd.readouterr().err
@@ -103,11 +103,11 @@ def test_a_callback_that_fails_is_called_once(monkeypatch: pytest.MonkeyPatch) -
         ([], []),
     ],
 )
-def test_serve_takes_what_sglang_serve_takes(given: list[str], flags: list[str]) -> None:
+def test_serve_accepts_the_arguments_of_sglang_serve(given: list[str], flags: list[str]) -> None:
     assert launch_flags(given) == flags
 
 
-def test_other_kinds_of_models_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_diffusion_model_type_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         launch_flags(["M", "--model-type", "diffusion"])
     assert "sglang serve" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The launcher with light children: real processes, real signals, nothing left behind."""
+"""The launcher with lightweight fake children, as real processes with real signals. Nothing may be left behind."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LAUNCHER = PROGRAMS / "launcher_with_fake_children.py"
 
 
 def plan_json(groups: int, host: str = "", port: int = 0, frontends: int = 1) -> str:
-    """The plan that a preparation writes for so many groups."""
+    """The plan that the preparation step writes for this number of groups."""
     kevlar, what = KevlarArgs(worker_groups=groups, keep_kv="off"), {"version": 1, "upstream": "", "launch_id": ""}
     size = {"tp_size": 1, "pp_size": 1, "gpu_ids": [], "frontends": frontends}
     plan = LaunchPlan(**what, **size, kevlar=kevlar, host=host, port=port, server_args_file="")
@@ -45,7 +45,7 @@ class Server:
         self.base = base
         self.settings: dict[str, object] = {"worker_groups": 2, "restart_backoff": 0.05, "restart_backoff_max": 0.2}
         self.process: Any = None
-        #: when the launcher starts the next frontend
+        #: seconds until the launcher starts the standby frontend
         self.next_after = 1000.0
         self.behave("prepare", child_behaviors.write_plan, plan_json(groups=2))
         self.behave("supervisor", child_behaviors.supervise)
@@ -153,7 +153,7 @@ def test_a_signal_stops_all_processes(server: Server, number: int) -> None:
     server.up()
     server.process.send_signal(number)
     assert server.wait() == 0
-    # All gone when it returns, not some time later.
+    # All processes are gone when the launcher exits, not some time later.
     assert not any(alive(pid) for pid in server.everyone())
     assert list(server.base.glob("kevlar-*")) == []
 
@@ -182,7 +182,7 @@ def test_a_frontend_never_blocks_on_its_log(server: Server) -> None:
     with open(reader, "rb") as log:
         server.start(stderr=writer)
         os.close(writer)
-        eventually(lambda: written() > 10_000)  # ten times what pipes and memory take
+        eventually(lambda: written() > 10_000)  # ten times what the pipes and the buffer hold
         read = b""
         while b"lines of this log were lost" not in read[-10_000:]:
             read += os.read(log.fileno(), 1 << 16)
@@ -252,7 +252,7 @@ def test_sigkill_during_preparation_leaves_nothing(server: Server) -> None:
     server.assert_nothing_left()
 
 
-def test_signal_during_preparation(server: Server) -> None:
+def test_signal_during_preparation_exits_without_starting_a_frontend(server: Server) -> None:
     server.behave("prepare", child_behaviors.hang)
     server.start()
     server.wait_started("prepare")
@@ -295,7 +295,7 @@ def test_the_port_is_reserved_until_shutdown_begins(server: Server, other: Serve
     other.start()
     assert other.wait() == EXIT_CONFIG and other.started("frontend") == other.started("supervisor0") == []
     assert f"--port {port}: cannot listen on 127.0.0.1: another server" in other.stderr()
-    other.start(groups_only=True)  # which listens nowhere
+    other.start(groups_only=True)  # without a frontend, it listens on no port
     other.wait_started("supervisor0")
     other.process.terminate()
     assert other.wait() == 0
@@ -320,7 +320,7 @@ def test_the_launcher_sleeps_during_preparation(server: Server) -> None:
 
 
 @pytest.mark.parametrize("role", ["frontend", "supervisor1"])
-def test_dead_child_is_replaced_and_the_others_stay(server: Server, role: str) -> None:
+def test_crashed_child_is_replaced_and_the_others_keep_running(server: Server, role: str) -> None:
     server.start()
     server.up()
     others = [server.started(other)[0] for other in ("frontend", "supervisor0", "supervisor1") if other != role]
@@ -343,7 +343,7 @@ def test_the_standby_frontend_is_promoted_immediately(server: Server) -> None:
         os.kill(server.started("frontend")[-2], signal.SIGKILL)
         assert server.wait_started("turn", times) == waiting
     last = server.wait_started("frontend", 4)
-    os.kill(last, signal.SIGKILL)  # losing a process that only waits has no effect
+    os.kill(last, signal.SIGKILL)  # losing the standby frontend has no effect
     eventually(lambda: not alive(last))
     server.process.terminate()
     assert server.wait() == 0
@@ -358,7 +358,7 @@ def test_several_frontends_have_no_standby(server: Server) -> None:
     assert len(server.started("frontend")) == 1
 
 
-def test_frontend_that_hangs_is_replaced_and_the_others_stay(server: Server) -> None:
+def test_hung_frontend_is_replaced_and_the_others_keep_running(server: Server) -> None:
     server.settings["hang_timeout"] = 2.0
     server.behave("prepare", child_behaviors.write_plan, plan_json(groups=2, frontends=2))
     for name in ("frontend", "frontend1"):
@@ -391,7 +391,7 @@ def test_a_hanging_supervisor_on_a_follower_node_is_replaced(server: Server) -> 
 
 
 @pytest.mark.parametrize("full", ["disk", "files"])
-def test_a_failed_restart_on_a_full_machine_does_not_stop_the_server(server: Server, full: str) -> None:
+def test_restart_that_fails_for_lack_of_resources_does_not_stop_the_server(server: Server, full: str) -> None:
     """The log and the run directory are full, or no process can be started. Both conditions are temporary."""
     server.start()
     server.up()
@@ -410,7 +410,7 @@ def test_a_failed_restart_on_a_full_machine_does_not_stop_the_server(server: Ser
 
 
 def test_a_full_disk_is_logged_before_a_process_crashes(server: Server) -> None:
-    """It is logged once, and does not name the run directory, which has space."""
+    """The warning is logged once, and does not name the run directory, which has space."""
     server.start(command=with_small_disk("/dev/shm", 64))
     server.up()
     eventually(lambda: "/dev/shm is full: crashed processes may not restart" in server.stderr())
@@ -419,7 +419,7 @@ def test_a_full_disk_is_logged_before_a_process_crashes(server: Server) -> None:
 
 
 @pytest.mark.parametrize("role", ["supervisor0", "frontend", "janitor"])
-def test_child_in_a_stopped_state_is_ended_too(server: Server, role: str) -> None:
+def test_shutdown_also_ends_a_stopped_child(server: Server, role: str) -> None:
     server.start()
     server.up()
     children = psutil.Process(server.process.pid).children()
@@ -437,7 +437,7 @@ def test_first_start_that_fails_ends_the_server_with_its_cause(server: Server) -
     assert all(len(server.started(role)) <= 1 for role in ("supervisor0", "supervisor1"))
 
 
-def test_failed_start_beside_a_ready_group_is_tried_again(server: Server) -> None:
+def test_failed_start_is_retried_if_another_group_is_ready(server: Server) -> None:
     server.behave("supervisor", child_behaviors.fail_late_in_group, 1)
     server.start()
     server.wait_started("supervisor1", times=2)
@@ -470,7 +470,7 @@ def test_configuration_error_of_a_child_ends_the_server(server: Server) -> None:
     assert "frontend cannot work with this configuration" in server.stderr()
 
 
-def test_groups_only_for_an_engine(server: Server) -> None:
+def test_groups_only_launch_reports_to_its_engine_and_exits_with_it(server: Server) -> None:
     """The engine is the frontend: it receives the progress reports, and the groups exit with it."""
     reader, writer = os.pipe()
     engine = subprocess.Popen(["sleep", "1000"])
@@ -491,7 +491,7 @@ def test_groups_only_for_an_engine(server: Server) -> None:
     )
 
 
-def test_run_directory_of_the_operator(server: Server) -> None:
+def test_given_run_directory_is_reused_after_sigkill_and_removed_on_exit(server: Server) -> None:
     server.settings["run_dir"] = str(server.base / "mine")
     server.start()
     server.up()
@@ -506,7 +506,7 @@ def test_run_directory_of_the_operator(server: Server) -> None:
     assert not (server.base / "mine").exists()
 
 
-def test_version_names_both() -> None:
+def test_version_shows_kevlars_and_sglangs_versions() -> None:
     result = subprocess.run(
         [sys.executable, "-m", "sglang_kevlar.launch_server", "--version"],
         stdout=subprocess.PIPE,
@@ -516,7 +516,7 @@ def test_version_names_both() -> None:
     assert result.stdout.startswith("sglang-kevlar ") and "(sglang " in result.stdout
 
 
-def test_launcher_and_supervisor_stay_light() -> None:
+def test_launcher_and_supervisor_import_no_heavy_modules() -> None:
     command = [
         sys.executable,
         PROGRAMS / "print_imported_modules.py",
@@ -538,7 +538,7 @@ def test_backoff_doubles_up_to_the_cap_and_resets_after_health() -> None:
     assert [backoff.failed(healthy_for) for healthy_for in (10, 0)] == [0.5, 1.0]
 
 
-def test_backoff_without_delay_stays_without() -> None:
+def test_zero_backoff_stays_zero_and_a_cap_below_the_first_delay_is_rejected() -> None:
     backoff = Backoff(0.0, 0.0)
     assert [backoff.failed(0) for _ in range(3)] == [0, 0, 0]
     with pytest.raises(ValueError):

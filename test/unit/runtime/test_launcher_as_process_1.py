@@ -52,14 +52,14 @@ def process_1(outer: subprocess.Popen) -> psutil.Process:
 
 
 def hears(process: psutil.Process, number: int) -> bool:
-    """Whether it has a handler."""
+    """Whether the process has a handler for this signal."""
     status = Path(f"/proc/{process.pid}/status").read_text()
     caught = next(line.split()[1] for line in status.splitlines() if line.startswith("SigCgt:"))
     return bool(int(caught, 16) >> (number - 1) & 1)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
-def test_a_group_that_waits_for_a_frontend(start: Start, number: int) -> None:
+def test_group_that_waits_for_a_frontend_exits_on_a_termination_signal(start: Start, number: int) -> None:
     group = start("launch_worker_group", "--join", "127.0.0.1:1")
     assert "waiting for a frontend" in group.stderr.readline()
     process_1(group).send_signal(signal.SIGUSR1)
@@ -70,7 +70,7 @@ def test_a_group_that_waits_for_a_frontend(start: Start, number: int) -> None:
     assert group.wait(60) == 0
 
 
-def test_a_group_whose_imports_take_long(start: Start, tmp_path: Path) -> None:
+def test_group_exits_on_sigterm_during_slow_imports(start: Start, tmp_path: Path) -> None:
     (tmp_path / "msgspec.py").write_text("import time; time.sleep(1000)")
     group = start(
         "launch_worker_group", "--join", "127.0.0.1:1", env={"PYTHONPATH": ":".join([str(tmp_path), *sys.path])}
@@ -81,8 +81,8 @@ def test_a_group_whose_imports_take_long(start: Start, tmp_path: Path) -> None:
     assert group.wait(60) == 0
 
 
-def test_chaos_that_is_told_twice(start: Start, tmp_path: Path) -> None:
-    """After the first signal it exits when it can, which takes long with an unresponsive server."""
+def test_chaos_tool_exits_on_the_second_sigterm(start: Start, tmp_path: Path) -> None:
+    """After the first signal the chaos tool stops gracefully, which takes long with an unresponsive server."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         chaos = start("chaos", "kills", "--url", url, "--out", str(tmp_path / "out"), stdout=subprocess.PIPE)
@@ -94,7 +94,7 @@ def test_chaos_that_is_told_twice(start: Start, tmp_path: Path) -> None:
             assert chaos.wait(60) == 1
 
 
-def test_a_launcher_that_has_a_run_directory_and_nothing_else(
+def test_launcher_removes_its_run_directory_on_sigterm_before_the_janitor_starts(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SIGTERM_BEFORE_JANITOR", "1")

@@ -80,7 +80,7 @@ def test_a_closed_channel_has_no_load(group: Any) -> None:
 
 
 def test_the_load_of_a_group_combines_its_dp_ranks() -> None:
-    """Of data-parallel attention, where each part has requests of its own."""
+    """With data-parallel attention, each DP rank has requests of its own."""
     parts = [
         LoadSnapshot(timestamp=1.0, num_running_reqs=3, num_waiting_reqs=1, token_usage=0.5),
         LoadSnapshot(timestamp=2.0, num_running_reqs=4, num_waiting_reqs=0, token_usage=0.1, dp_rank=1),

@@ -16,7 +16,7 @@ torchvision_shim.install()
 from sglang.srt.utils import torch_memory_saver_adapter as adapter  # noqa: E402
 
 
-def test_the_preloaded_library_is_noted_and_not_left_in_this_process(monkeypatch):
+def test_ld_preload_is_captured_for_the_ranks_and_not_left_in_this_process(monkeypatch):
     # The real package needs CUDA.
     package = SimpleNamespace(configure_subprocess=lambda: mock.patch.dict(os.environ, LD_PRELOAD="saver.so"))
     monkeypatch.setattr(adapter, "torch_memory_saver", package, raising=False)

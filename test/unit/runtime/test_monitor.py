@@ -1,4 +1,4 @@
-"""GroupMonitor with real (light) processes: what it notices, how fast, and what it must not take for a failure."""
+"""GroupMonitor with real, lightweight processes: which failures it detects, how fast, and without false alarms."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ PROGRAMS = Path(__file__).parent.with_name("programs")
 #: starts far faster than an interpreter
 SLEEP = ["sleep", "600"]
 SPIN = [sys.executable, "-c", "while True: pass"]
-#: for whatever a loaded machine may do; no test relies on its being reached
+#: A generous timeout for a loaded machine. No test relies on reaching it.
 PATIENCE = 20.0
 
 
@@ -48,7 +48,7 @@ class FakeGroup:
 
     def __init__(self, paths: Paths, context: zmq.Context, group: int = 0, epoch: int = 1) -> None:
         self.paths, self.group, self.epoch = paths, group, epoch
-        self.processes = {}  # the last one of each name
+        self.processes = {}  # the latest process of each name
         self.spawned = []
         self.supervisor = self.spawn("supervisor", SLEEP)
         self.members = [self.spawn(n, SLEEP) for n in ("rank0", "rank1", "detokenizer")]
@@ -118,7 +118,7 @@ class World:
         return fake
 
     async def until(self, kind: type, group: int = 0):
-        """The next event of this kind, also if it came already; it and those before it are forgotten."""
+        """The next event of this kind, even if it has already arrived. It and all earlier events are consumed."""
         end = time.monotonic() + PATIENCE
         while time.monotonic() < end:
             for i, event in enumerate(self.events):
@@ -151,7 +151,7 @@ def in_world(scenario, loop=asyncio.run, **args) -> None:
 
 @pytest.mark.parametrize("loop", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("victim", ["rank1", "detokenizer", "supervisor"])
-def test_sigkill_is_noticed(loop, victim):
+def test_sigkill_is_detected_and_ends_the_epoch(loop, victim):
     async def scenario(world: World) -> None:
         group = await world.ready()
         await world.ready(1)
@@ -159,7 +159,7 @@ def test_sigkill_is_noticed(loop, victim):
         lost = await world.until(GroupLost)
         assert (lost.kind, lost.epoch) == ("exit", 1) and victim in lost.cause
         await world.until(KillGroupMessage)
-        # nothing of the epoch is left alive, and the other group is as it was
+        # No member of the epoch is left alive, and the other group is unaffected.
         for ref in group.members:
             await asyncio.to_thread(group.processes[ref.name].wait, PATIENCE)
         assert (group.processes["supervisor"].poll() is None) == (victim != "supervisor")
@@ -168,13 +168,13 @@ def test_sigkill_is_noticed(loop, victim):
     in_world(scenario, loop)
 
 
-def test_a_process_with_a_debugger_is_left_alone_until_it_is_free_again():
+def test_process_paused_by_a_debugger_is_not_killed_and_is_trusted_again_afterwards():
     async def scenario(world: World) -> None:
         group = await world.ready()
         group.beat("rank0", Phase.FORWARD)
         with stopped_by_a_debugger(group.processes["rank0"].pid):
             assert (await world.until(GroupSuspect)).held_up
-            await asyncio.sleep(2.0)  # the forward pass takes longer than it may
+            await asyncio.sleep(2.0)  # the forward pass exceeds its deadline
             assert world.events == []
         group.beat("rank0", Phase.IDLE)
         await world.until(GroupTrusted)
@@ -197,7 +197,7 @@ def test_a_process_that_is_stopped_and_continued_many_times_a_second_is_not_lost
             group.signal("rank0", signal.SIGCONT)
             await asyncio.sleep(0.01)
         assert not any(isinstance(e, GroupLost) for e in world.events)
-        group.signal("rank0", signal.SIGSTOP)  # for good
+        group.signal("rank0", signal.SIGSTOP)  # permanently
         assert (await world.until(GroupLost)).kind == "stopped"
 
     in_world(scenario)
@@ -218,7 +218,7 @@ def test_a_supervisor_that_hangs_is_killed_only_when_its_group_has_to_start(monk
     in_world(scenario)
 
 
-def test_stopped_supervisor_serves_on_but_cannot_delay_a_kill():
+def test_stopped_supervisor_neither_ends_its_epoch_nor_delays_a_kill():
     async def scenario(world: World) -> None:
         group = await world.ready()
         group.signal("supervisor", signal.SIGSTOP)
@@ -233,7 +233,7 @@ def test_stopped_supervisor_serves_on_but_cannot_delay_a_kill():
     in_world(scenario)
 
 
-def test_hang_and_long_prefill():
+def test_hang_is_detected_but_a_long_prefill_is_not_a_hang():
     async def scenario(world: World) -> None:
         group = world.group()
         for name in ("rank0", "detokenizer"):
@@ -255,7 +255,7 @@ COMPILING_RANK = PROGRAMS / "compiling_rank.py"
 
 
 @pytest.mark.parametrize("program", [SPIN, COMPILING_RANK], ids=["spinning", "compiling"])
-def test_a_busy_process_past_its_deadline_gets_longer(program):
+def test_busy_process_gets_a_longer_deadline(program):
     async def scenario(world: World) -> None:
         group = world.group()
         group.members = [group.spawn("rank0", program)]
@@ -300,7 +300,7 @@ def test_a_rank_that_waits_for_the_compiler_of_another_group_is_given_time(tmp_p
 BUSY_RANK = PROGRAMS / "busy_rank.py"
 
 
-def test_cpu_time_of_children_stays_when_they_end():
+def test_cpu_time_of_children_still_counts_after_they_exit():
     process = subprocess.Popen([sys.executable, PROGRAMS / "outlive_busy_child.py"], stdin=subprocess.PIPE)
     watch = ProcessWatch(ProcessRef("rank0", process.pid, start_ticks(process.pid)))
     times = [watch.cpu_time().run]
@@ -314,7 +314,7 @@ def test_cpu_time_of_children_stays_when_they_end():
     process.communicate(b"\n")
 
 
-def test_a_starved_machine_is_no_failure():
+def test_cpu_starvation_is_not_a_failure():
     async def scenario(world: World) -> None:
         group = world.group()
         group.members = [group.spawn(n, BUSY_RANK, world.paths.heartbeat(0, 1, n)) for n in ("rank0", "rank1")]
@@ -363,7 +363,7 @@ def test_reused_pid_is_an_exit():
         assert "rank0" in kill.cause and world.events == []
         assert world.monitor.snapshot()[0]["state"] == "down"
         await asyncio.to_thread(group.processes["rank1"].wait, PATIENCE)
-        assert group.processes["rank0"].poll() is None  # the process that has that pid now is none of ours
+        assert group.processes["rank0"].poll() is None  # the process that now has this pid is not ours
 
     in_world(scenario)
     with pytest.raises(ProcessLookupError):
@@ -447,7 +447,7 @@ def test_new_frontend_finds_running_groups():
         await asyncio.to_thread(group.processes["rank1"].wait, PATIENCE)
         world.events.clear()
         world.start_monitor()
-        await world.until(KillGroupMessage)  # an old report of a group that is dead by now is no GroupReady
+        await world.until(KillGroupMessage)  # a stale report of a crashed group causes no GroupReady
         assert world.events == []
         group.epoch = 2
         group.members = [group.spawn("rank0", SLEEP)]
@@ -459,7 +459,7 @@ def test_new_frontend_finds_running_groups():
     in_world(scenario)
 
 
-def test_restarted_supervisor_of_the_same_group():
+def test_report_of_a_restarted_supervisor_ends_the_old_epoch():
     async def scenario(world: World) -> None:
         old = await world.ready()
         new = world.group(0, epoch=2)
@@ -478,8 +478,8 @@ def test_restarted_supervisor_of_the_same_group():
     in_world(scenario)
 
 
-def test_error_budget_and_order_of_events():
-    """What a handler itself causes comes after what it was handling, and its exceptions stop nothing."""
+def test_events_are_delivered_in_order_when_a_handler_causes_events_or_raises():
+    """Events that a handler causes follow the events being handled, and a handler's exception stops no delivery."""
 
     async def scenario(world: World) -> None:
         await world.ready()

@@ -37,7 +37,7 @@ def to_itself(connection: socket.socket, address: tuple[str, int], real=socket.s
 
 @pytest.fixture
 def port() -> Iterator[int]:
-    """One that is held."""
+    """A port that is reserved."""
     port = free()
     held = HeldPorts()
     held.keep([("--port", "127.0.0.1", port)])
@@ -46,7 +46,7 @@ def port() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "localhost", ""])
-def test_of_two_servers_that_start_one_gets_the_port(port: int, host: str) -> None:
+def test_second_server_cannot_reserve_a_reserved_port(port: int, host: str) -> None:
     with pytest.raises(PortTakenError, match=f"--port {port}: .*another server of SGLang-Kevlar"):
         HeldPorts().keep([("--port", host, port)])
 
@@ -55,7 +55,7 @@ def test_another_server_can_use_another_address_or_port(port: int) -> None:
     HeldPorts().keep([("--port", "127.0.0.2", port), ("--port", "127.0.0.1", free())])
 
 
-def test_only_what_is_needed_is_held() -> None:
+def test_ports_that_are_no_longer_needed_are_released() -> None:
     """The configuration may name another port than the command line did."""
     first, then = ("--port", "", free()), ("--port", "", free())
     server, other = HeldPorts(), HeldPorts()
@@ -69,7 +69,7 @@ def test_only_what_is_needed_is_held() -> None:
     other.keep([])
 
 
-def test_another_program_listens() -> None:
+def test_port_on_which_another_program_listens_is_refused() -> None:
     with socket.socket() as program:
         program.bind(("127.0.0.1", 0))
         program.listen()
@@ -96,21 +96,21 @@ def test_one_address_of_a_host_is_enough(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_frontend_listens_at_the_port_that_is_held(port: int, run: Callable[..., None]) -> None:
-    """Before that, clients are refused and do not wait."""
+def test_frontend_can_listen_on_a_reserved_port(port: int, run: Callable[..., None]) -> None:
+    """Until the frontend listens, clients are refused and do not wait."""
 
     async def serve() -> None:
         server = await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", port)
         await asyncio.to_thread(port_probe.reach, "127.0.0.1", port, 5)
         server.close()
 
-    for _ in range(2):  # the second one takes the place of one that crashed
+    for _ in range(2):  # the second frontend replaces one that crashed
         with pytest.raises(ConnectionRefusedError):
             port_probe.reach("127.0.0.1", port, 5)
         run(serve())
 
 
-def test_several_frontends_and_groups_of_other_hosts(port: int) -> None:
+def test_shared_http_sockets_and_zmq_can_bind_a_reserved_port(port: int) -> None:
     listening = [*shared_sockets("127.0.0.1", port), *shared_sockets("127.0.0.1", port)]
     for each in listening:
         each.listen()
@@ -147,13 +147,13 @@ def test_listeners_are_read_from_the_command_line(flags: str, expected: list[Lis
     assert known_listeners(KevlarArgs(), flags.split()) == expected
 
 
-def test_every_port_of_a_frontend_is_held() -> None:
+def test_known_listeners_include_every_port_of_a_frontend() -> None:
     kevlar = KevlarArgs(admin_port=3, listen="[::1]:4")
     expected = [("--port", "127.0.0.1", 2), ("--admin-port", "127.0.0.1", 3), ("--listen", "::1", 4)]
     assert known_listeners(kevlar, ["--port", "2"]) == expected
 
 
-def test_a_launcher_holds_its_port_before_sglang_is_loaded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_launcher_reserves_its_port_before_sglang_is_loaded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     port, seen, said = free(), [], []
     file = tmp_path / "flags.yaml"
     file.write_text(f"model-path: none\nport: {port}\nhang-timeout: 7\nlease: 9\n")
@@ -169,7 +169,7 @@ def test_a_launcher_holds_its_port_before_sglang_is_loaded(monkeypatch: pytest.M
     monkeypatch.setattr(main, "log", said.append)
     monkeypatch.setattr(main.signals, "exit_on_signal", lambda: None)
     monkeypatch.setattr(main.engine_environment, "prepare", lambda *_: None)
-    for _ in range(2):  # a port that is taken now may be free when it counts
+    for _ in range(2):  # a port that is taken now may be free by the time it is needed
         assert main.run([f"--config={file}", "--lease", "8"]) == 0
         other = HeldPorts()
         other.keep([("--port", "127.0.0.1", port)])

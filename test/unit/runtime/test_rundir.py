@@ -45,7 +45,7 @@ def test_directory_is_private_and_removed(base: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-tmpfiles") is None, reason="no systemd-tmpfiles")
-def test_files_that_are_old_stay_while_the_launch_lives(base: Path) -> None:
+def test_systemd_tmpfiles_keeps_the_files_of_a_running_launch(base: Path) -> None:
     """Many systems remove temporary files that were unused for 10 days, and a group that starts reads the plan
     again."""
     run_dir = rundir.create(None, 2)
@@ -65,7 +65,7 @@ def test_files_that_are_old_stay_while_the_launch_lives(base: Path) -> None:
     assert not os.path.exists(run_dir.path)
 
 
-def test_dead_ones_are_swept_and_living_ones_are_not(base: Path) -> None:
+def test_sweep_removes_directories_of_crashed_launches_and_keeps_those_of_running_ones(base: Path) -> None:
     living = rundir.create(None, 2)
     dead = crashed_launch()
     shared = Path(f"/dev/shm/sglang_loads_kevlar-{dead.launch_id}-g0e1_ab.shm")
@@ -79,7 +79,7 @@ def test_dead_ones_are_swept_and_living_ones_are_not(base: Path) -> None:
     living.remove()
 
 
-def test_sweep_kills_what_the_dead_launch_left() -> None:
+def test_sweep_kills_the_orphans_of_a_crashed_launch() -> None:
     dead = crashed_launch()
     orphan = subprocess.Popen(["sleep", "1000"], start_new_session=True)
     identity = identify(orphan.pid)
@@ -107,8 +107,8 @@ def test_given_directory_is_reused_after_a_crash(base: Path) -> None:
     assert not Path(dead.path).exists()
 
 
-def test_directory_that_another_start_sweeps_at_the_same_moment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It finds the directory before this start has locked it."""
+def test_create_retries_if_another_launch_sweeps_the_new_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other launch finds the directory before this launch has locked it."""
     is_free = iter([False, True, True])
     monkeypatch.setattr(
         rundir, "_take_lock", lambda path, take=rundir._take_lock: take(path) if next(is_free) else None
@@ -193,7 +193,7 @@ def test_recorded_pid_of_another_process_is_not_killed(tmp_path: Path) -> None:
     bystander.wait()
 
 
-def test_kill_recorded_takes_what_a_dead_leader_left(tmp_path: Path) -> None:
+def test_kill_recorded_kills_the_orphans_of_an_exited_session_leader(tmp_path: Path) -> None:
     code = "import subprocess; print(subprocess.Popen(['sleep', '1000'], stdout=subprocess.DEVNULL).pid, flush=True)"
     leader = subprocess.Popen([sys.executable, "-c", code], start_new_session=True, stdout=subprocess.PIPE)
     identity = identify(leader.pid)
@@ -224,7 +224,7 @@ def test_a_child_exits_if_its_parent_is_already_dead(tmp_path: Path) -> None:
     assert not (tmp_path / "survived").exists() and time.monotonic() < deadline
 
 
-def test_child_kill_and_reap() -> None:
+def test_killing_or_reaping_a_child_twice_is_harmless() -> None:
     child = spawn("x", ["sleep", "1000"])
     assert child.reap() is None
     child.kill()

@@ -26,7 +26,7 @@ class Turn:
 
 @pytest.fixture(autouse=True)
 def gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of 100 GiB, 11 are free."""
+    """A GPU with 100 GiB, of which 11 are free."""
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda: (11 * GIB, 100 * GIB))
 
 
@@ -38,7 +38,9 @@ def gpu(monkeypatch: pytest.MonkeyPatch) -> None:
         (36, 3, 36),
     ],
 )
-def test_the_first_pool_is_smaller_and_all_others_are_as_large(before: int, measured: int, size: int) -> None:
+def test_first_pool_leaves_memory_for_a_standby_and_later_pools_keep_its_size(
+    before: int, measured: int, size: int
+) -> None:
     room = StandbyMemory(0.88, ahead=False)
     assert round(room.size(before * GIB, measured * GIB, 98.0) / GIB) == size
 
@@ -69,7 +71,7 @@ def test_a_standby_is_promotable_only_if_all_ranks_hold_the_same_complete_weight
     assert why() == why(lasting=True) == "its weights are not persistent"
     gpu_manifest.write(second, "0", b"weights")
     assert why() == ""
-    gpu_manifest.hide(second)  # an update has come to this rank only
+    gpu_manifest.hide(second)  # a weight update has reached only this rank
     assert why() == "its weights are being updated" and why(lasting=True) == ""
     gpu_manifest.write(second, "1", b"weights")
     assert why() == "its weights are being updated"
@@ -77,8 +79,10 @@ def test_a_standby_is_promotable_only_if_all_ranks_hold_the_same_complete_weight
     assert why() == ""
 
 
-def test_the_share_is_the_one_that_sglang_has_decided(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Without ``--mem-fraction-static`` the arguments themselves have none."""
+def test_standby_memory_uses_the_mem_fraction_that_sglang_resolved(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Without ``--mem-fraction-static`` the unresolved arguments have no fraction."""
     plan = LaunchPlan(
         version=0, upstream="", launch_id="", kevlar=KevlarArgs(keep_kv="on"), tp_size=1, pp_size=1, gpu_ids=[[0]],
         on_device=True, makes_next=True, host="", port=0, server_args_file="",

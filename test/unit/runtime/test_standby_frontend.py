@@ -23,7 +23,7 @@ from sglang_kevlar.runtime.processes.process import spawn
 from sglang_kevlar.runtime.processes.status import StatusReader
 
 
-def test_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_standby_frontend_waits_for_resources_and_restarts_with_capped_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     free, watched = [MIN_FREE_BYTES - 1], dict[int, Any]()
 
     def start(_: int) -> Started:

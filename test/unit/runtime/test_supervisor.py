@@ -1,4 +1,4 @@
-"""The group supervisor with light members: real processes, real signals."""
+"""The group supervisor with lightweight fake members, as real processes with real signals."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, instance_i
 from sglang_kevlar.runtime.processes.process import identify
 from waiting import eventually
 
-#: where it matters how members are started
+#: for tests in which it matters how members are started
 each_start = pytest.mark.parametrize("group", [False, True], ids=["cold", "warm"], indirect=True)
 
 
@@ -44,7 +44,7 @@ def test_reports_ready_with_identities_and_init_info(group: Group) -> None:
 
 
 @pytest.mark.parametrize("who", [["rank0", "rank1"], ["rank1"]])
-def test_reports_where_others_reach_the_shadow_stores_of_all_ranks(group: Group, who: list[str]) -> None:
+def test_report_lists_the_shadow_endpoint_of_each_rank(group: Group, who: list[str]) -> None:
     for rank in who:
         group.behave(rank, member_behaviors.report_shadow_endpoint)
     group.start()
@@ -55,7 +55,7 @@ def test_reports_where_others_reach_the_shadow_stores_of_all_ranks(group: Group,
 
 
 @pytest.mark.parametrize("victim", ["rank0", "rank1", "detokenizer"])
-def test_any_member_dead_ends_the_epoch_and_starts_the_next(group: Group, victim: str) -> None:
+def test_crash_of_any_member_ends_the_epoch_and_starts_the_next(group: Group, victim: str) -> None:
     group.start()
     first = group.ready()
     os.kill(pid_of(first, victim), signal.SIGKILL)
@@ -101,12 +101,12 @@ def test_member_that_never_becomes_ready_is_started_again(group: Group) -> None:
     group.ready(after=1)
 
 
-def test_member_that_is_stopped_while_it_starts_is_noticed(group: Group) -> None:
+def test_member_that_is_stopped_during_startup_is_detected(group: Group) -> None:
     group.configure(stop_grace=0.15)
     group.behave("rank1", member_behaviors.sleep_in_first_epoch, 1000)
     group.start()
     starting = group.report(lambda r: r.phase == "starting" and len(r.members) == 3)
-    for _ in range(25):  # a CPU limiter does this, and the process is slow and not dead
+    for _ in range(25):  # a CPU limiter does this, and the process is slow but has not failed
         os.kill(pid_of(starting, "rank1"), signal.SIGSTOP)
         time.sleep(0.095)
         os.kill(pid_of(starting, "rank1"), signal.SIGCONT)
@@ -118,7 +118,7 @@ def test_member_that_is_stopped_while_it_starts_is_noticed(group: Group) -> None
 
 
 @each_start
-def test_first_failure_ends_a_supervisor_that_was_asked_to(group: Group) -> None:
+def test_failed_first_start_ends_a_fail_fast_supervisor(group: Group) -> None:
     group.behave("rank0", member_behaviors.raise_error, "bad weights")
     group.start(fail_fast=True)
     assert group.wait() == 79
@@ -140,15 +140,15 @@ def test_a_members_configuration_error_stops_the_supervisor(group: Group) -> Non
     assert group.wait() == EXIT_CONFIG
 
 
-def test_a_rank_without_capacity_reports_the_cause(group: Group) -> None:
-    """As it does where SGLang writes into shared memory that is full."""
+def test_sigbus_of_a_rank_is_reported_with_a_hint_about_full_shared_memory(group: Group) -> None:
+    """A rank gets SIGBUS when SGLang writes into shared memory that is full."""
     group.behave("rank1", member_behaviors.crash_with_sigbus)
     group.start()
     assert group.report(lambda r: r.phase == "down").cause.endswith("SIGBUS, as when /dev/shm or a disk is full")
 
 
 @each_start
-def test_a_rank_whose_weights_are_gone_says_why(group: Group) -> None:
+def test_crash_of_the_weight_cache_daemon_is_reported_as_the_cause(group: Group) -> None:
     group.behave("rank1", member_behaviors.log_and_exit_in_first_epoch, "something else", EXIT_WEIGHTS_GONE)
     group.start()
     down = group.report(lambda r: r.phase == "down")
@@ -156,11 +156,11 @@ def test_a_rank_whose_weights_are_gone_says_why(group: Group) -> None:
         "exited because the weight cache daemon that held its weights crashed" in down.cause
         and "something else" not in down.cause
     )
-    # It is no failure of its own, which a start without forks would have to explain.
+    # The rank did not fail by itself, so no cold start is needed to rule out the fork server.
     assert group.ready(after=1).formed == ("warm" if group.warm else "cold")
 
 
-def test_kill_from_the_frontend_counts_only_for_this_epoch(group: Group) -> None:
+def test_kill_from_the_frontend_applies_only_to_the_named_epoch(group: Group) -> None:
     group.start()
     first = group.ready()
     group.kill_group(epoch=7)
@@ -174,7 +174,7 @@ def test_kill_from_the_frontend_counts_only_for_this_epoch(group: Group) -> None
     assert group.ready().epoch == second.epoch
 
 
-def test_restarted_frontend_learns_everything(group: Group) -> None:
+def test_restarted_frontend_gets_the_current_state_and_can_kill_the_epoch(group: Group) -> None:
     group.start()
     first = group.ready()
     group.router.close(linger=0)
@@ -197,7 +197,7 @@ def test_sigterm_ends_everything(group: Group) -> None:
     assert group.report(lambda r: r.phase == "stopped").members == []
 
 
-def test_sigterm_is_enforced(group: Group) -> None:
+def test_member_that_ignores_sigterm_is_killed(group: Group) -> None:
     group.behave("supervisor", supervisor_behaviors.set_stop_timeout, 1.0)
     group.behave("rank0", member_behaviors.ignore_sigterm)
     group.start()
@@ -218,7 +218,7 @@ def test_a_member_whose_watchdog_sends_sigquit_ends_its_epoch(group: Group) -> N
     assert group.ready(after=1).epoch == 2
 
 
-def test_a_member_that_sends_sigquit_and_ends_says_why_itself(group: Group) -> None:
+def test_member_that_sends_sigquit_and_exits_is_reported_with_its_own_error(group: Group) -> None:
     group.behave("rank0", member_behaviors.send_sigquit_and_exit_in_first_epoch)
     group.start()
     cause = group.report(lambda r: r.phase == "down").cause
@@ -260,7 +260,7 @@ def test_stopped_supervisor_catches_up(group: Group) -> None:
 
 
 @each_start
-def test_children_of_members_die_with_them(group: Group) -> None:
+def test_children_of_members_are_killed_with_their_epoch(group: Group) -> None:
     group.behave("rank0", member_behaviors.start_child)
     group.start()
     os.kill(pid_of(group.ready(), "rank0"), signal.SIGKILL)
@@ -269,7 +269,7 @@ def test_children_of_members_die_with_them(group: Group) -> None:
     assert not alive(helpers[0]) and alive(helpers[1])
     group.process.kill()
     group.process.wait()
-    group.start()  # finds what its predecessor left
+    group.start()  # the new supervisor finds the orphans of its predecessor
     group.ready(after=2)
     assert not alive(helpers[1])
 
@@ -281,7 +281,7 @@ def test_a_member_does_not_block_on_an_unread_log(group: Group) -> None:
     group.ready()
 
 
-def test_instance_id_is_what_the_cleanup_looks_for() -> None:
+def test_instance_id_has_the_format_that_the_cleanup_expects() -> None:
     assert instance_id(LAUNCH_ID, 0, 1) == f"kevlar-{LAUNCH_ID}-g0e1"
 
 
@@ -310,7 +310,7 @@ def test_the_stacks_of_an_epoch_that_hangs_are_logged_before_it_is_killed(group:
 
 
 def test_a_library_that_ranks_need_is_preloaded(group: Group) -> None:
-    """As that of --enable-memory-saver. This one is part of the C library, and Python does not load it."""
+    """--enable-memory-saver needs such a library. libresolv is part of the C library, and Python does not load it."""
     group.configure(rank_environment={"LD_PRELOAD": "libresolv.so.2"})
     group.start()
     assert "libresolv" in Path(f"/proc/{pid_of(group.ready(), 'rank0')}/maps").read_text()

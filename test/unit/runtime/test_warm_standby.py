@@ -32,7 +32,7 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
 
 
 def pids(group: Group) -> list[int]:
-    """Of all members that were ever started."""
+    """The pids of all members that were ever started."""
     return [int(line.split()[0]) for line in (group.run_dir / "pids").read_text().splitlines()]
 
 
@@ -66,7 +66,7 @@ def test_the_standby_is_promoted_immediately(group: Group, victim: str) -> None:
         assert victim in report.cause and "SIGKILL" in report.cause
         eventually(lambda before=before: not any(alive(member.pid) for member in before.members))
     complete(group, 3)
-    # The files of the next one are there, too.
+    # The files of the next warm standby exist, too.
     eventually(lambda: {name[:4] for name in group.leftovers() if name.startswith("g0e")} == {"g0e3", "g0e4"})
 
 
@@ -82,7 +82,7 @@ def test_a_standby_crash_does_not_affect_the_serving_epoch(group: Group) -> None
 
 @pytest.mark.parametrize("status", [1, EXIT_CONFIG])
 def test_a_standby_that_cannot_start_does_not_end_the_serving_epoch(group: Group, status: int) -> None:
-    """SGLang's scheduler asks its parent for the end of all processes when it cannot start."""
+    """SGLang's scheduler asks its parent to end all processes when it cannot start."""
     group.behave("rank0.load", member_behaviors.fail_as_standby_until_fixed, status)
     for member in ("rank1", "detokenizer"):
         group.behave(f"{member}.load", None)
@@ -128,7 +128,7 @@ def test_lack_of_host_memory_is_logged_once_and_the_standby_starts_later(group: 
 
 
 def test_sigquit_is_handled_while_the_standby_lacks_memory(group: Group) -> None:
-    """Only the end of a process that waits explains a SIGQUIT."""
+    """A SIGQUIT is attributed to the warm standby only if a process of the standby has exited."""
     group.behave("supervisor", supervisor_behaviors.have_no_free_memory)
     group.start()
     group.ready()
@@ -138,7 +138,7 @@ def test_sigquit_is_handled_while_the_standby_lacks_memory(group: Group) -> None
 
 
 def test_lack_of_gpu_memory_is_logged_once_and_retried(group: Group) -> None:
-    """Only a rank can see how much is free there."""
+    """Only a rank can see how much GPU memory is free."""
     (group.run_dir / "full").touch()
     group.behave("rank0.load", member_behaviors.decline_standby_while_gpu_is_full)
     for member in ("rank1", "detokenizer"):
