@@ -169,7 +169,7 @@ def test_dp_size_is_accepted_with_dp_attention(bench: Any) -> None:
     assert bench.compare.reserved_flag(["--tp-size", "2", "--dp-size", "2", "--enable-dp-attention"]) is None
 
 
-def test_a_taken_port_is_refused(
+def test_a_port_in_use_is_refused(
     bench: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The benchmark would otherwise kill a scheduler of the server that has the port."""

@@ -36,7 +36,7 @@ PROGRAMS = sorted(
     and '__name__ == "__main__"' in file.read_text()
     and (name := str(file.relative_to(BENCHMARKS))) not in HELPERS
 )
-#: What a benchmark has to print. Those that are not listed have to print a Markdown table with at least one row.
+#: The expected output of each benchmark. Unlisted benchmarks must print a Markdown table with at least one row.
 RESULT_PATTERNS = {
     # SGLang-Kevlar (the last column) fails no request, both systems complete all and recover, and there is a plot.
     "compare.py": r"(?s)had to retry\) \| [^|]+ \| 0 \(.*never completed \| 0 \S+ \| 0 \("

@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 
-#: seconds for one call
+#: Timeout of one WebDriver call, in seconds.
 CALL_TIMEOUT = 20.0
 START_TIMEOUT = 20.0
 FLAGS = (
@@ -27,24 +27,24 @@ FLAGS = (
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
-    # The page under test is at this address, and nothing else is asked for.
+    # The dashboard is served on localhost, so the browser must not resolve any other host.
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 )
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
 
 def why_not() -> str | None:
-    """Why there is no browser to test with."""
+    """Return the reason to skip browser tests, or None if Chromium is installed."""
     if not any(shutil.which(name) for name in BROWSERS) or not shutil.which("chromedriver"):
         return "no Chromium (Debian: apt-get install chromium chromium-driver)"
     return None
 
 
 class Page:
-    """One window. As a context manager: browser and driver are gone afterwards, whatever happened."""
+    """A browser window. The context manager always stops the browser and its driver on exit."""
 
     def __init__(self, directory: Path, port: int, width: int = 1200, height: int = 1000) -> None:
-        """``directory``: of its profile. ``port``: a free one, for the driver."""
+        """``directory`` holds the browser profile and the log. ``port`` is a free port for chromedriver."""
         self._directory = directory
         self._port = port
         self._size = (width, height)
@@ -90,7 +90,7 @@ class Page:
             "goog:chromeOptions": {"binary": binary, "args": flags},
             "goog:loggingPrefs": {"browser": "ALL"},
         }
-        # The first start of a browser on a busy machine takes its time.
+        # The first start of a browser is slow on a busy machine.
         answer = self._client.post("/session", json={"capabilities": {"alwaysMatch": capabilities}}, timeout=60).json()
         assert "sessionId" in answer["value"], answer
         self._session = f"/session/{answer['value']['sessionId']}"
@@ -109,14 +109,14 @@ class Page:
         self._call("/url", {"url": url})
 
     def js(self, expression: str, *arguments: Any) -> Any:
-        """The value of a JavaScript expression; ``arguments[0]`` and so on are in it."""
+        """Evaluate a JavaScript expression, which can refer to ``arguments[0]`` and so on."""
         return self._call("/execute/sync", {"script": f"return {expression}", "args": list(arguments)})
 
     def text(self, selector: str) -> str:
         return self.js("document.querySelector(arguments[0])?.innerText ?? ''", selector)
 
     def wait(self, expression: str, timeout: float = 30.0) -> Any:
-        """Until it is true. Fails with what the page shows."""
+        """Wait until the JavaScript expression is truthy. On a timeout, fail with the text of the page."""
         deadline = time.monotonic() + timeout
         while not (value := self.js(expression)):
             if time.monotonic() > deadline:
@@ -125,7 +125,7 @@ class Page:
         return value
 
     def size(self, width: int, height: int) -> None:
-        """Of what is shown; headless, a window cannot be as narrow as a telephone."""
+        """Set the viewport size. A headless window itself cannot be as narrow as a phone screen."""
         self._devtools(
             "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False
         )
@@ -138,6 +138,6 @@ class Page:
         path.write_bytes(base64.b64decode(self._call("/screenshot")))
 
     def problems(self) -> list[str]:
-        """What the browser complained of since the last call: errors of scripts, of the network, of its policy."""
+        """Return the console errors and warnings since the last call: script, network and CSP errors."""
         entries = self._call("/se/log", {"type": "browser"})
         return [f"{entry['level']}: {entry['message']}" for entry in entries if entry["level"] in ("SEVERE", "WARNING")]

@@ -1,4 +1,4 @@
-"""One browser window for all tests of this folder; what goes wrong in its scripts fails the test."""
+"""One browser window for all tests of this folder. An error in the browser console fails the test."""
 
 from __future__ import annotations
 
@@ -24,6 +24,6 @@ def page(window: chromium.Page) -> Iterator[chromium.Page]:
     yield window
     problems = window.problems()
     window.go("about:blank")
-    # A server that is gone, or wants a key, is part of some tests.
+    # Some tests stop the server, or use a server that requires an API key.
     expected = ("ERR_CONNECTION", "ERR_EMPTY_RESPONSE", "401 (Unauthorized)")
     assert [one for one in problems if not any(part in one for part in expected)] == []

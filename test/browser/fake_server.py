@@ -1,4 +1,4 @@
-"""The real HTTP endpoints and page over groups that are made up: whatever is to be shown can be."""
+"""The real HTTP endpoints and dashboard on top of mock worker groups, so that a test can display any state."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 
 class FakeGroups:
-    """What a frontend with two groups would say. Group 0 can be lost, and come back."""
+    """A mock frontend with two worker groups. Group 0 can crash and recover."""
 
     gracefully_exit = False
 

@@ -35,7 +35,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 
 
 class Load(Repeated):
-    """So many streams at a time, each of its own prompt."""
+    """Keeps `STREAMS` streams running concurrently, each with its own prompt."""
 
     def __init__(self, server: Server) -> None:
         super().__init__(server.url, enumerate([None] * STREAMS))
@@ -60,7 +60,7 @@ def test_the_dashboard_shows_a_killed_rank(server: Server, page: chromium.Page, 
     page.wait(f"{state_of(0)} === 'ready' && {state_of(1)} === 'ready'")
     page.js("document.querySelector('#span input[value=\"60\"]').click()")
     with Load(server) as load:
-        # Both latencies are drawn, and both groups have something to lose.
+        # Wait until TTFT and ITL are plotted, and both groups have in-flight requests.
         page.wait("document.querySelectorAll('#first polyline.p50, #inter polyline.p50').length >= 2", PATIENCE)
         time.sleep(25 if "KEVLAR_SCREENSHOT" in os.environ else 1)
         server.wait(lambda s: all(group["running"] >= 2 for group in s["groups"]), "requests on both groups", PATIENCE)

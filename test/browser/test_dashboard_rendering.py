@@ -58,7 +58,7 @@ def test_untrusted_names_are_rendered_as_text(page: Page) -> None:
         assert page.js("[window.taken ?? null, document.querySelectorAll('main img, main script').length]") == [None, 0]
 
 
-def test_the_key_is_prompted_for_and_never_in_a_url(page: Page) -> None:
+def test_the_api_key_is_prompted_for_and_never_put_in_a_url_or_storage(page: Page) -> None:
     with FakeServer(FakeGroups(), free_port(), api_key="right one") as server:
         assert httpx.get(f"{server.url}/kevlar/status").status_code == 401
         assert httpx.get(f"{server.url}/kevlar/history").status_code == 401
@@ -122,7 +122,7 @@ def test_tables_and_controls_have_accessible_names(page: Page) -> None:
         assert page.js("[...document.querySelectorAll('tbody tr')].every((e) => e.cells[0].scope === 'row')")
 
 
-def test_the_dashboard_contacts_no_other_host() -> None:
+def test_the_dashboard_is_self_contained_and_only_its_assets_are_public() -> None:
     with FakeServer(FakeGroups(), free_port(), api_key="k") as server:
         answer = httpx.get(f"{server.url}/kevlar/")
         assert answer.status_code == 200 and "http" not in answer.text, "an address of another server"
@@ -132,7 +132,7 @@ def test_the_dashboard_contacts_no_other_host() -> None:
             assert file.status_code == 200
             unchanged = httpx.get(f"{server.url}/kevlar/{name}", headers={"if-none-match": file.headers["etag"]})
             assert unchanged.status_code == 304 and not unchanged.content
-        # Only what is in the list: everything else is the app's, and behind its key.
+        # Only the listed assets are public. Every other path goes to the app, which requires the API key.
         for path in ("/kevlar/__init__.py", "/kevlar/../status", "/kevlar/%2e%2e/main.py", "/kevlar//page.js"):
             assert httpx.get(server.url + path).status_code in (401, 404), path
         assert httpx.post(f"{server.url}/kevlar/").status_code == 401

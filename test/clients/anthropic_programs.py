@@ -1,4 +1,4 @@
-"""Programs that use the anthropic package. Each returns all that its user can see of the responses."""
+"""Programs that use the anthropic package. Each returns the user-visible parts of its responses."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import anthropic
 
 MESSAGES = [{"role": "user", "content": "Write a function that sorts a list."}]
 ASKED = {"model": "tiny", "messages": MESSAGES, "max_tokens": 160, "system": "You write Python."}
-#: not a parameter of this package any more
+#: The anthropic package no longer has a `temperature` parameter.
 ASKED["extra_body"] = {"temperature": 0}
 TOOL = {
     "name": "lookup",

@@ -1,5 +1,8 @@
-"""A trainer that holds an Engine, as verl does: it calls the tokenizer manager, aborts all samples for each update, and
-continues them from their tokens. Run by `test_trainers`, which checks the samples that this program prints."""
+"""A trainer with an embedded Engine, as in verl.
+
+It calls the tokenizer manager, aborts all samples for each weight update, and resumes them from their tokens.
+`test_trainers` runs this program and checks the samples that it prints.
+"""
 
 from __future__ import annotations
 

@@ -12,13 +12,13 @@ from typing import Any
 
 import httpx
 
-#: kills of which none came while a request of the program ran, before the test gives up
+#: How many kills may miss the program's requests before the test gives up.
 TRIES = 6
 LOGPROB_TOLERANCE = 1e-3
 
 
 class Watched:
-    """A server, or an Engine with a status of its own, whose groups can be killed."""
+    """A server or an Engine whose status can be polled and whose groups can be killed."""
 
     def __init__(self, status: Callable[[], dict[str, Any]]) -> None:
         self.status = status
@@ -35,7 +35,7 @@ class Watched:
         return max(self.status()["groups"], key=lambda group: group["running"])
 
     def kill(self, group: dict[str, Any]) -> bool:
-        """SIGKILL a group of the status. Returns whether it had a process."""
+        """SIGKILL rank 0 of ``group``, an entry of the status. Return whether the group had a rank."""
         if ranks := group["pids"]["ranks"]:
             os.kill(ranks[0], signal.SIGKILL)
         return bool(ranks)
@@ -57,7 +57,7 @@ class Watched:
 
 
 class Killer(threading.Thread):
-    """SIGKILLs the rank of the busiest group, ``delay`` seconds after the start or when it next runs something."""
+    """SIGKILLs a rank of the busiest group after ``delay`` seconds, as soon as that group is running a request."""
 
     def __init__(self, watched: Watched, delay: float) -> None:
         super().__init__(daemon=True)
@@ -78,7 +78,7 @@ class Killer(threading.Thread):
 
 
 class Kills(threading.Thread):
-    """Kill after kill, each ``pause`` seconds (at random, half to one and a half) after all groups were ready."""
+    """Kills the busiest group every 0.5 to 1.5 times ``pause`` seconds, provided that all groups are ready."""
 
     def __init__(self, watched: Watched, pause: float, seed: int) -> None:
         super().__init__(daemon=True)
@@ -125,7 +125,7 @@ def same_through_a_kill(watched: Watched, program: Callable[[], Any], seed: int)
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal, but for log-probabilities, whose last digits depend on the order of sums."""
+    """Compare with a tolerance for log-probabilities, whose last digits depend on the order of summation."""
     if isinstance(one, float) and isinstance(other, float):
         return abs(one - other) <= LOGPROB_TOLERANCE
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
@@ -134,7 +134,7 @@ def same(one: Any, other: Any) -> bool:
 
 
 def difference(expected: Any, outcome: Any) -> str:
-    """Where it begins: both are long."""
+    """Show only the first difference, because both values are long."""
     one, other = repr(expected), repr(outcome)
     at = next((i for i, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
     return f"at {at} of {len(one)}: {one[max(0, at - 60) : at + 120]!r} != {other[max(0, at - 60) : at + 120]!r}"

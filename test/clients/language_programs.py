@@ -1,4 +1,4 @@
-"""Programs in SGLang's frontend language. Each returns all that its author can see: the text and the variables."""
+"""Programs in SGLang's frontend language. Each returns its text and its variables."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def select() -> Any:
 
 @sgl.function
 def _decided(s: Any) -> None:
-    # SGLang's two other ways to choose fail in the client without any fault (docs/guides/clients.md).
+    # SGLang's two other choices methods fail in the client even without a fault (docs/guides/clients.md).
     s += "The answer is "
     s += sgl.gen("first", choices=["42", "forty two", "unknown"], choices_method=sgl.token_length_normalized)
     s += sgl.gen("more", max_tokens=TOKENS, ignore_eos=True)

@@ -1,4 +1,4 @@
-"""Programs that use the openai package. Each returns all that its user can see of the responses."""
+"""Programs that use the openai package. Each returns the user-visible parts of its responses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pydantic
 MODEL = "tiny"
 CHAT = [{"role": "user", "content": "Write a function that sorts a list."}]
 PROMPT = "def parse_arguments(self, argv, namespace=None):\n    for option in"
-#: ends at the length, which a model with random weights does not choose by itself
+#: Always generates `max_tokens` tokens, wherever a model with random weights would stop.
 WHOLE = {"temperature": 0, "max_tokens": 160, "extra_body": {"ignore_eos": True}}
 TOOLS = [
     {
@@ -48,7 +48,7 @@ class City(pydantic.BaseModel):
     size: int = pydantic.Field(ge=0, le=999)
 
 
-# The strings of a list have no bound of their own in pydantic's schema.
+# pydantic's schema does not limit the length of the strings in the list.
 _SCHEMA = City.model_json_schema()
 _SCHEMA["properties"]["streets"]["items"]["maxLength"] = 8
 _SCHEMA["additionalProperties"] = False
@@ -67,7 +67,7 @@ JSON_SCHEMA = {"type": "json_schema", "json_schema": {"name": "city", "schema": 
 
 @functools.cache  # creating a client takes longer than a short response
 def client(url: str) -> openai.OpenAI:
-    # No retries: a request that is sent again would hide that it was lost.
+    # No retries: a retry would hide a lost request.
     return openai.OpenAI(base_url=url + "/v1", api_key="none", max_retries=0, timeout=60)
 
 
@@ -93,7 +93,7 @@ def chat_stream(url: str) -> Any:
             texts.append(choice.delta.content or "")
             finish = choice.finish_reason or finish
             tokens += _tokens(choice.logprobs)
-    # Of a server without any parser they are not all given (docs/guides/clients.md).
+    # A server without any parser omits some log-probabilities (docs/guides/clients.md).
     assert len(tokens) == usage[1]
     return "".join(texts), finish, tokens, usage
 
@@ -129,13 +129,13 @@ def tools(url: str) -> Any:
         logit_bias=_ends_calls(url),
     )
     calls = [(call.function.name, call.function.arguments) for call in answer.choices[0].message.tool_calls]
-    # As they were written: a model with random weights makes numbers that are infinite once they are read.
+    # Compare the raw arguments: a model with random weights generates numbers that parse as infinity.
     assert calls and all(json.loads(arguments) for _, arguments in calls)
     return calls, answer.choices[0].finish_reason, _usage(answer.usage)
 
 
 def tools_stream(url: str) -> Any:
-    """The streaming helper, which takes only strict tools, and refuses a response that does not end by itself."""
+    """Uses the SDK's streaming helper, which accepts only strict tools and rejects a truncated response."""
     said, done, ids = [], [], []
     with client(url).chat.completions.stream(
         model=MODEL,
@@ -159,7 +159,7 @@ def tools_stream(url: str) -> Any:
             else:
                 done.append(event.model_dump())
         answer = stream.get_final_completion()
-    # How many tokens are in one event is a matter of time, also without a kill. Each of them is in one, in order.
+    # The number of tokens per event depends on timing even without a kill, so merge consecutive deltas.
     said = [(of, "".join(text for _, text in each)) for of, each in itertools.groupby(said, key=lambda one: one[0])]
     (choice,) = answer.choices
     (call,) = choice.message.tool_calls
@@ -170,11 +170,10 @@ def tools_stream(url: str) -> Any:
 
 @functools.cache
 def _ends_calls(url: str) -> dict[str, int]:
-    """What brings a model with random weights to the end of a call that it has to make, and that call into form.
+    """Return a logit bias that makes a model with random weights finish a required tool call in a parsable form.
 
-    The grammar allows white space without end between the parts of the JSON, control characters, halves of surrogates
-    and bytes of no character in its strings, which no parser takes, an end tag of which the last token has more than
-    its end, and any text behind that.
+    The grammar allows output that no parser accepts: unlimited white space between JSON elements; control characters,
+    lone surrogates and invalid UTF-8 in strings; a last token that extends past the end tag; and any text after that.
     """
     body = {"model": MODEL, "tokens": [[token] for token in range(VOCABULARY)], "skip_special_tokens": False}
     texts = httpx.post(url + "/detokenize", json=body, timeout=60).json()["text"]

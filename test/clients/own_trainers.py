@@ -1,4 +1,4 @@
-"""The frameworks' own rollout clients, each from a checkout that its variable names, such as KEVLAR_SLIME.
+"""The RL frameworks' real rollout clients, each imported from a checkout named by a variable such as KEVLAR_SLIME.
 
 Mocks stand in for packages that are not installed and that a rollout does not need, such as Ray. AReaL needs some more:
 aiofiles, colorlog, flask, hydra-core, lark, tabulate, tenacity, torchdata. verl needs cachetools, cloudpickle,
@@ -24,7 +24,7 @@ from unittest.mock import MagicMock
 
 from trainers import BATCH, LONGEST, OVER, Part, Sample, Trainer
 
-#: what AReaL's names of a training are
+#: AReaL's experiment name and trial name.
 TRAINING = ("kevlar", "test")
 
 
@@ -32,7 +32,7 @@ class Mocks(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """Imports a mock for each of these packages that is not installed."""
 
     _packages = ("ray", "megatron", "numba", "datasets", "wandb", "swanlab", "trackio", "tensorboardX", "polars")
-    #: modules that slime's and miles' SGLang has, and packages that judge mathematics
+    #: Modules that only the SGLang versions of slime and miles have, and packages that grade math answers.
     _packages += ("sglang.srt.entrypoints.openai.encoding_dsv4", "pylatexenc", "sglang_router")
 
     def find_spec(self, name: str, *_: Any) -> importlib.machinery.ModuleSpec | None:
@@ -56,7 +56,7 @@ async def reward(args: Any, sample: Any, **_: Any) -> float:
 
 
 def reward_of(asked: str, answer: str, asked_ids: list[int], answer_ids: list[int], **_: Any) -> float:
-    """The same for AReaL."""
+    """`reward` with AReaL's signature."""
     return float(len(answer_ids))
 
 
@@ -245,8 +245,7 @@ class OwnAreal(Trainer):
 
 
 class OwnVerl(Trainer):
-    """Its launch starts a server with `KevlarReplica`. Samples that an update interrupts continue with the new
-    weights."""
+    """verl starts the server through `KevlarReplica`. Samples interrupted by an update resume with the new weights."""
 
     def __init__(self, url: str, models: list[Path], folder: Path, first_version: int) -> None:
         here = str(Path(__file__).parent)
@@ -288,7 +287,7 @@ class OwnVerl(Trainer):
         self.close = ray.shutdown
 
     def _noted(self, generate: Any) -> Any:
-        """``generate`` asks for what is missing of a sample."""
+        """Wrap ``generate``, which requests the remaining tokens of a sample, to record each output."""
 
         async def noted(client: Any, request_id: str, *, prompt_ids: list[int], **kwargs: Any) -> Any:
             output = await generate(client, request_id, prompt_ids=prompt_ids, **kwargs)

@@ -21,7 +21,7 @@ from kills import Watched, same_through_a_kill
 from server import Server, free_port
 
 VENV = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
-#: not by their commands: `smg` is one of both packages
+#: Started as modules, because both packages install a command named `smg`.
 MODULES = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
 PROGRAMS = ("chat", "chat_stream", "completions", "many_at_once")
 
@@ -46,7 +46,7 @@ def router(request: pytest.FixtureRequest, server: Server, tmp_path_factory: pyt
     port = free_port()
     url = f"http://127.0.0.1:{port}"
     command = [f"{VENV}/bin/python", "-m", MODULES[request.param], "launch", "--host", "127.0.0.1"]
-    # Without retries of its own: a request that is sent again would hide that it was lost.
+    # Disable the router's retries, which would hide a lost request.
     command += ["--port", str(port), "--prometheus-port", str(free_port()), "--disable-retries"]
     command += ["--worker-urls", server.url]
     log = tmp_path_factory.mktemp("router") / "log"
@@ -95,7 +95,7 @@ def test_clients_of_the_router_do_not_notice_a_kill(server: Server, router: str,
     )
 
 
-def test_a_router_keeps_its_worker_through_kills_and_finds_its_cache(server: Server, router: str) -> None:
+def test_worker_stays_healthy_through_kills_and_still_hits_the_prefix_cache(server: Server, router: str) -> None:
     watched = Watched.at(server.url)
     prompt = "import os\n" * 60
     body = {"text": prompt, "sampling_params": {"temperature": 0, "max_new_tokens": 200, "ignore_eos": True}}

@@ -46,7 +46,7 @@ def bench(server: Server, models: Path, file: Path, backend: str) -> dict[str, A
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("backend", ["sglang", "sglang-oai"])
-def test_every_request_completes(server: Server, models: Path, tmp_path: Path, backend: str) -> None:
+def test_all_requests_complete_despite_kills(server: Server, models: Path, tmp_path: Path, backend: str) -> None:
     undisturbed = bench(server, models, tmp_path / "undisturbed", backend)
     watched = Watched.at(server.url)
     watched.wait_whole()

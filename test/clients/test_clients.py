@@ -25,9 +25,9 @@ from server import Server
 
 FLAGS = ("--served-model-name", "tiny", "--tool-call-parser", "qwen", "--restart-backoff", "0.1")
 FLAGS += ("--restart-backoff-max", "0.5")
-#: a model with random weights would otherwise pad its JSON with white space for ever
+#: A model with random weights would otherwise pad its JSON with white space forever.
 FLAGS += ("--constrained-json-disable-any-whitespace",)
-#: so that every client meets keep-alives during each failover
+#: A short interval, so that every client receives keep-alives during each failover.
 FLAGS += ("--stream-keep-alive", "0.01")
 
 
@@ -97,7 +97,7 @@ def test_curl_survives_a_kill(server: Server, watched: Watched, stream: bool) ->
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("javac") is None, reason="no JDK is installed")
-def test_java_with_default_settings(server: Server, watched: Watched) -> None:
+def test_java_client_with_default_settings_survives_a_kill(server: Server, watched: Watched) -> None:
     body = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "stream": True}
     body |= {"temperature": 0, "max_tokens": 300, "ignore_eos": True}
     program = Path(__file__).with_name("programs") / "StreamChat.java"

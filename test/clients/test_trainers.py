@@ -67,7 +67,9 @@ def test_samples_survive_kills(kind: type[Trainer], models: Path, other_weights:
 
 
 @pytest.mark.slow
-def test_a_process_group_outlives_ranks_and_frontends(models: Path, other_weights: Path, tmp_path: Path) -> None:
+def test_weight_update_group_survives_rank_and_frontend_crashes(
+    models: Path, other_weights: Path, tmp_path: Path
+) -> None:
     """The trainer creates the process group once. Updates continue while a group is down, and reach it afterwards."""
     checkpoints = [models / "llama-f32", other_weights]
     server = Server(checkpoints[0], tmp_path / "log", "--weight-version", "0", *FLAGS)
@@ -108,7 +110,7 @@ def test_a_process_group_outlives_ranks_and_frontends(models: Path, other_weight
 
 @pytest.mark.slow
 def test_a_trainer_that_never_connects_does_not_delay_shutdown(models: Path, tmp_path: Path) -> None:
-    """Neither the processes that join over Gloo, nor the ranks that do so over NCCL."""
+    """Covers both the processes that join over Gloo and the ranks that join over NCCL."""
     flags = ("--drain-timeout", "10")
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
@@ -146,7 +148,7 @@ def test_rollout_clients_of_rl_frameworks_survive_kills(
 
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
-def test_a_trainer_with_an_embedded_engine(models: Path, other_weights: Path, tmp_path: Path) -> None:
+def test_samples_of_an_embedded_engine_survive_kills(models: Path, other_weights: Path, tmp_path: Path) -> None:
     checkpoints = [models / "llama-f32", other_weights]
     command = [sys.executable, str(HERE / "engine_trainer.py"), *map(str, checkpoints), str(STEPS)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "KEVLAR_TEST_TRAINER": str(tmp_path)}

@@ -1,7 +1,7 @@
-"""The calls of slime, miles, AReaL and verl to a server whose weights they train, in the order in which they make them.
+"""Mock trainers that make the same calls to the server as slime, miles, AReaL and verl, in the same order.
 
-They stand in for the frameworks' own code, which needs Ray and GPUs. Weights alternate between two checkpoints. So each
-token can be judged: `Judge` asks for its probability behind the same tokens, with the weights of its version.
+They replace the frameworks' own code, which needs Ray and GPUs. Weights alternate between two checkpoints, so each
+token can be verified: `Judge` recomputes its log-probability after the same prefix, with the weights of its version.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from typing import Any
 
 import httpx
 
-#: samples of a step, and the most tokens of one
+#: Samples per step, and the maximum number of tokens per sample.
 BATCH, LONGEST = 6, 64
-#: slime asks for more samples than it needs, and ends the rest
+#: Oversampling factor: slime requests more samples than it needs, and aborts the rest.
 OVER = 2
 TOLERANCE = 1e-3
-#: how often a call is repeated, each second, as slime and miles do
+#: Maximum number of attempts per call. slime and miles make as many, one per second.
 TRIES = 60
 
 Answer = dict[str, Any]
@@ -32,7 +32,7 @@ Answer = dict[str, Any]
 
 @dataclass(frozen=True)
 class Part:
-    """Tokens of one version that follow each other."""
+    """Consecutive tokens that were generated with one weight version."""
 
     version: str
     before: tuple[int, ...]
@@ -53,7 +53,7 @@ class Sample:
 
     def add(self, answer: Answer, version: str | None = None) -> str:
         """Append the response to the sample, as RL frameworks do, and return its finish reason. ``version``: the
-        trainer's own name of its weights."""
+        trainer's own name for the weight version."""
         meta = answer["meta_info"]
         pairs = meta.get("output_token_logprobs") or []
         tokens, logprobs = [each[1] for each in pairs], [each[0] for each in pairs]
@@ -72,7 +72,7 @@ class Sample:
 
 
 class Trainer:
-    """What they have in common."""
+    """Base class of the mock trainers."""
 
     def __init__(self, url: str, models: list[Path], folder: Path, first_version: int = 1) -> None:
         self.url = url
@@ -104,7 +104,7 @@ class Trainer:
         return self._models[version % 2]
 
     def publish(self) -> Path:
-        """The new weights in a folder of their own."""
+        """Write the next weight version to a new folder, and return the folder."""
         self.version += 1
         folder = self._folder / f"weight_v{self.version:06d}"
         shutil.copytree(self.model_of(self.version), folder)
@@ -128,7 +128,7 @@ class Trainer:
         raise NotImplementedError
 
     def close(self) -> None:
-        """End what runs besides the steps."""
+        """Stop the trainer's background work."""
 
 
 class Slime(Trainer):
@@ -190,8 +190,10 @@ class Miles(Trainer):
 
 
 class Colocated(Trainer):
-    """On the same devices: it takes their memory between the rollouts, and sends a part for each rank. So do slime and
-    verl."""
+    """Shares the server's devices, as slime and verl can.
+
+    It takes over the device memory between rollouts, and sends one weight payload per rank.
+    """
 
     async def step(self) -> None:
         samples = list(self.prompts(BATCH))
@@ -218,7 +220,7 @@ def buckets(model: Path) -> Iterator[list[tuple[str, Any]]]:
 
 
 class Areal(Trainer):
-    """`AREAL_LLM_SERVER_ADDRS`, with weights on disk. It names versions itself, and continues aborted samples."""
+    """`AREAL_LLM_SERVER_ADDRS`, with weights on disk. It tracks versions itself, and resumes aborted samples."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -231,7 +233,7 @@ class Areal(Trainer):
         await asyncio.sleep(0.1)
         self._may_ask.clear()
         await self.post("/pause_generation")
-        await asyncio.sleep(0.2)  # a real update takes longer than what was aborted
+        await asyncio.sleep(0.2)  # a real update takes longer than the aborts
         folder = self.publish()
         await self.post("/update_weights_from_disk", model_path=str(folder), abort_all_requests=True)
         shutil.rmtree(folder)
@@ -250,8 +252,7 @@ class Areal(Trainer):
 
 
 class Verl(Trainer):
-    """Its replica and its checkpoint engine, on devices of their own. The replica has the server as if it were SGLang's
-    engine."""
+    """verl's replica and checkpoint engine, on separate devices. The replica uses the server like an SGLang Engine."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -278,7 +279,7 @@ class Verl(Trainer):
             part = base64.b64encode(pickle.dumps(tensors)).decode()
             update = {"serialized_named_tensors": [part] * ranks, "load_format": None, "flush_cache": True}
             response = await self._client.post("/update_weights_from_tensor", json=update)
-            response.raise_for_status()  # verl does not repeat it
+            response.raise_for_status()  # verl does not retry this call
         await self.flush()
         await engine.update_weight_version(new_version=str(self.version), abort_all_requests=False)
         await engine.resume_memory_occupation(requests.ResumeMemoryOccupationReqInput(tags=["kv_cache"]), None)
@@ -299,9 +300,9 @@ class Verl(Trainer):
 
 
 class Broadcaster(Trainer):
-    """slime and AReaL without a disk, with Gloo in place of NCCL: it makes one process group, and never another."""
+    """slime and AReaL without a disk, with Gloo in place of NCCL: the process group is created only once."""
 
-    #: A test process may have several trainers, and torch takes each name once.
+    #: A test process may have several trainers, and torch requires unique process group names.
     _names = (f"slime-pp_{number}" for number in itertools.count())
     _name = ""
     _group: Any = None
@@ -320,7 +321,7 @@ class Broadcaster(Trainer):
         self.samples += samples
 
     async def once(self, path: str, **body: Any) -> str:
-        """What has met its other half cannot be asked again."""
+        """POST without retries: a collective call cannot be repeated once the trainer has taken part in it."""
         response = await self._client.post(path, json=body)
         assert response.status_code == 200, response.text
         return str(response.json()["message"])
@@ -370,7 +371,7 @@ class Broadcaster(Trainer):
 
 
 class Publisher(Trainer):
-    """Speaks to no group: it writes versions into a folder, and asks for samples of the version that it wants."""
+    """Sends no update requests: it publishes weight versions in a folder, and requests samples by version."""
 
     async def step(self) -> None:
         self.publish()
@@ -396,7 +397,7 @@ class Judge:
         self._models = models
 
     def check(self, samples: list[Sample]) -> int:
-        """Returns how many tokens it has judged."""
+        """Verify the samples, and return the number of verified tokens."""
         parts = {
             (int(part.version) % 2, tuple(part.before), tuple(part.tokens)): part
             for each in samples

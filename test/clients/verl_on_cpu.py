@@ -1,6 +1,6 @@
 """Lets verl's own code run without a GPU. verl imports this in each of its processes, as it does for other hardware.
 
-The weights come from files in place of a trainer, and go to the server by value, where a GPU has handles of its memory.
+Weights are read from files instead of a trainer, and are sent by value instead of as GPU memory handles.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from verl.plugin.platform.platform_cuda import PlatformCUDA  # noqa: E402
 # isort: split
 from verl.checkpoint_engine.base import CheckpointEngine, CheckpointEngineRegistry  # noqa: E402
 
-#: the variable that names the folders with the weights of even and of odd versions
+#: The environment variable that lists the checkpoints of even and odd weight versions.
 MODELS = "KEVLAR_VERL_MODELS"
 
 

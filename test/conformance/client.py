@@ -1,7 +1,7 @@
-"""One request over HTTP, whatever the endpoint and its framing, read into one kind of record: an `RequestResult`.
+"""An HTTP client that parses the response of any endpoint, streamed or not, into an `Answer`.
 
-Knows the wire formats and nothing of the system behind them. Nothing a server sends or fails to send raises here: what
-went wrong is part of the answer.
+It knows only the wire formats, and nothing about the system under test. A malformed or missing response raises no
+exception: the failure is recorded in the `Answer`.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from typing import Any
 import httpx
 
 Event = dict[str, Any]
-#: making one takes long; a connection of it is used once only, for the last fault may have broken it
+#: Shared, because creating a client is slow. Connections are not reused: the last fault may have broken them.
 _CLIENT = httpx.Client(limits=httpx.Limits(max_keepalive_connections=0))
 
 
 @dataclass
 class Choice:
-    """One of the generated sequences of an answer: several with n > 1 or a batch of prompts."""
+    """One of the generated sequences of a response. There are several with n > 1 or a batch of prompts."""
 
     text: str = ""
-    #: only where the endpoint gives them
+    #: empty if the endpoint returns no token ids
     token_ids: list[int] = field(default_factory=list)
     finish: Any = None
     #: parsed parts of a chat message (reasoning, tool calls), by name
     parts: dict[str, str] = field(default_factory=dict)
-    #: by the endpoint's name for them: lists with one entry per token
+    #: lists with one entry per token, keyed by the endpoint's field name
     logprobs: dict[str, list[Any]] = field(default_factory=dict)
     #: (prompt tokens, completion tokens), where the endpoint counts per sequence
     usage: list[int] | None = None
@@ -37,22 +37,22 @@ class Choice:
 
 @dataclass
 class Answer:
-    """What a client got, and how it ended."""
+    """The response that a client received, and how it ended."""
 
     status: int = 0
     choices: list[Choice] = field(default_factory=list)
-    #: of the whole request, where the endpoint gives it
+    #: (prompt tokens, completion tokens) of the whole request, if the endpoint reports them
     usage: list[int] | None = None
-    #: the end was said in the way of the endpoint: `[DONE]`, `message_stop`, ...; a whole body when not streaming
+    #: the endpoint's end marker (`[DONE]`, `message_stop`, ...) or a complete non-streaming body has arrived
     done: bool = False
-    #: what the server said went wrong
+    #: the error that the server reported
     error: str = ""
     #: how the connection failed
     broken: str = ""
     hung: bool = False
-    #: something that had been delivered was taken back or changed
+    #: describes delivered output that was later retracted or changed
     retracted: str = ""
-    #: something came after the end
+    #: data that arrived after the end marker
     after_end: str = ""
     #: why the response may differ from a failure-free one, if SGLang-Kevlar has marked it
     approximate: str = ""
@@ -75,7 +75,7 @@ class Answer:
 
 
 def send_always(header: str) -> None:
-    """``header``: NAME: VALUE, for all requests from now on."""
+    """Send ``header`` ("NAME: VALUE") with all later requests."""
     name, _, value = header.partition(":")
     _CLIENT.headers[name.strip()] = value.strip()
 
@@ -88,10 +88,11 @@ def ask(
     on_event: Callable[[int], None] = lambda events: None,
     into: Answer | None = None,
 ) -> Answer:
-    """Send a request and read its whole answer.
+    """Send a request and read its complete response.
 
-    ``hang``: seconds of silence after which it counts as hung; ten times as long with nothing but noise does too.
-    ``on_event`` is told how many events of a stream have arrived, per sequence: about the number of its tokens.
+    ``hang``: seconds of silence after which the request counts as hung. A stream that lasts ten times as long also
+    counts as hung, even if it sends keep-alives.
+    ``on_event`` is called with the number of events so far per sequence, which approximates the number of tokens.
     ``into``: an empty record to fill, which another thread can watch meanwhile.
     """
     answer = into or Answer()
@@ -126,7 +127,7 @@ def _read_stream(
         if not line or line.startswith((":", "event:", "id:", "retry:")):
             continue
         if answer.done:
-            # The Responses API says `response.completed`, and some servers then `[DONE]` too.
+            # The Responses API sends `response.completed`, and some servers then `[DONE]` too.
             answer.after_end += "" if line == "data: [DONE]" else line[:200]
             continue
         if line == "data: [DONE]":

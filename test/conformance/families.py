@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Run the conformance suite against servers of ours with other models and with draft tokens, and write the table.
+"""Run the conformance suite against SGLang-Kevlar with other model families and with speculative decoding.
 
     python test/conformance/families.py --update docs/reference/conformance.md
-    python test/conformance/families.py --run EAGLE images        only these, and what `--out` has of the others
+    python test/conformance/families.py --run EAGLE images        run only these; reuse the other results in `--out`
 
-Each server has two groups, of which the one that runs the requests is killed. More options go to `run.py`, such as
-`--features greedy`.
+Each server has two groups, and the group that runs the requests is killed. The results are written as a table. Other
+options are passed to `run.py`, such as `--features greedy`.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from server import Server  # noqa: E402
 
 BEGIN = "<!-- generated: families -->"
 CHAIN = "--speculative-num-steps 3 --speculative-eagle-topk 1 --speculative-num-draft-tokens 4"
-#: All requests run in one group, and their answers do not depend on what runs beside them.
+#: All requests run in one group, and their outputs do not depend on the rest of the batch.
 SHORT = ["--once", "--mixed", "--together", "25", "--tokens", "64", "--at", "15", "--hang", "180"]
 IMAGE = "<|vision_start|><|image_pad|><|vision_end|>"
 
 
 class Family(NamedTuple):
-    #: for the table
+    #: the family's label in the table
     says: str
-    #: as `tools/tiny_models/make_models.py` makes it
+    #: the name of a model that `tools/tiny_models/make_models.py` generates
     model: str
     #: `{models}` is the folder of the models
     flags: str = ""
@@ -75,7 +75,7 @@ FAMILIES = {
 
 
 def run_family(name: str, models: Path, out: Path, options: list[str]) -> None:
-    """Its results are then in ``out``: those of each request, and what was recomputed."""
+    """Run the suite for one family. Write the per-request results and the failover statistics to ``out``."""
     family = FAMILIES[name]
     flags = family.flags.format(models=models).split() + (adapter(models) if family.lora else [])
     logs = out / name
@@ -90,7 +90,7 @@ def run_family(name: str, models: Path, out: Path, options: list[str]) -> None:
 
 
 def report(out: Path) -> str:
-    """A row for each family, and a line for each request that is not exact, with the families where that is so."""
+    """A row for each family, and a line for each request that is not exact, with the affected families."""
     rows, missing = [], []
     others: dict[str, list[str]] = {}
     for name, family in FAMILIES.items():
@@ -125,7 +125,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path(tempfile.gettempdir()) / "conformance-families")
     parser.add_argument("--update", type=Path, help="the document that gets the table; default: print it")
     args, options = parser.parse_known_args()
-    # So that everything ends with this process also when it is told to end.
+    # Exit normally on SIGTERM, so that the servers are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     args.out.mkdir(parents=True, exist_ok=True)
     for name in args.run:

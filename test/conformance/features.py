@@ -1,4 +1,4 @@
-"""What a request can carry, as requests whose answers can be compared: the list that the suite goes through."""
+"""The request features that the suite tests, each as a request whose responses can be compared."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from typing import Any
 import httpx
 from client import ask
 
-#: a fault has to hit a request while it generates: long enough for the fault command to be slow
+#: Output length. A fault has to hit a request during generation, even if the fault command is slow.
 TOKENS = 300
 _LIMITS = ("max_new_tokens", "max_tokens", "max_output_tokens", "num_predict")
-#: all prompts begin with it: a server that looks at prefixes then sends requests that run together to one place
+#: Shared by all prompts, so that a prefix-aware router sends concurrent requests to the same worker.
 PREFIX = "".join(f"import module_{i}\n\n\ndef value_{i}(self):\n    return module_{i}.call()\n\n\n" for i in range(6))
 PROMPT = PREFIX + "def parse_arguments(self, argv, namespace=None):\n    for option in"
 LONG_PROMPT = PREFIX + " ".join(
@@ -30,7 +30,7 @@ class Feature:
     name: str
     endpoint: str
     body: dict[str, Any]
-    #: the answer under a fault has to equal the undisturbed one; otherwise nothing may be lost, doubled or taken back
+    #: True: the response must equal the baseline. False: no token may be lost, duplicated or retracted.
     exact: bool = True
 
     @property
@@ -44,21 +44,21 @@ class Feature:
 
 @dataclass(frozen=True)
 class Facts:
-    """What has to be known of the model, learnt from one answer of it: what it will say of its own accord."""
+    """Facts about the model that the features depend on, taken from one greedy response."""
 
-    #: a piece of text that first appears late in the answer
+    #: a piece of text that first appears late in the output
     stop: str
-    #: a long piece that begins soon: a server has to hold it back until it knows
+    #: a long stop string that begins early: the server has to hold back the partial match until it is decided
     long_stop: str
-    #: a token that first appears late, and one that appears soon
+    #: a token that first appears late, and a token that appears early
     late_id: int
     early_id: int
     eos_id: int
     lora: str | None
     model: str
-    #: what stands for an image in a prompt, if the model sees images
+    #: the image placeholder in a prompt, if the model is multimodal
     image: str | None = None
-    #: of most answers
+    #: the output length of most requests
     tokens: int = TOKENS
 
 
@@ -90,7 +90,7 @@ def learn(
 
 
 def _first_seen(text: str, start: int, length: int) -> str:
-    """A piece that is nowhere in ``text`` before ``start``."""
+    """Return a substring of ``text`` whose first occurrence is at or after ``start``."""
     return next((p for i in range(start, len(text)) if text.find(p := text[i : i + length]) == i), text[-length:])
 
 
@@ -112,7 +112,7 @@ def _completions(name: str, stream: bool = True, **fields: Any) -> Feature:
 
 
 def _chat(name: str, stream: bool = True, **fields: Any) -> Feature:
-    # A grammar would otherwise apply only after the thinking of a model that thinks.
+    # A grammar would otherwise apply only after the reasoning section of a reasoning model.
     return _openai(
         name,
         "/v1/chat/completions",
@@ -122,7 +122,7 @@ def _chat(name: str, stream: bool = True, **fields: Any) -> Feature:
 
 
 def features(facts: Facts) -> list[Feature]:
-    """The list: streams first, then answers in one piece."""
+    """Return all features: streaming requests first, then non-streaming requests."""
     seeded = {"temperature": 0.8, "top_p": 0.9, "top_k": 40, "sampling_seed": 11}
     thought = r"<think>[a-z ]{600,600}</think>[a-z ]{500,500}"
     called = (
@@ -186,13 +186,13 @@ def features(facts: Facts) -> list[Feature]:
         listed.insert(22, _native("LoRA adapter", lora_path=facts.lora))
     if facts.image is not None:
         listed += _about_images(facts.image)
-    # One place for it: most of the list has nothing to do with the model's name, or with the length.
+    # The model name and the token limit are set here, because most features do not depend on them.
     named = {True: {}, False: {"model": facts.model}}
     return [replace(f, body=_limited(f.body, facts.tokens) | named[f.endpoint == "/generate"]) for f in listed]
 
 
 def _limited(body: dict[str, Any], tokens: int) -> dict[str, Any]:
-    """With this limit in place of `TOKENS`."""
+    """Return ``body`` with the token limit ``tokens`` in place of `TOKENS`."""
 
     def changed(name: str, value: Any) -> Any:
         if isinstance(value, dict):
@@ -203,7 +203,7 @@ def _limited(body: dict[str, Any], tokens: int) -> dict[str, Any]:
 
 
 def _about_images(placeholder: str) -> list[Feature]:
-    """An image in each API that takes one, and two in one request."""
+    """One image request for each API that accepts images, and one request with two images."""
     urls = [f"data:image/png;base64,{base64.b64encode(png(112, 56 + 28 * seed, seed)).decode()}" for seed in (0, 1)]
     prompt, question = PREFIX + placeholder, {"type": "text", "text": PREFIX + "What is it?"}
     chat = [{"role": "user", "content": [question, {"type": "image_url", "image_url": {"url": urls[0]}}]}]
@@ -223,7 +223,7 @@ def _about_images(placeholder: str) -> list[Feature]:
 
 
 def png(width: int, height: int, seed: int) -> bytes:
-    """Noise."""
+    """Return a PNG image of random noise."""
     chance = random.Random(seed)
     rows = b"".join(b"\0" + chance.randbytes(3 * width) for _ in range(height))
 
@@ -236,11 +236,11 @@ def png(width: int, height: int, seed: int) -> bytes:
 
 
 def selected(listed: list[Feature], patterns: list[str]) -> list[Feature]:
-    """Those of which ``id`` contains one of the patterns; all when there is none."""
+    """Return the features whose ``id`` contains one of the patterns, or all features if there is no pattern."""
     return [one for one in listed if not patterns or any(pattern in one.id for pattern in patterns)]
 
 
-#: An array of fixed length: a model with random weights would otherwise fill it at will.
+#: An array of fixed length: a model with random weights would otherwise choose any length.
 _WORDS = {"type": "array", "items": {"type": "string", "minLength": 3, "maxLength": 8}, "minItems": 25, "maxItems": 25}
 SCHEMA = {
     "type": "object",

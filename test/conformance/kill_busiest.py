@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""SIGKILL what runs the most requests: the fault command of the conformance run.
+"""SIGKILL the worker that runs the most requests: the fault command of the conformance run.
 
     kill_busiest.py [PORT]           SGLang-Kevlar at this port of this host: rank 0 of the busiest group
-    kill_busiest.py [PORT] --gather  the same, behind `wait_whole.py --gather`
-    kill_busiest.py --workers FILE   workers behind a router, from the file that systems.py keeps:
+    kill_busiest.py [PORT] --gather  the same, after `wait_whole.py --gather`
+    kill_busiest.py --workers FILE   workers behind a router, from the file that systems.py writes:
                                      the busiest of them, with all of its processes
 
-Says what it kills, and returns when it is dead. Fails when nothing runs a request, when several requests are not all in
-one place, and when the process is no rank of a server that this user runs on this host.
+Prints the rank that it kills, and returns when the process has exited. Fails if no request is running, if the requests
+are spread over several workers, or if the process is not a rank of a server that this user runs on this host.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WINDOW = 0.08
 
 
 def busiest_group(url: str, groups: list[dict[str, Any]], gathered: bool) -> dict[str, Any] | None:
-    """Of the groups in SGLang-Kevlar's status. None unless one group runs all requests of the fault."""
+    """Pick from the groups in SGLang-Kevlar's status. Return None unless one group runs all requests of the fault."""
     for group in groups[1:] if gathered else ():
         order(url, f"/kevlar/groups/{group['id']}/undrain")
     working = [group for group in groups if group["running"]]
@@ -41,7 +41,7 @@ def busiest_group(url: str, groups: list[dict[str, Any]], gathered: bool) -> dic
 
 
 def busiest_rank(url: str, gathered: bool) -> int | None:
-    """Its pid. Exits when this is no rank of ours."""
+    """Return the pid of the busiest group's rank 0. Exit if that process is not a local rank of this user."""
     try:
         from sglang_kevlar.chaos.processes import NotLocalError, Processes
     except ImportError as error:
@@ -94,7 +94,7 @@ def members_of(group: int) -> list[int]:
 
 
 def stat(pid: int) -> list[str]:
-    """The fields of /proc/PID/stat behind the name: state, parent, process group, ...; none when it is gone."""
+    """The fields of /proc/PID/stat after the name (state, parent, process group, ...); empty if there is no process."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
     except OSError:
@@ -111,7 +111,7 @@ def cpu_seconds(pids: list[int]) -> float:
 
 
 def is_gone(pid: int) -> bool:
-    """A zombie is gone too."""
+    """A zombie counts as exited."""
     return stat(pid)[:1] in ([], ["Z"])
 
 

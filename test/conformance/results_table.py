@@ -69,6 +69,6 @@ def parse(text: str) -> dict[str, Column]:
 
 
 def _cells(markdown: str) -> list[list[str]]:
-    """The rows of a table below its head."""
+    """The rows of a table below its header."""
     lines = markdown.splitlines()[2:]
     return [[cell.strip().replace("\\|", "|") for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in lines]

@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Which requests survive the death of a worker: each feature undisturbed, then with a fault while it generates.
+"""Test which requests survive a worker crash: run each feature as a baseline, then with a fault during generation.
 
     python test/conformance/run.py --url http://127.0.0.1:30000 \\
         --fault 'python test/conformance/kill_busiest.py' --recover 'python test/conformance/wait_whole.py'
 
-Black box, over HTTP: any server with SGLang's API. ``--fault`` is run once the request has ``--at`` tokens, or, when it
-does not stream, after a part of the time that it takes undisturbed. It returns when the worker that runs the request
-is dead, and fails when there is none. ``--recover`` returns when the server is whole again. Both get in their
-environment:
+This is a black-box test over HTTP, for any server with SGLang's API. ``--fault`` is run once the request has ``--at``
+tokens or, for a non-streaming request, after a fraction of its baseline latency. The command must return when the
+worker that runs the request has exited, and fail if there is no such worker. ``--recover`` must return when the server
+has fully recovered. Both commands get these environment variables:
 
     KEVLAR_FAULT_URL        the server
     KEVLAR_FAULT_FEATURE    such as "/generate stream: greedy"
@@ -15,8 +15,8 @@ environment:
                             not all on the worker that it kills
 
 A fault that failed, or came after the end of its request, is repeated for that request alone, earlier each time.
-``--together`` saves time: most of a run is waiting for workers to start again. So does ``--once``, for a server whose
-answers do not depend on what runs beside them, and ``--mixed``, where all requests run in one place.
+``--together`` saves time, because most of a run is spent waiting for workers to restart. ``--once`` saves more if the
+server's outputs do not depend on the rest of the batch, and ``--mixed`` if all requests run on the same worker.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from verdict import Verdict, first_difference, judge, unusable
 
 ATTEMPTS = 4
 COMMAND_TIMEOUT = 600.0
-#: when a fault is injected at the latest, and always when the request does not stream: part of the undisturbed time, of
-#: a stream from its first event on
+#: The latest time of a fault, as a fraction of the baseline latency (for a stream, measured from its first event).
+#: A non-streaming request always gets its fault at this time.
 LATEST = 0.4
 
 
 @dataclass
 class Result:
-    """A row of the table, and what stands behind it."""
+    """A row of the table, and the responses that it is based on."""
 
     feature: Feature
     verdict: Verdict
@@ -66,18 +66,18 @@ class Result:
 
 @dataclass
 class Expected:
-    #: undisturbed and alone
+    #: the baseline response, with the request running alone
     answer: Answer
-    #: the same together with those that it shares a fault with
+    #: the baseline response, with the request running alongside the requests that share its fault
     together: Answer
-    #: in what that second answer differs: no failover can then be asked to be exact
+    #: how the two baselines differ; if they do, a failover cannot be required to be exact
     instability: str | None
 
 
 class Fault:
-    """The fault command, run beside requests: when each stream has its tokens, or ``seconds`` after all have begun.
+    """Runs the fault command in a thread, once every stream has enough tokens or ``seconds`` after all have begun.
 
-    One that is far ahead is not waited with until it ends.
+    A stream that is far ahead of the others triggers the fault early, so that it does not finish first.
     """
 
     def __init__(self, command: str, environment: dict[str, str], seconds: float) -> None:
@@ -90,7 +90,7 @@ class Fault:
         self.failed = ""
 
     def after(self, tokens: int) -> Callable[[int], None]:
-        """Have it wait for a stream to get as many tokens. The stream reports to what this returns."""
+        """Delay the fault until one more stream has ``tokens`` tokens. Return that stream's event callback."""
         self._waited_for += 1
         self._to_begin += 1
         begun = reached = False
@@ -135,7 +135,7 @@ class Fault:
 
 
 def shell(command: str, environment: dict[str, str]) -> str:
-    """Run it. What went wrong, or nothing."""
+    """Run a shell command. Return a description of its failure, or an empty string on success."""
     try:
         done = subprocess.run(
             command,
@@ -153,8 +153,8 @@ def shell(command: str, environment: dict[str, str]) -> str:
 
 
 class Suite:
-    """``together``: how many requests at most share a fault. ``once``: they have one undisturbed run, together.
-    ``mixed``: any of them can."""
+    """``together``: the maximum number of requests that share a fault. ``once``: these requests get only one baseline
+    run, as a batch. ``mixed``: any requests can share a fault, not only similar ones."""
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class Suite:
         self._at, self._hang, self._together = at, hang, together
 
     def run(self, listed: list[Feature]) -> Iterator[Result]:
-        """All undisturbed runs come first: a server is not undisturbed while a worker of it restarts."""
+        """All baselines run first, because a server is not failure-free while one of its workers restarts."""
         self.recover()
         groups = list(rounds(listed, self._together, self._mixed))
         expected: dict[str, Expected] = {}
@@ -206,7 +206,7 @@ class Suite:
             return [one.result() for one in asked]
 
     def _alone(self, feature: Feature, expected: dict[str, Expected]) -> Result:
-        """Until the fault hits it, earlier each time."""
+        """Run the feature alone until a fault hits it, injecting the fault earlier on each attempt."""
         for attempt in range(ATTEMPTS):
             (result,) = self._round([feature], expected, attempt)
             if result.verdict != Verdict.NOT_HIT:
@@ -214,7 +214,7 @@ class Suite:
         return result
 
     def _round(self, group: list[Feature], expected: dict[str, Expected], attempt: int = 0) -> list[Result]:
-        """One fault while all of them generate."""
+        """Inject one fault while all requests of ``group`` are generating."""
         self.recover()
         wanted = [expected[feature.id] for feature in group]
         undisturbed = [one.answer if len(group) == 1 else one.together for one in wanted]
@@ -251,7 +251,7 @@ class Suite:
 
 
 def rounds(listed: list[Feature], together: int, mixed: bool = False) -> Iterator[list[Feature]]:
-    """Requests that share their prompts' beginning, and so probably a worker, at most ``together`` of them."""
+    """Yield batches of at most ``together`` requests that share a prompt prefix, and so probably a worker."""
 
     def alike(feature: Feature) -> tuple[object, ...]:
         return () if mixed else (feature.endpoint, feature.stream, feature.body.get("lora_path"))
@@ -268,7 +268,7 @@ def unsupported(feature: Feature, undisturbed: Answer) -> Result:
 
 
 def _went_wrong(answer: Answer) -> bool:
-    """It was hit, then, whatever the fault command says."""
+    """A request that failed was hit by the fault, whatever the fault command reports."""
     return bool(answer.error or answer.broken or answer.hung or not answer.done)
 
 
@@ -278,7 +278,7 @@ def rows(results: list[dict[str, Any]]) -> list[list[str]]:
 
 
 def table(head: list[str], body: list[list[str]]) -> str:
-    """Markdown."""
+    """Render a Markdown table."""
     lines = [head, ["---"] * len(head), *([cell.replace("|", "\\|") for cell in row] for row in body)]
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 

@@ -4,10 +4,10 @@
     python3 -m venv /tmp/routers && /tmp/routers/bin/pip install sglang-router==0.3.2 smg==1.13.0
     python test/conformance/systems.py --routers /tmp/routers --update docs/reference/conformance.md
 
-The same tiny model and flags everywhere: SGLang-Kevlar with two groups; two workers of plain SGLang behind
+All systems use the same tiny model and flags: SGLang-Kevlar with two groups; two unmodified SGLang servers behind
 SGLang-Kevlar's own router in token mode and in relay mode, behind sglang-router, and behind smg; and NVIDIA Dynamo with
-two of its SGLang workers. Workers that crash are restarted, as by a process manager. Results are kept in ``--out``, one
-JSON file for each system. A system without results there keeps its column in the document of ``--update``.
+two of its SGLang workers. Workers that crash are restarted, as by a process manager. Results are saved in ``--out``,
+one JSON file for each system. A system without results there keeps its column in the document of ``--update``.
 """
 
 from __future__ import annotations
@@ -40,18 +40,18 @@ ROOT = HERE.parents[1]
 sys.path[:0] = [str(ROOT / "test" / "e2e"), str(ROOT / "test")]
 from plain_server import PlainServer  # noqa: E402
 
-#: package: module. Not by their commands: `smg` is one of both packages, and the later installed one's.
+#: Package name to module. Both packages install a command named `smg`, and the later installation wins.
 ROUTERS = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
 #: `launch_router` in front of unmodified SGLang servers: its ``--router-mode``, by the name of the system
 OUR_ROUTERS = {"launch_router": "token", "relay": "relay"}
 DYNAMO = "dynamo"
 SYSTEMS = ("sglang-kevlar", *OUR_ROUTERS, *ROUTERS, DYNAMO)
-#: A run is a crash loop. What is lost is started again at once, by us and by our supervisors; with the defaults of the
-#: routers the readmission of a worker that is back would take up to two minutes. Nothing else follows from these.
+#: A run is a crash loop, so this script and our supervisors restart crashed workers at once. With their defaults, the
+#: routers would take up to two minutes to readmit a restarted worker. These flags have no other effect on the results.
 OUR_FLAGS = ["--worker-groups", "2", "--restart-backoff-max", "1"]
 ROUTER_FLAGS = ["--health-check-interval-secs", "3", "--health-success-threshold", "1"]
 ROUTER_FLAGS += ["--health-check-timeout-secs", "10", "--cb-timeout-duration-secs", "3"]
-#: What it serves beside OpenAI's API is behind switches. Requests of one session go to one worker, while that lives.
+#: Dynamo's non-OpenAI APIs are opt-in. Requests of one session go to the same worker while that worker is up.
 DYNAMO_FLAGS = ["--discovery-backend", "file", "--migration-limit", "3", "--enable-anthropic-api"]
 DYNAMO_FLAGS += ["--router-session-affinity-ttl-secs", "600", "--router-session-affinity-mode", "soft"]
 DYNAMO_SESSION = ["--header", "x-dynamo-session-id: conformance"]
@@ -62,7 +62,7 @@ BEGIN, END = "<!-- generated: conformance -->", "<!-- end of generated -->"
 
 
 def free_port() -> int:
-    """Below the ports that `server.free_port` gives, and below those at which the ranks of a server meet."""
+    """Return a free port below the range of `server.free_port`, and below the rendezvous ports of a server's ranks."""
     while True:
         port = random.SystemRandom().randrange(2_400, 3_000)
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -70,7 +70,7 @@ def free_port() -> int:
             return port
 
 
-#: A model with random weights would pad its JSON with white space for ever without the second one.
+#: A model with random weights would pad its JSON with white space forever without the second flag.
 ANSWERS = ["--enable-deterministic-inference", "--constrained-json-disable-any-whitespace"]
 ANSWERS += ["--served-model-name", "tiny"]
 PARSERS = ["--reasoning-parser", "qwen3", "--tool-call-parser", "qwen"]
@@ -83,12 +83,12 @@ def server_command(models: Path, port: int, *flags: str) -> list[str]:
 
 
 def adapter(models: Path) -> list[str]:
-    """Flags of a server that has one for the model `llama-f32`."""
+    """Return the server flags that load a LoRA adapter for the model `llama-f32`."""
     return ["--max-lora-rank", "16", "--enable-lora", "--lora-paths", f"adapter={models / 'lora'}"]
 
 
 class Processes:
-    """Process groups of ours, with a log file each; all gone at the end, and what they left in TMPDIR too."""
+    """Starts process groups, with a log file each. `stop` kills them and removes their temporary files."""
 
     def __init__(self, logs: Path) -> None:
         self._logs = logs
@@ -119,7 +119,7 @@ class Processes:
         self._sweep()
 
     def _sweep(self) -> None:
-        """SGLang that is killed leaves shared memory behind. What another process has mapped is not ours to remove."""
+        """Remove the shared memory that a killed SGLang leaks, except for files that a process still has mapped."""
         mapped = set()
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
@@ -132,7 +132,7 @@ class Processes:
 
 
 class Workers:
-    """Servers behind a router, each started again when it dies. ``file`` says where they are, for the commands."""
+    """Servers behind a router, restarted on a crash. ``file`` lists them for the fault and recover commands."""
 
     def __init__(self, file: Path, start: Callable[[str, int], int], count: int = 2) -> None:
         """``start`` takes a worker's name and port, and returns the pid of its process, which leads a process group."""
@@ -175,7 +175,7 @@ class Workers:
 
 
 def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: Path, options: list[str]) -> None:
-    """Start it, run the suite against it, and end it. Its results are then in ``out``.
+    """Start a system, run the suite against it, and stop it. The results are written to ``out``.
 
     ``others``: the virtual environment of each system that is not ours.
     """
@@ -227,7 +227,7 @@ class DynamoCommands:
     def __init__(self, environment: Path | None, models: Path, logs: Path) -> None:
         assert environment is not None
         self._python, self._models = environment / "bin" / "python", models
-        store = logs / "found"  # its processes find each other there
+        store = logs / "found"  # Dynamo's service discovery store
         shutil.rmtree(store, ignore_errors=True)
         hosts = ("TCP_RPC", "TCP_RESPONSE_STREAM", "EVENT_PLANE", "SYSTEM")
         variables = [
@@ -252,7 +252,7 @@ SCRIPTS = ("kill_busiest.py", "wait_whole.py")
 
 
 def run_suite(url: str, target: list[str], results: Path, options: list[str]) -> None:
-    """``target``: what the commands for faults need beside the address."""
+    """``target``: the arguments that the fault and recover commands need besides the URL."""
     fault, recover = (shlex.join([sys.executable, str(HERE / script), *target]) for script in SCRIPTS)
     suite = [sys.executable, str(HERE / "run.py"), "--url", url, "--fault", fault, "--recover", recover]
     subprocess.run([*suite, "--together", "8", "--json", str(results), *options], check=False)
@@ -285,7 +285,7 @@ def columns(out: Path, document: Path | None) -> dict[str, Column]:
 
 
 def described(environments: Mapping[str, Path | None] = {}) -> str:
-    """``environments``: of the systems that are not ours."""
+    """Describe the machine and the versions. ``environments``: the virtual environments of third-party systems."""
     commit = subprocess.run(["git", "describe", "--always", "--dirty"], cwd=ROOT, capture_output=True, text=True).stdout
     systems = [f"SGLang {version('sglang')}", f"SGLang-Kevlar {commit.strip()}"]
     for name, environment in environments.items():
@@ -298,7 +298,7 @@ def described(environments: Mapping[str, Path | None] = {}) -> str:
 
 
 def update(document: Path, text: str, begin: str = BEGIN) -> None:
-    """Put it between the marks."""
+    """Replace the part of ``document`` between the markers with ``text``."""
     before, rest = document.read_text().split(begin)
     document.write_text(f"{before}{begin}\n{text}\n{END}{rest.split(END, 1)[1]}")
 
@@ -316,7 +316,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path(tempfile.gettempdir()) / "conformance-results")
     parser.add_argument("--update", type=Path, help="the document that gets the table; default: print it")
     args, options = parser.parse_known_args()
-    # So that everything ends with this process also when it is told to end.
+    # Exit normally on SIGTERM, so that the servers are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     others = {**dict.fromkeys(ROUTERS, args.routers), DYNAMO: args.dynamo}
     if missing := [name for name in args.run if name in others and others[name] is None]:

@@ -16,7 +16,7 @@ DONE = "data: [DONE]"
 
 
 class Canned(BaseHTTPRequestHandler):
-    """Answers with what the request asks it to."""
+    """Responds with the status, the lines and the ending that the request body specifies."""
 
     protocol_version = "HTTP/1.1"
 

@@ -1,4 +1,4 @@
-"""The conformance runner against a mock server that counts, with a file as the fault: every verdict can result."""
+"""The conformance runner reaches the right verdicts against a mock server. The fault command creates a file."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ TOKENS = 40
 
 
 class Counting(BaseHTTPRequestHandler):
-    """Streams one number after the other; when the fault is there, ``behaviour`` of the request happens.
+    """Streams consecutive numbers. Once the fault file exists, it acts out the request's ``behaviour``.
 
-    Two undisturbed answers come fast, and later ones so slowly that a fault finds them.
+    The two baseline responses are fast. Later responses are slow enough for a fault to hit them.
     """
 
     fault: Path
@@ -82,7 +82,7 @@ def url(tmp_path: Path) -> Iterator[str]:
     thread.join()
 
 
-def test_every_verdict_is_produced(url: str, tmp_path: Path) -> None:
+def test_each_server_behaviour_gets_its_verdict(url: str, tmp_path: Path) -> None:
     wanted = {
         "go on": Verdict.EXACT,
         "cut": Verdict.CUT,
@@ -117,7 +117,7 @@ def test_a_fault_that_comes_too_late_is_repeated_and_then_reported(url: str, tmp
     assert len(log.read_text().split()) == 4
 
 
-def test_a_failing_fault_command_is_not_a_success(url: str) -> None:
+def test_failing_fault_and_recover_commands_are_reported(url: str) -> None:
     suite = Suite(url, fault="echo nothing runs; exit 3", recover=None, at=3, hang=1.0)
     (result,) = suite.run([Feature("fast", "/generate", {"behaviour": "fast", "stream": True})])
     assert result.verdict == Verdict.NOT_HIT
@@ -127,7 +127,7 @@ def test_a_failing_fault_command_is_not_a_success(url: str) -> None:
 
 
 def test_a_request_that_finishes_before_a_shared_fault_is_rerun_alone(url: str, tmp_path: Path) -> None:
-    """One that was over too soon has it again, alone."""
+    """Only the request that finished too early gets another fault."""
     names = ["go on", "cut", "skip"]
     features = [Feature(name, "/generate", {"behaviour": name, "stream": True}) for name in names]
     features.insert(1, Feature("fast", "/generate", {"behaviour": "fast", "stream": True}))

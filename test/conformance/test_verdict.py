@@ -11,7 +11,7 @@ from verdict import Verdict, first_difference, judge
 
 
 def whole(**changes: Any) -> Answer:
-    """A complete answer of two sequences."""
+    """A complete response with two sequences."""
     choices = [
         Choice("abcdef", [1, 2, 3], "length", {"reasoning": "hm"}, {"output": [[-0.5, 1]]}, [4, 3]),
         Choice("ghi", [4, 5], {"type": "stop", "matched": "x"}, {}, {}, [4, 2]),
@@ -27,7 +27,7 @@ def with_choice(index: int = 0, **changes: Any) -> Answer:
 
 
 def cut(**changes: Any) -> Answer:
-    """Its end is missing: a part of the text, the finish reasons and the end marker."""
+    """A truncated response: it lacks a part of the text, the finish reasons and the end marker."""
     choices = [Choice("abc", [1], parts={"reasoning": "hm"}), Choice("g", [4])]
     return whole(**{"choices": choices, "usage": None, "done": False, **changes})
 
@@ -54,7 +54,9 @@ ABORT = {"type": "abort", "message": "gave up"}
         (whole(after_end="data: more"), Verdict.DIFFERENT, "after the end"),
     ],
 )
-def test_outcomes_that_need_no_comparison(disturbed: Answer, verdict: Verdict, words: str, exact: bool) -> None:
+def test_failed_responses_get_the_same_verdict_in_both_modes(
+    disturbed: Answer, verdict: Verdict, words: str, exact: bool
+) -> None:
     judgement = judge(whole(), disturbed, exact)
     assert judgement.verdict == verdict
     assert words in judgement.detail
@@ -82,11 +84,11 @@ def test_outcomes_that_need_no_comparison(disturbed: Answer, verdict: Verdict, w
         (whole(choices=whole().choices[:1]), Verdict.SILENT, "1 sequences, not 2"),
         (cut(done=True), Verdict.SILENT, "token ids"),
         (with_choice(text="", parts={"reasoning": "h"}), Verdict.SILENT, "text"),
-        # The last 'f' is lost in the middle: not a shortened answer, but another one.
+        # The first character is lost, so this is a different response and not a truncated one.
         (with_choice(text="bcdef"), Verdict.DIFFERENT, "text"),
     ],
 )
-def test_identical_responses_are_exact(disturbed: Answer, verdict: Verdict, words: str) -> None:
+def test_exact_mode_compares_every_field_with_the_baseline(disturbed: Answer, verdict: Verdict, words: str) -> None:
     judgement = judge(whole(), disturbed, exact=True)
     assert judgement.verdict == verdict
     assert words in judgement.detail
@@ -102,13 +104,13 @@ def test_identical_responses_are_exact(disturbed: Answer, verdict: Verdict, word
         (whole(choices=whole().choices[:1]), Verdict.DIFFERENT, "1 sequences"),
     ],
 )
-def test_differing_responses_are_not_exact(disturbed: Answer, verdict: Verdict, words: str) -> None:
+def test_inexact_mode_compares_only_counts_and_finish_reasons(disturbed: Answer, verdict: Verdict, words: str) -> None:
     judgement = judge(whole(), disturbed, exact=False)
     assert judgement.verdict == verdict
     assert words in judgement.detail
 
 
-def test_tokens_come_from_the_usage_of_the_request_where_sequences_have_none() -> None:
+def test_token_count_falls_back_to_request_usage_when_sequences_have_none() -> None:
     mine, theirs = (Answer(200, [Choice("abc", finish="length")], [4, tokens], True) for tokens in (9, 8))
     assert judge(mine, copy.deepcopy(mine), exact=False).verdict == Verdict.KEPT
     assert judge(mine, theirs, exact=False).verdict == Verdict.SILENT
@@ -125,7 +127,7 @@ def test_tokens_come_from_the_usage_of_the_request_where_sequences_have_none() -
         whole(retracted="text"),
     ],
 )
-def test_no_verdict_without_a_baseline_response(undisturbed: Answer) -> None:
+def test_an_unusable_baseline_makes_the_feature_unsupported(undisturbed: Answer) -> None:
     assert judge(undisturbed, whole(), exact=True).verdict == Verdict.UNSUPPORTED
 
 
@@ -142,7 +144,7 @@ def test_timing_and_event_boundaries_are_not_differences() -> None:
         ({"text": "abcxyz", "finish": None}, Verdict.DIFFERENT, Verdict.DIFFERENT),
     ],
 )
-def test_a_mark_excuses_other_text_but_no_missing_tokens(
+def test_the_approximate_mark_allows_different_text_but_not_missing_tokens(
     changes: dict[str, Any], marked: Verdict, unmarked: Verdict
 ) -> None:
     disturbed = with_choice(**changes)

@@ -1,4 +1,4 @@
-"""What became of a request under which a worker died: its undisturbed answer and its disturbed one to a verdict."""
+"""Compares a request's response after a worker crash with its failure-free baseline, and gives a verdict."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ LOGPROB_TOLERANCE = 1e-3
 
 class Verdict(enum.StrEnum):
     EXACT = "continued exactly"
-    #: what it should have been cannot be told (sampled without a seed): nothing lost, doubled or taken back
+    #: the expected output is unknown (sampled without a seed), but no token was lost, duplicated or retracted
     KEPT = "continued"
-    #: it differs from the baseline and says so; it has the baseline's number of tokens and finish reasons
+    #: differs from the baseline and is marked as approximate, but has the same token count and finish reasons
     APPROXIMATE = "continued, marked approximate"
-    #: the undisturbed answer, with other numbers of tokens
+    #: the baseline's output, but with different token counts in its usage
     MISCOUNTED = "continued, usage wrong"
     DIFFERENT = "continued with another answer"
     REFUSED = "refused clearly"
     CUT = "cut"
     SILENT = "cut but reported as complete"
     HUNG = "hung"
-    #: no judgement of a failover:
+    #: the last two verdicts do not rate a failover
     UNSUPPORTED = "not served, fault or not"
     NOT_HIT = "not hit by the fault"
 
@@ -37,14 +37,14 @@ class Judgement:
 
 
 def judge(undisturbed: Answer, disturbed: Answer, exact: bool) -> Judgement:
-    """``exact``: the disturbed answer has to equal the undisturbed one; or only its form and length."""
+    """With ``exact``, the response must equal the baseline. Otherwise only its form and length must match."""
     if (problem := unusable(undisturbed)) is not None:
         return Judgement(Verdict.UNSUPPORTED, problem)
     if disturbed.hung:
         return Judgement(Verdict.HUNG, f"silent after {_amount(disturbed)}")
     if error := disturbed.error or _aborted(disturbed):
         if disturbed.done:
-            # Whoever waits for the end of the stream takes what came before for the whole answer.
+            # A client that waits for the end marker would take the partial output for a complete response.
             return Judgement(Verdict.SILENT, f"after {_amount(disturbed)}: the end marker follows the error {error}")
         return Judgement(Verdict.REFUSED, f"after {_amount(disturbed)}: {error}")
     if disturbed.broken:
@@ -59,7 +59,7 @@ def judge(undisturbed: Answer, disturbed: Answer, exact: bool) -> Judgement:
 
 
 def unusable(undisturbed: Answer) -> str | None:
-    """Why nothing can be compared with this answer, or None."""
+    """Return why this response cannot serve as a baseline, or None if it can."""
     problem = undisturbed.error or _aborted(undisturbed) or undisturbed.broken or undisturbed.retracted
     if problem:
         return problem
@@ -69,7 +69,7 @@ def unusable(undisturbed: Answer) -> str | None:
 
 
 def _aborted(answer: Answer) -> str:
-    """SGLang ends a request that it gives up with this finish reason, without an error."""
+    """SGLang ends an aborted request with this finish reason, without an error."""
     for choice in answer.choices:
         if choice.finish == "abort" or (isinstance(choice.finish, dict) and choice.finish.get("type") == "abort"):
             return f"finish reason {choice.finish}"
@@ -87,7 +87,7 @@ def _judge_exact(undisturbed: Answer, disturbed: Answer) -> Judgement:
 
 
 def _is_shortened(undisturbed: Answer, disturbed: Answer) -> bool:
-    """What is there is right, but some is missing."""
+    """Whether the output is a proper prefix of the baseline."""
     if len(disturbed.choices) > len(undisturbed.choices):
         return False
     pairs = list(zip(undisturbed.choices, disturbed.choices, strict=False))
@@ -118,7 +118,7 @@ def _tokens(answer: Answer) -> list[int]:
 
 
 def first_difference(undisturbed: Answer, disturbed: Answer) -> str | None:
-    """None when both are the same answer; log-probs within rounding."""
+    """Describe the first difference, or return None if there is none. Log-probs are compared with a tolerance."""
     if len(undisturbed.choices) != len(disturbed.choices):
         return f"{len(disturbed.choices)} sequences, not {len(undisturbed.choices)}"
     fields: list[tuple[str, Callable[[Choice], Any]]] = [
@@ -155,7 +155,7 @@ def _difference(expected: Any, got: Any, where: str) -> str | None:
 
 
 def _said(choice: Choice) -> str:
-    """Everything that one sequence says, parsed parts included."""
+    """The complete output of one sequence, parsed parts included."""
     return "".join(choice.parts[name] for name in sorted(choice.parts)) + choice.text
 
 

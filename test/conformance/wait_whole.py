@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Wait until a system is whole again: the recover command of the conformance run.
+"""Wait until a system has fully recovered: the recover command of the conformance run.
 
 wait_whole.py [--url URL]                 SGLang-Kevlar: all groups ready
-wait_whole.py [--url URL] --gather        the same, and all requests go to the first group now, without old KV
-wait_whole.py [--url URL] --workers FILE  a router: all its workers answer, and it says that they are healthy
+wait_whole.py [--url URL] --gather        the same, then flush the cache and route all requests to the first group
+wait_whole.py [--url URL] --workers FILE  a router: all its workers respond, and it reports them as healthy
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ def groups_ready(url: str) -> bool:
 
 
 def order(url: str, command: str) -> None:
-    """Have the server do something. Raises OSError if it does not."""
+    """POST a control request. Raise OSError if it fails."""
     with urlopen(Request(url + command, method="POST"), timeout=20):
         pass
 
 
 def gather(url: str, is_ready: Callable[[str], bool]) -> bool:
-    """`kill_busiest.py --gather` takes that back."""
+    """Flush the cache and drain all groups but the first. `kill_busiest.py --gather` undrains them."""
     others = json.loads(get(f"{url}/kevlar/status"))["groups"][1:]
     for group in others:
         order(url, f"/kevlar/groups/{group['id']}/undrain")
@@ -51,7 +51,7 @@ def gather(url: str, is_ready: Callable[[str], bool]) -> bool:
 
 
 def healthy_workers(url: str) -> int:
-    """As sglang-router and its successor say, or NVIDIA Dynamo."""
+    """Return the number of healthy workers that sglang-router, smg or NVIDIA Dynamo reports."""
     try:
         return sum(worker["is_healthy"] for worker in json.loads(get(f"{url}/workers"))["workers"])
     except HTTPError:
@@ -63,10 +63,10 @@ def workers_ready(url: str, file: Path) -> bool:
     workers = json.loads(file.read_text())
     for worker in workers:
         get(worker["url"] + "/health")
-    # Read again: one that was killed answered above if it was not yet restarted then.
+    # The file is read again below, because a worker may have been restarted during these checks.
     try:
         healthy = len(workers) if groups_ready(url) else 0
-    except HTTPError:  # a router of others
+    except HTTPError:  # a third-party router
         healthy = healthy_workers(url)
     return workers == json.loads(file.read_text()) and healthy >= len(workers)
 

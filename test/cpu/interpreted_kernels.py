@@ -1,4 +1,4 @@
-"""What the CPU platform has in place of SGLang's GPU kernels for draft trees, against these kernels.
+"""Compares the CPU platform's draft tree functions with the SGLang GPU kernels that they replace.
 
 A program for `test_speculation_kernels.py`. Triton runs kernels on a CPU if TRITON_INTERPRET is set before anything
 imports it.
@@ -14,7 +14,7 @@ from sglang_cpu.speculation import slots, trees
 
 
 def drafted(topk: int, steps: int, n: int, requests: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """The list of parents and the selected drafts, as SGLang's draft worker makes them of random scores."""
+    """The list of parents and the selected drafts, as SGLang's draft worker builds them from random scores."""
     torch.manual_seed(0)
     scores = torch.rand(requests, topk)
     every, parents = [scores.unsqueeze(1)], [torch.arange(-1, topk).expand(requests, -1)]

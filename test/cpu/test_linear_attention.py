@@ -1,4 +1,4 @@
-"""Recurrent states on a CPU: the same bits however their tokens came, and the outputs of the formula."""
+"""Linear attention on a CPU: states are bit-identical for any chunking, and outputs match the reference formula."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Layer:
         self.positions = [0, 0]
 
     def prefill(self, *counts: int) -> Any:
-        """So many tokens of each request."""
+        """Prefill the next ``counts[i]`` tokens of request ``i``."""
         spans = [slice(begin, begin + count) for begin, count in zip(self.positions, counts, strict=True)]
         inputs, a, b = (
             torch.cat([each[row, span] for row, span in enumerate(spans)]) for each in (self.inputs, self.a, self.b)
@@ -59,7 +59,7 @@ class Layer:
         return tracked
 
     def decode(self, *rows: int) -> None:
-        """A token of each of these requests."""
+        """Decode one token for each request in ``rows``."""
         at = list(rows), [self.positions[row] for row in rows]
         slots = torch.tensor([3, 5])[list(rows)]
         mixed = recurrent.convolve_tokens(

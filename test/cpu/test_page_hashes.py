@@ -1,4 +1,4 @@
-"""Hashes of pages of tokens. The expected ones are those of SGLang's compiled module."""
+"""Hashes of token pages. The expected values come from SGLang's compiled module."""
 
 from __future__ import annotations
 

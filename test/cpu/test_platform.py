@@ -46,7 +46,7 @@ def test_plugin_is_inactive_with_an_accelerator_or_sglangs_cpu_engine(monkeypatc
 )
 @pytest.mark.parametrize("install", ["on-import", "also-directly"])
 def test_torchvision_imports_after_the_shim_however_often_it_is_installed(install):
-    """On the import of torchvision alone, and before and after it."""
+    """The shim is installed by the import hook alone, or also directly before and after the import."""
     done = subprocess.run(
         [sys.executable, PROGRAMS / "import_torchvision.py", install], capture_output=True, text=True, timeout=120
     )
@@ -120,7 +120,7 @@ def test_cores_are_divided_among_ranks(monkeypatch, cores, ranks, expected):
     assert threads.compute_threads(ranks) == expected
 
 
-def test_thread_settings_of_the_user_win(monkeypatch):
+def test_user_thread_settings_override_the_defaults(monkeypatch):
     calls = {}
     monkeypatch.setattr(torch, "set_num_threads", lambda n: calls.update(threads=n))
     monkeypatch.setattr(threads.os, "sched_setaffinity", lambda _, cores: calls.update(cores=cores))
@@ -137,8 +137,8 @@ def test_cores_that_do_not_parse_are_refused():
         threads.parse_cores("0-x")
 
 
-def test_hooks_fit_the_installed_sglang():
-    # In a process of its own: they replace module attributes.
+def test_hooks_apply_to_the_installed_sglang():
+    # Run in a separate process, because the hooks replace module attributes.
     done = warm.program(PROGRAMS / "check_cpu_hooks.py")
     assert done.returncode == 0, done.stderr
 
@@ -160,7 +160,7 @@ def test_a_hook_whose_target_moved_is_refused(upstream):
 
 
 def test_sglang_finds_the_plugin_when_it_is_vendored(tmp_path):
-    """With the entry points of its README, and where there is no SGLang-Kevlar."""
+    """The copy declares the entry points from the plugin's README, and SGLang-Kevlar cannot be imported."""
     shutil.copytree(FOLDER, tmp_path / "sglang_cpu")
     declared = tomllib.loads(re.search(r"```toml\n(.*?)```", (FOLDER / "README.md").read_text(), re.DOTALL)[1])
     lines = []

@@ -1,4 +1,4 @@
-"""The paged allocator in torch against a straightforward reference, SGLang's own checks switched on."""
+"""The paged allocator in torch matches a simple reference, with SGLang's debug checks enabled."""
 
 import random
 
@@ -15,7 +15,7 @@ from sglang_cpu.allocator import TorchPagedAllocator, build_allocator  # noqa: E
 
 
 class Reference:
-    """Walks every token: a new page at a page boundary, otherwise the slot behind the last one."""
+    """Walks every token: a new page at a page boundary, otherwise the slot after the previous one."""
 
     def __init__(self, size: int, page_size: int) -> None:
         self.page_size = page_size
@@ -53,7 +53,7 @@ def _upstream_debug_checks(monkeypatch):
     monkeypatch.setenv("SGLANG_DEBUG_MEMORY_POOL", "1")
 
 
-def test_page_size_one_gets_the_plain_allocator():
+def test_page_size_one_gets_the_unpaged_allocator():
     assert isinstance(_build(64, 1), TokenToKVPoolAllocator)
     assert isinstance(_build(64, 4), TorchPagedAllocator)
 
@@ -79,7 +79,7 @@ def test_a_random_workload_agrees_with_the_reference(page_size, need_sort):
             for name, extra in grow.items()
         ]
         prefix, length, last = _tensors(batch)
-        # Upstream keeps pages that wait for sorting apart; the reference has one list. Sort both at the same time.
+        # SGLang keeps unsorted free pages in a separate list; the reference has one list. Sort both at the same time.
         if need_sort and ours.staged_pages:
             ours.merge_and_sort_free()
             reference.free.sort()
@@ -110,7 +110,7 @@ def test_a_random_workload_agrees_with_the_reference(page_size, need_sort):
     assert min(held) >= page_size, "page 0 is the padding page"
 
 
-def test_exhaustion_changes_nothing():
+def test_a_failed_allocation_takes_no_pages():
     allocator = _build(8, 4)
     prefix, length, last = _tensors([(0, 9, -1)])
     assert allocator.alloc_extend(prefix, prefix, length, length, last, 9) is None

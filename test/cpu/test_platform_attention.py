@@ -1,4 +1,4 @@
-"""Attention behind a cached prefix: the same numbers as over the whole context."""
+"""Attention after a cached prefix gives the same results as attention over the whole context."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def test_hash_is_murmur3_of_seed_position_and_column(dtype):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(("inner", "outer"), [(64, 2048), (256, 512), (1000, 333)])
-def test_a_row_of_a_product_is_the_same_in_every_batch(dtype, inner, outer):
+def test_matmul_rows_are_batch_invariant(dtype, inner, outer):
     generator = torch.Generator().manual_seed(0)
     a = torch.randn(50, inner, generator=generator).to(dtype)
     b = torch.randn(outer, inner, generator=generator).to(dtype).t()
@@ -55,7 +55,7 @@ def test_a_row_of_a_product_is_the_same_in_every_batch(dtype, inner, outer):
         assert torch.equal(batch_invariance.addmm(bias, a[start:stop], b), whole_biased[start:stop])
 
 
-def test_products_of_empty_matrices_work():
+def test_matmul_accepts_an_empty_batch():
     assert batch_invariance.mm(torch.zeros(0, 8), torch.zeros(8, 3)).shape == (0, 3)
 
 
@@ -89,7 +89,7 @@ def test_an_unrestricted_request_samples_the_same_when_batched_with_a_restricted
     assert alone.tolist()[:5] == together.tolist()[:5]
 
 
-def test_restrictions_hold_and_min_p_needs_no_normalisation(sampler):
+def test_top_k_and_min_p_restrict_sampling_without_renormalization(sampler):
     probs, _, _ = _case(1)
     n = 400
     probs = probs.expand(n, -1).contiguous()
@@ -115,7 +115,7 @@ def test_restrictions_hold_and_min_p_needs_no_normalisation(sampler):
     assert torch.equal(weight, probs.gather(1, tokens[:, None].long()).view(-1))
 
 
-def test_without_a_seed_the_original_samples(sampler):
+def test_unseeded_sampling_falls_back_to_sglang(sampler):
     probs, _, positions = _case()
     assert seeded_sampling.make_unrestricted(lambda *_: "original")(probs) == "original"
     restricted = seeded_sampling.make_restricted(lambda *_, **__: "original")

@@ -1,4 +1,4 @@
-"""Experts over several ranks in plain torch: what the ranks compute adds up to what one rank computes."""
+"""Expert parallelism in pure torch: the outputs of all ranks sum to the output of a single rank."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ UPSTREAM = fused_moe_native.moe_forward_native
 
 
 class Experts:
-    """The experts of a layer, and tokens that chose some of them."""
+    """The experts of a layer, and tokens that are routed to some of them."""
 
     def __init__(self, dtype: torch.dtype, tokens: int) -> None:
         generator = torch.Generator().manual_seed(tokens)
@@ -36,7 +36,7 @@ class Experts:
         self.chosen = StandardTopKOutput(weights, ids.to(torch.int32), None)
 
     def rank(self, monkeypatch: pytest.MonkeyPatch, rank: int, ranks: int) -> torch.Tensor:
-        """What one of ``ranks`` computes, with the numbers that SGLang's dispatcher gives the experts there."""
+        """Return the output of one of ``ranks`` ranks, using the local expert ids from SGLang's dispatcher."""
         monkeypatch.setattr(standard, "get_parallel", lambda: SimpleNamespace(moe_ep_size=ranks, moe_ep_rank=rank))
         monkeypatch.setattr(standard, "get_device", lambda: "cpu")
         share = EXPERTS // ranks
@@ -59,9 +59,9 @@ class Experts:
 
 
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-5), (torch.bfloat16, 3e-2)])
-@pytest.mark.parametrize("tokens", [1, 2, 50])  # of one token, some ranks have no expert at all
+@pytest.mark.parametrize("tokens", [1, 2, 50])  # with one token, some ranks have no selected expert
 @pytest.mark.parametrize("ranks", [1, 2, 4, 8])
-def test_ranks_add_up_to_all_experts(
+def test_rank_outputs_sum_to_the_dense_reference(
     monkeypatch: pytest.MonkeyPatch, ranks: int, tokens: int, dtype: torch.dtype, tolerance: float
 ) -> None:
     experts = Experts(dtype, tokens)

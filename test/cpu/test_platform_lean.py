@@ -48,7 +48,7 @@ def test_norm_matches_sglang(rows: int, width: int) -> None:
 
 
 class Rotary(SimpleNamespace):
-    __eq__, __hash__ = object.__eq__, object.__hash__  # as modules have them
+    __eq__, __hash__ = object.__eq__, object.__hash__  # by identity, as in torch.nn.Module
 
 
 @pytest.mark.parametrize("rows", ROWS)
@@ -61,7 +61,7 @@ def test_rotary_matches_sglang(rows: int) -> None:
     lean = lean_operations.make_rotary(refused)
     positions = torch.empty(rows, dtype=torch.int64)
     for _ in range(2):
-        # In the same tensor, as upstream does it.
+        # Update the positions in place, as SGLang does.
         positions.random_(500)
         for _ in range(2):
             query, key, _ = torch.randn(rows, 960).split([576, 192, 192], dim=-1)

@@ -1,4 +1,4 @@
-"""Latent attention in plain torch: the numbers of dense attention, whatever is cached and however it is cut."""
+"""MLA in pure torch matches dense attention, for any cached prefix and any chunking."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Layer:
         return scaled_dot_product_attention(queries, keys, values, is_causal=True, scale=SCALING).transpose(1, 2)
 
     def run(self, step: Any, cuts: list[tuple[int, int]]) -> list[torch.Tensor]:
-        """``step`` over positions ``first`` to ``end`` of both requests: (tokens, HEADS, VALUE) of each."""
+        """Run ``step`` on the range (first, end) of each request. Return (tokens, HEADS, VALUE) per request."""
         counts = [end - first for first, end in cuts]
         query = torch.cat([self.query[row, first:end] for row, (first, end) in enumerate(cuts)])
         nope, rope = query.split([NOPE, ROPE], dim=-1)
@@ -83,14 +83,14 @@ CUTS = [
 
 @pytest.mark.parametrize("cuts", CUTS)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-5), (torch.bfloat16, 3e-2)])
-def test_a_prefill_is_dense_attention(cuts: list[tuple[int, int]], dtype: torch.dtype, tolerance: float) -> None:
+def test_prefill_matches_dense_attention(cuts: list[tuple[int, int]], dtype: torch.dtype, tolerance: float) -> None:
     layer = Layer(dtype)
     expected = layer.dense()
     for row, part in enumerate(layer.run(mla_attention.make_extend, cuts)):
         torch.testing.assert_close(part.double(), expected[row, slice(*cuts[row])], rtol=tolerance, atol=tolerance)
 
 
-def test_a_decode_step_is_dense_attention() -> None:
+def test_a_decode_step_matches_dense_attention() -> None:
     layer = Layer()
     expected = layer.dense()
     for position in (0, 63, 64, CONTEXT - 2):
@@ -109,7 +109,7 @@ def test_a_prefill_after_a_prefix_computes_only_the_new_tokens(monkeypatch: pyte
 
 @pytest.fixture
 def invariant(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    # Dropping the library object takes its operators back.
+    # Dropping the library object unregisters its operators.
     monkeypatch.setattr(batch_invariance, "_library", None)
     batch_invariance.enable()
     yield
@@ -117,7 +117,7 @@ def invariant(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("invariant")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_with_batch_invariance_no_bit_depends_on_chunking(dtype: torch.dtype) -> None:
+def test_batch_invariant_output_is_bit_identical_for_any_chunking(dtype: torch.dtype) -> None:
     layer = Layer(dtype)
     whole = layer.run(mla_attention.make_extend, [(0, CONTEXT), (0, CONTEXT)])
     for cuts in (*CUTS, [(17, 300), (299, 301)]):
@@ -128,7 +128,7 @@ def test_with_batch_invariance_no_bit_depends_on_chunking(dtype: torch.dtype) ->
             assert torch.equal(part[0], whole[row][position])
 
 
-def test_other_attention_is_left_to_the_original() -> None:
+def test_non_mla_attention_falls_back_to_sglang() -> None:
     cache = torch.zeros(4, 1, 8)
     arguments = [torch.zeros(1, 1, 8), torch.zeros(1, 1, 8), cache, cache.clone(), *[torch.zeros(1)] * 5, None]
     for make, count in ((mla_attention.make_extend, 10), (mla_attention.make_decode, 8)):
@@ -159,6 +159,6 @@ def test_sparse_attention_is_refused() -> None:
 
 
 def test_sglang_uses_the_absorbed_path_and_passes_whole_latents() -> None:
-    # In a process of its own: hooks replace module attributes.
+    # Run in a separate process, because the hooks replace module attributes.
     done = warm.program(PROGRAMS / "check_mla_hooks.py")
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""Draft trees on a CPU are those of SGLang's GPU kernels."""
+"""Draft trees on a CPU match those of SGLang's GPU kernels."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""State space layers on a CPU: the same bits however their tokens came, and the outputs of the formula."""
+"""State space layers on a CPU: states are bit-identical for any chunking, and outputs match the reference formula."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def prefill(begin: int, end: int, state: torch.Tensor, kind: torch.dtype, track:
 
 
 def decode(token: int, pool: torch.Tensor) -> torch.Tensor:
-    """As upstream calls it, with what belongs to a head repeated."""
+    """Decode one token with the arguments that SGLang passes: per-head parameters are expanded."""
     out = torch.empty(1, HEADS, WIDTH)
     state_space.decode(
         pool, X[token : token + 1], DT[token : token + 1, :, None].expand(-1, -1, WIDTH),

@@ -1,4 +1,4 @@
-"""What SGLang leaves to Triton without its own CPU engine, against plain formulas."""
+"""CPU replacements for operations that SGLang runs in Triton unless its own CPU engine is on."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_logits_are_capped_in_place_or_into_another_tensor() -> None:
     torch.testing.assert_close(logits, capped)
 
 
-def test_experts_are_chosen_with_a_bias_that_is_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expert_selection_accepts_a_2d_correction_bias(monkeypatch: pytest.MonkeyPatch) -> None:
     from sglang.srt.layers.moe import topk
 
     monkeypatch.setattr(topk, "fused_topk_native", hybrid_models.make_choice(topk.fused_topk_native))

@@ -1,4 +1,4 @@
-"""Attention with a window, with sinks or with a cap, against plain softmax over all tokens."""
+"""Attention with a sliding window, attention sinks or a logit cap matches a reference softmax over all tokens."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def expected(
 def attended(
     lengths: list[tuple[int, int]], window: int | None, sinks: Any, decode: bool = False, cap: float = 0.0
 ) -> tuple[Any, Any]:
-    """Ours and the expected, for requests with so many cached and new tokens."""
+    """Return our output and the expected output. ``lengths`` has (cached tokens, new tokens) for each request."""
     generator = torch.Generator().manual_seed(0)
 
     def random(*shape: int) -> torch.Tensor:
@@ -85,26 +85,26 @@ SINKS = torch.tensor([0.5, -1.0, 3.0, 0.0])
 
 @pytest.mark.parametrize(("window", "sinks"), [(16, None), (16, SINKS), (None, SINKS)])
 @pytest.mark.parametrize("invariant", [False, True])
-def test_a_prefill_sees_its_window_and_its_sinks(monkeypatch, window, sinks, invariant) -> None:
+def test_prefill_applies_the_sliding_window_and_sinks(monkeypatch, window, sinks, invariant) -> None:
     monkeypatch.setattr(torch_attention, "QUERIES", 20)
     monkeypatch.setattr(batch_invariance, "enabled", lambda: invariant)
     torch.testing.assert_close(*attended([(0, 70), (90, 1), (100, 33), (3, 5)], window, sinks), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize(("window", "sinks"), [(16, None), (16, SINKS), (None, SINKS)])
-def test_a_decode_step_sees_its_window_and_its_sinks(window, sinks) -> None:
+def test_a_decode_step_applies_the_sliding_window_and_sinks(window, sinks) -> None:
     torch.testing.assert_close(*attended([(0, 1), (90, 1), (16, 1)], window, sinks, True), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("window", [16, None])
-def test_scores_are_capped(window) -> None:
-    """With a cap that most of them come near."""
+def test_the_logit_cap_applies_to_attention_scores(window) -> None:
+    """The cap is low enough to affect most scores."""
     torch.testing.assert_close(*attended([(0, 70), (90, 1)], window, None, cap=1.0), rtol=1e-4, atol=1e-5)
     torch.testing.assert_close(*attended([(0, 1), (90, 1)], window, None, True, 1.0), rtol=1e-4, atol=1e-5)
 
 
-def test_a_draft_sees_only_the_drafts_before_it_and_its_window() -> None:
-    # 10 tokens, and behind them a draft with two others behind it, of which the first one has one more
+def test_a_draft_token_attends_only_to_its_ancestors_and_its_window() -> None:
+    # 10 context tokens, then a draft tree: a root with two children, of which the first has one child.
     tree = torch.tensor([[1, 0, 0, 0], [1, 1, 0, 0], [1, 0, 1, 0], [1, 1, 0, 1]], dtype=torch.bool)
     visible = torch_attention._visible(7, 10, 14, 3, tree)
     assert [(row.nonzero().flatten() + 7).tolist() for row in visible] == [
@@ -115,7 +115,7 @@ def test_a_draft_sees_only_the_drafts_before_it_and_its_window() -> None:
     ]
 
 
-def test_other_layers_go_to_the_original() -> None:
+def test_layers_without_a_window_or_sinks_fall_back_to_sglang() -> None:
     backend = SimpleNamespace(sglang_cpu_sinks=None)
     extend = torch_attention.make_extend(lambda *_, **options: options["sliding_window_size"])
     assert extend(backend, *[None] * 9, sliding_window_size=None) is None

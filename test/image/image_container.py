@@ -49,7 +49,7 @@ def buildah(*arguments: str, timeout: float = 600) -> str:
 
 
 def provide(image: Image = CPU) -> str | None:
-    """Build the image unless it is newer than its sources, or its variable names one. Returns why it is missing."""
+    """Build the image unless it is newer than its sources, or its variable names one. Return a skip reason or None."""
     if os.geteuid() != 0 or shutil.which("buildah") is None:
         return "needs root and buildah (Debian: apt-get install buildah)"
     if image.variable in os.environ or _is_up_to_date(image):
@@ -100,7 +100,7 @@ class Container:
             return subprocess.Popen(line, env=ENVIRONMENT, stdout=output, stderr=output, start_new_session=True)
 
     def pids(self) -> list[int]:
-        """Of everything that runs in it."""
+        """Return the pids of all processes in the container."""
         found = []
         for name in filter(str.isdigit, os.listdir("/proc")):
             with contextlib.suppress(OSError):

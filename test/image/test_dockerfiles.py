@@ -56,7 +56,7 @@ def test_the_build_context_has_only_what_is_needed() -> None:
     lines = (REPOSITORY / ".dockerignore").read_text().splitlines()
     assert "*" in lines, "everything is left out but what is named"
     kept = {line[1:] for line in lines if line.startswith("!")}
-    # What `pip install` reads, the check against upstream, and the pins.
+    # The files that `pip install` reads, the SGLang compatibility check, and the version pins.
     assert {"README.md", "pyproject.toml", "python", "scripts", "tools", "docker/install.sh"} == kept
 
 
@@ -85,7 +85,7 @@ COMPOSE = (REPOSITORY / "docker/compose.yaml").read_text()
 
 
 def interpolated(text: str) -> str:
-    """As with nothing in the environment but what has to be."""
+    """Interpolate variables as Compose does when only the required variables are set."""
     return re.sub(r"\$\{\w+(?::([-?])([^}]*))?\}", lambda m: m[2] if m[1] == "-" else "/given", text)
 
 

@@ -27,7 +27,7 @@ from streams import Streams
 import sglang_kevlar
 
 DOCKERFILE = Path(__file__).parents[2] / "docker/Dockerfile.cpu"
-#: of SGLang
+#: The SGLang version in the image.
 PINNED = re.findall(r"^ARG UPSTREAM=(\S+)$", DOCKERFILE.read_text(), re.MULTILINE)[0]
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2700)]  # the first test waits for the build
@@ -42,7 +42,7 @@ def image() -> None:
 
 
 class Served:
-    """A server in a container, started by one of the commands that SGLang's image is given."""
+    """A server in a container, started with a command that users pass to SGLang's image."""
 
     def __init__(self, container: Container, log: Path, start: list[str], *flags: str, **environment: str) -> None:
         self.container, self.log, port = container, log, free_port()
@@ -63,7 +63,7 @@ class Served:
         return httpx.get(self.url + "/kevlar/status", timeout=10).json()["groups"]
 
     def launcher(self) -> int:
-        """What a container's runtime would signal."""
+        """Return the pid that a container runtime would signal."""
         for pid in self.container.pids():
             arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
             if arguments[1:3] in ([b"-m", b"sglang_kevlar.launch_server"], [b"-m", b"sglang_kevlar"]):

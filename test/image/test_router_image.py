@@ -28,7 +28,7 @@ def image() -> None:
 
 @pytest.fixture
 def container(tmp_path: Path, user: str | None) -> Iterator[Container]:
-    """No folder of its root file system is writable by its user; buildah has no option for a read-only one."""
+    """All folders of the container are made unwritable, because buildah has no option for a read-only root."""
     container = Container(tmp_path, user, ROUTER)
     try:
         for path in Path(image_container.buildah("mount", container.name)).rglob("*"):

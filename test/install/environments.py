@@ -1,7 +1,7 @@
-"""Virtual environments with the wheel, as a stranger has them: nothing in them comes from the working tree.
+"""Virtual environments with the wheel installed, as a user has them: nothing in them comes from the working tree.
 
-Only slow tests download the engine. PyTorch alone is 200 MB, so most other tests take the packages of the
-environment that they run in: they install the wheel with ``--no-deps``, and links or a ``.pth`` file lead to the rest.
+Only slow tests download the engine. PyTorch alone is 200 MB, so most other tests reuse the packages of the
+environment that they run in: they install the wheel with ``--no-deps``, and links or a ``.pth`` file provide the rest.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ REPOSITORY = Path(__file__).parents[2]
 
 
 class Environment:
-    """A virtual environment, and how to run its commands."""
+    """A virtual environment, with a helper to run its commands."""
 
     def __init__(self, path: Path, *options: str) -> None:
         subprocess.run([sys.executable, "-m", "venv", *options, str(path)], check=True, timeout=300)
         self.bin = path / "bin"
         self.packages = path / f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
-        #: without the test's own PYTHONPATH, which leads to the working tree
+        #: without the test's own PYTHONPATH, which points to the working tree
         self.variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 
     def run(self, command: str, *arguments: str, timeout: float = 120) -> subprocess.CompletedProcess[str]:
@@ -40,7 +40,7 @@ class Environment:
 
 
 def build_wheel(folder: Path) -> Path:
-    """From a copy, so that nothing is left in the working tree and nothing old in the wheel."""
+    """Build from a copy of the sources, so that the working tree stays clean and the wheel has no stale files."""
     source = folder / "source"
     files = subprocess.run(
         ["git", "ls-files", "-z", "--", "pyproject.toml", "README.md", "python"],
@@ -59,19 +59,19 @@ def build_wheel(folder: Path) -> Path:
 
 
 def _pip_install(environment: Environment, *arguments: str) -> None:
-    """By the pip that runs the tests."""
+    """Install with the pip of the test environment."""
     command = [sys.executable, "-m", "pip", "--python", str(environment.bin / "python"), "install", "--quiet"]
     subprocess.run([*command, *arguments], env=environment.variables, check=True, timeout=600)
 
 
 def install_alone(environment: Environment, *packages: str) -> None:
-    """Install these without what they need."""
-    # Of thousands of modules a test imports some. Python compiles those when it does.
+    """Install the packages without their dependencies."""
+    # A test imports only a few of thousands of modules, and Python compiles those on import.
     _pip_install(environment, "--no-compile", "--no-deps", *packages)
 
 
 def install_with_dependencies(environment: Environment, wheel: Path, constraints: Path) -> None:
-    """As a user's `pip install` does, with downloads and compiled modules."""
+    """Install as a user's `pip install` does: download the dependencies and compile the modules."""
     _pip_install(environment, "--compile", "--constraint", str(constraints), str(wheel))
 
 
@@ -80,15 +80,15 @@ def install_wheel(environment: Environment, wheel: Path) -> None:
 
 
 def lend_everything(environment: Environment) -> None:
-    """All packages of the tests' environment, but for those that are in this one already.
+    """Make all packages of the test environment importable. Packages installed in ``environment`` take precedence.
 
-    What is installed has to be installed before: pip would look at the packages that are lent, too.
+    Call this after all installations, because pip would also see the shared packages.
     """
     (environment.packages / "lent.pth").write_text(f"{Path(str(distribution('torch').locate_file('')))}\n")
 
 
 def lend_declared(environment: Environment) -> None:
-    """What the wheel declares as its dependencies and what those need, and nothing else."""
+    """Link only the wheel's declared dependencies, direct and transitive, from the test environment."""
     wanted, done = ["sglang-kevlar"], set()
     while wanted:
         name = wanted.pop()

@@ -1,4 +1,4 @@
-"""A server that an installed command or program starts, asked once and ended."""
+"""Starts a server with an installed command or a program, sends it one request, and stops it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ START_TIMEOUT = 300.0
 
 
 def answer_of(environment: Environment, command: list[str], log: Path) -> str:
-    """As `answer_of_process`, of an installed command, which has PORT where the port belongs."""
+    """Like `answer_of_process`, for an installed command. The argument PORT is replaced with the port."""
 
     def start(port: str, output: IO[bytes]) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
@@ -30,7 +30,7 @@ def answer_of(environment: Environment, command: list[str], log: Path) -> str:
             stdout=output,
             stderr=subprocess.STDOUT,
             start_new_session=True,
-            # A shell has its background processes ignore Ctrl-C, and what they start inherits that.
+            # A shell makes its background processes ignore Ctrl-C, and their children inherit that.
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
 
@@ -38,10 +38,10 @@ def answer_of(environment: Environment, command: list[str], log: Path) -> str:
 
 
 def answer_of_process(start: Callable[[str, IO[bytes]], Any], log: Path, awaited: str = "") -> str:
-    """The text that the server continues a prompt with. ``start`` is given its port and the file for what it prints.
+    """Return the server's completion of a prompt. ``start`` is called with the port and the log file.
 
-    Fails when the server does not serve, does not say how to ask it, or does not end quietly at Ctrl-C. ``awaited``:
-    what it has to print before that.
+    Fail if the server does not serve, prints no example request, or does not exit cleanly on Ctrl-C. ``awaited`` is
+    text to wait for in the log before Ctrl-C.
     """
     port = str(free_port())
     url = f"http://127.0.0.1:{port}"
@@ -55,7 +55,7 @@ def answer_of_process(start: Callable[[str, IO[bytes]], Any], log: Path, awaited
             deadline = time.monotonic() + START_TIMEOUT
             while awaited not in log.read_text() and time.monotonic() < deadline:
                 time.sleep(0.1)
-            # A terminal sends it to all processes.
+            # A terminal sends Ctrl-C to the whole process group.
             os.killpg(process.pid, signal.SIGINT)
             assert process.wait(120) == 0, log.read_text()[-3000:]
         finally:

@@ -16,7 +16,7 @@ from install.environments import Environment
 from install.served import answer_of
 
 PROGRAMS = Path(__file__).with_name("programs")
-#: shuts these files and folders for the command behind "--"
+#: A script that hides the given files and folders from the command after "--".
 HIDE = """
 empty=$1; shift
 while [ "$1" != -- ]; do
@@ -30,7 +30,7 @@ COMPILE = PROGRAMS / "compile_kernels.py"
 
 
 def toolkits() -> list[str]:
-    """Each nvcc and ninja on the PATH, and the usual folder."""
+    """Return each nvcc and ninja on the PATH, and the default CUDA folder."""
     folders = os.environ["PATH"].split(os.pathsep)
     found = [shutil.which(name, path=folder) for folder in folders for name in ("nvcc", "ninja")]
     usual = Path("/usr/local/cuda").resolve()
@@ -38,14 +38,14 @@ def toolkits() -> list[str]:
 
 
 class WithoutToolkit(Environment):
-    """A virtual environment whose commands see no toolkit of the machine's."""
+    """A virtual environment whose commands cannot see the machine's CUDA toolkit."""
 
     def __init__(self, path: Path, caches: Path) -> None:
         super().__init__(path)
         self.variables = {
             name: value for name, value in self.variables.items() if name not in ("CUDA_HOME", "CUDA_PATH")
         }
-        # As where it was never installed: no kernels of an earlier run.
+        # Start with empty caches, as on a fresh machine: no kernels from an earlier run.
         self.variables["SGLANG_JIT_CACHE_DIR"] = self.variables["FLASHINFER_WORKSPACE_BASE"] = str(caches)
 
     def run(self, command: str, *arguments: str, timeout: float = 120) -> subprocess.CompletedProcess[str]:
@@ -67,13 +67,13 @@ class WithoutToolkit(Environment):
 @pytest.mark.timeout(7200)
 @pytest.mark.skipif(bool(toolkits()) and os.geteuid() != 0, reason="only root can hide this machine's CUDA toolkit")
 def test_kernels_compile_with_pip_packages_alone(wheel: Path, models: Path, tmp_path: Path) -> None:
-    """16 GB of disk, of which 4 are downloads that pip has not in its cache."""
+    """Needs 16 GB of disk, including 4 GB of downloads unless pip has cached them."""
     environment = WithoutToolkit(tmp_path / "venv", tmp_path / "kernels")
     try:
         assert environment.run("pip", "install", str(wheel), timeout=900).returncode == 0
         installed = environment.run("sglang-kevlar", "install-engine", "--device", "cuda", timeout=5400)
         assert installed.returncode == 0, installed.stderr
-        # It has compiled one to see whether that works.
+        # install-engine has compiled one kernel as a check.
         assert list((tmp_path / "kernels").rglob("*kvcache*.so"))
 
         compiled = environment.run("python", str(COMPILE), timeout=1800)

@@ -25,7 +25,7 @@ def environment(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: p
     environment = Environment(tmp_path_factory.mktemp("other") / "venv", "--without-pip")
     there, other = pins.cpu_pins(INSTALLED), pins.cpu_pins(version)
     install_wheel(environment, wheel)
-    # These few differ; the rest is that of the tests' own environment.
+    # Install only the packages whose pins differ. The rest come from the test environment.
     install_alone(environment, *{*other.with_dependencies, *other.alone} - {*there.with_dependencies, *there.alone})
     lend_everything(environment)
     assert environment.run("python", str(VERSION)).stdout == f"{version}\n"

@@ -19,7 +19,7 @@ def serve(folder: Path, *flags: str, **variables: str) -> subprocess.CompletedPr
         "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}",
         "LD_LIBRARY_PATH": str(folder),
         "KEVLAR_VENV": str(folder / "venv"),
-        "PIP_NO_INDEX": "1",  # so that it ends where it would load packages
+        "PIP_NO_INDEX": "1",  # so that the script stops at the first download
         "PIP_FIND_LINKS": "",
         "TMPDIR": str(folder),
         **variables,
@@ -33,7 +33,7 @@ def test_an_outdated_gpu_driver_causes_no_silent_fallback_to_cpu(tmp_path: Path)
     put_gpu(tmp_path, cuda=12040)
     done = serve(tmp_path)
     assert done.returncode == 78 and "runs CUDA up to 12.4, and CUDA 13.2 is needed" in done.stderr, done.stderr
-    # It installs for a CPU if a flag or a variable asks for that.
+    # The script installs for a CPU if a flag or a variable asks for that.
     for flags, variables in ((["--device", "cpu"], {}), ([], {"KEVLAR_DEVICE": "cpu"})):
         done = serve(tmp_path, *flags, **variables)
         assert done.returncode == 1 and "==> SGLang 1.0.1 for cpu" in done.stderr, done.stderr

@@ -21,7 +21,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Environm
     environment = Environment(tmp_path_factory.mktemp("installed") / "venv", "--without-pip")
     install_wheel(environment, wheel)
     lend_everything(environment)
-    # As install-engine leaves it.
+    # Add the .pth file that install-engine writes.
     line = environment.run("python", str(PROGRAMS / "print_torchvision_hook.py")).stdout
     (environment.packages / "sglang_kevlar_torchvision.pth").write_text(line)
     place = environment.run("python", str(PROGRAMS / "print_package_path.py")).stdout
@@ -60,7 +60,7 @@ def test_a_python_program_starts_a_server(models: Path, tmp_path: Path) -> None:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("source", ["wheel", "git"])
 def test_a_fresh_installation_serves(source: str, wheel: Path, models: Path, tmp_path: Path) -> None:
-    """The commands of docs/getting-started/install.md, with downloads of what pip has not in its cache."""
+    """The commands of docs/getting-started/install.md, which download whatever pip has not cached."""
     environment = Environment(tmp_path / "venv")
     wanted = str(wheel) if source == "wheel" else f"git+file://{REPOSITORY}"
     done = environment.run("pip", "install", wanted, timeout=900)

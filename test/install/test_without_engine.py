@@ -44,7 +44,7 @@ def test_commands_that_need_sglang_print_one_line_on_how_to_install_it(bare: Env
 
 
 @pytest.mark.parametrize("program", ["call_launch_server.py", "import_engine.py"])
-def test_the_python_api_raises_the_same_message(bare: Environment, program: str) -> None:
+def test_the_python_api_raises_import_error_with_the_install_command(bare: Environment, program: str) -> None:
     last = bare.run("python", str(PROGRAMS / program)).stderr.splitlines()[-1]
     assert last.startswith("ImportError: SGLang is not installed") and last.endswith(INSTALL)
 

@@ -1,4 +1,4 @@
-"""A load balancer in front of several HTTP servers, as an operator would have it: HAProxy, or nginx.
+"""A load balancer in front of several HTTP servers, set up as in production: HAProxy or nginx.
 
     with Balancer({"a": ("10.77.0.1", 30000), "b": ("10.77.0.2", 30000)}) as balancer:
         httpx.get(balancer.url)
@@ -22,12 +22,12 @@ from pathlib import Path
 from typing import IO
 
 Start = Callable[..., subprocess.Popen]
-#: seconds for a start, an end, a change of state
+#: Timeout in seconds for a start, an exit or a state change.
 _PATIENCE = 20.0
 
 _DOCUMENTED = Path(__file__).parents[2] / "docker/balancers"
 _FILES = {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}
-#: the first of its frontends and the others
+#: The placeholder addresses of the frontends in the documented configuration.
 _FIRST, _OTHERS = "10.0.0.1:30000", "10.0.0.2:30000"
 
 _HAPROXY = """
@@ -57,7 +57,7 @@ http {{
 
 
 def documented(kind: str, servers: Mapping[str, tuple[str, int]], listen: str) -> str:
-    """What users copy for ``haproxy`` or ``nginx``, for other servers and another address."""
+    """Return the documented ``haproxy`` or ``nginx`` configuration, with ``servers`` and ``listen`` filled in."""
     lines = []
     for line in (_DOCUMENTED / _FILES[kind]).read_text().splitlines():
         if _FIRST in line:
@@ -69,7 +69,7 @@ def documented(kind: str, servers: Mapping[str, tuple[str, int]], listen: str) -
 
 
 def unavailable(kind: str = "haproxy") -> str | None:
-    """Why there is no such balancer on this machine; None: there is."""
+    """Return why this load balancer is not available, or None if it is installed."""
     return None if shutil.which(kind) else f"no {kind} (Debian: apt-get install {kind})"
 
 
@@ -80,10 +80,10 @@ def _free_port(address: str) -> int:
 
 
 class Balancer:
-    """Context manager. ``start`` and ``network`` put it onto a host: ``Host.popen`` and ``Host.network``.
+    """Context manager. To run it on a simulated host, pass ``Host.popen`` and ``Host.network``.
 
-    With ``cut_when_down`` HAProxy closes the streams of a server that fails its checks. nginx checks nobody: a server
-    whose connection failed gets none for a second.
+    With ``cut_when_down``, HAProxy closes the streams of a server that fails its health checks. nginx has no active
+    health checks: it skips a server for one second after a failed connection.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class Balancer:
         self._ending.close()
 
     def states(self) -> dict[str, str]:
-        """Each server as HAProxy sees it: ``UP`` or ``DOWN`` (or on its way to either, as ``UP 1/2``)."""
+        """Return HAProxy's state of each server: ``UP``, ``DOWN``, or a transition such as ``UP 1/2``."""
         with socket.socket(socket.AF_UNIX) as stats:
             stats.settimeout(_PATIENCE)
             stats.connect(str(self._directory / "stats"))
@@ -133,7 +133,7 @@ class Balancer:
         return {row["svname"]: row["status"] for row in found if row["svname"] in self._servers}
 
     def wait(self, wanted: Mapping[str, str]) -> None:
-        """Until HAProxy sees the servers so."""
+        """Wait until HAProxy reports the ``wanted`` states."""
         deadline = time.monotonic() + _PATIENCE
         while (states := self.states()) != dict(wanted):
             assert time.monotonic() < deadline, f"{states}, not {wanted}, for {_PATIENCE:g} s"

@@ -1,18 +1,18 @@
-"""Several hosts on one machine, and faults between them: each host is a network namespace.
+"""Simulates several hosts on one machine, and network faults between them. Each host is a network namespace.
 
-    with Hosts("a", "b") as hosts:                    # in-kernel, as fast as it goes: down, up
+    with Hosts("a", "b") as hosts:                    # kernel bridge at full speed; only down() and up()
         server = hosts["a"].popen([...])              # listens on hosts["a"].address
-        with hosts["b"].network():                    # sockets and processes made here are of host b
+        with hosts["b"].network():                    # sockets and processes created here belong to host b
             socket.create_connection((hosts["a"].address, 80))
         hosts["a"].down()                             # the cable is pulled: no FIN, no RST, silence
 
-    with Hosts("a", "b", "c", wire=True) as hosts:    # through a process: every fault of ``Faults``
+    with Hosts("a", "b", "c", wire=True) as hosts:    # user-space switch; supports all of ``Faults``
         hosts.fault(Faults(blocked=True), source="a", target="b")
         hosts.heal()
 
-Only the network is apart: hosts share pids, files and /dev/shm. Their neighbours are fixed, so nobody learns from ARP
-that a host is gone, as nobody does behind a router. When it ends, all processes in the namespaces are killed and the
-namespaces removed. What a SIGKILLed test left, the next one removes (or ``python test/net/hosts.py``).
+Only the network is isolated: hosts share pids, files and /dev/shm. ARP entries are static, so ARP does not reveal that
+a host is down, just as behind a router. On exit, all processes in the namespaces are killed and the namespaces removed.
+Namespaces leaked by a SIGKILLed test are removed by the next test, or by ``python test/net/hosts.py``.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ from net.link_faults import NONE, Faults
 
 _NAMESPACES = Path("/run/netns")
 _CLONE_NEWNET = 0x40000000
-#: pid and start time of the process whose it is: a pid alone comes back
+#: A namespace's name has the pid and the start time of its owner, because pids are reused.
 _NAME = re.compile(r"kv-(\d+)-(\d+)-\d+-\w+")
 _SWITCH = "switch"
 _serial = itertools.count()
-#: seconds to wait for a command, a reply of the wire, or the exit of a killed process
+#: seconds to wait for a command, a reply from wire.py, or the exit of a killed process
 _PATIENCE = 20.0
 
 
 class HostsProblem(Exception):
-    """A command failed, or the wire did."""
+    """An `ip` command or the wire.py process failed."""
 
 
 @functools.cache
 def unavailable(wire: bool = False) -> str | None:
-    """Why this machine cannot have hosts; None: it can."""
+    """Return why this machine cannot simulate hosts, or None if it can."""
     if shutil.which("ip") is None:
         return "no ip (Debian: apt-get install iproute2)"
     if os.geteuid() != 0:
@@ -74,7 +74,7 @@ def _run(*command: str, lines: Iterable[str] = ()) -> None:
 
 
 def _started(pid: int) -> int | None:
-    """When ``pid`` started, in the kernel's ticks; None: there is no such process."""
+    """Return the start time of ``pid`` in clock ticks, or None if there is no such process."""
     try:
         return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     except (OSError, IndexError):
@@ -82,7 +82,7 @@ def _started(pid: int) -> int | None:
 
 
 def _inside(namespaces: Sequence[str]) -> list[int]:
-    """The processes in these namespaces, without this one."""
+    """The processes in these namespaces, except for the calling process."""
     files = set()
     for namespace in namespaces:
         with contextlib.suppress(OSError):
@@ -111,7 +111,7 @@ def _remove(namespaces: Sequence[str]) -> None:
 
 
 def sweep() -> list[str]:
-    """Remove what processes left that are no more. Returns the names of it."""
+    """Remove the namespaces whose owner process has exited, and return their names."""
     left = []
     if _NAMESPACES.is_dir():
         for entry in _NAMESPACES.iterdir():
@@ -136,7 +136,7 @@ class Host:
 
     @contextlib.contextmanager
     def network(self) -> Iterator[None]:
-        """Sockets and processes that *this thread* makes meanwhile are this host's, and stay so."""
+        """Sockets and processes that *this thread* creates inside the block belong to this host for good."""
         setns = ctypes.CDLL(None, use_errno=True).setns
         with open("/proc/thread-self/ns/net") as before, open(_NAMESPACES / self.namespace) as there:
             if setns(there.fileno(), _CLONE_NEWNET):
@@ -148,18 +148,18 @@ class Host:
                     os.abort()  # in the wrong network every later test would fail, with no hint of why
 
     def popen(self, command: Sequence[str], start: Callable[..., Any] = subprocess.Popen, **options: Any) -> Any:
-        """Start a process on this host. It, and what it starts, is killed when the hosts end."""
+        """Start a process on this host. The process and its descendants are killed when `Hosts` exits."""
         with self.network():
             process = start(command, **options)
         self._hosts.children.append(process)
         return process
 
     def pids(self) -> list[int]:
-        """All processes on this host, those that were only started by others on it included."""
+        """All processes on this host, including the descendants of those that `popen` started."""
         return _inside([self.namespace])
 
     def down(self) -> None:
-        """Pull the cable: nothing in, nothing out, and what was on its way is lost. Connections stay."""
+        """Take the link down: all traffic is dropped, including frames in flight. Connections stay open."""
         self._hosts.carrier(self, up=False)
 
     def up(self) -> None:
@@ -167,8 +167,11 @@ class Host:
 
 
 class Hosts:
-    """Context manager over hosts by name. ``seed`` decides which frames are hit; ``grace``: seconds at the end, in
-    which what our children started may put things in order, when they have been killed."""
+    """Context manager that creates the named hosts.
+
+    ``seed`` decides which frames a fault hits. ``grace`` is how many seconds the descendants of the killed child
+    processes get for their cleanup on exit.
+    """
 
     def __init__(self, *names: str, wire: bool = False, seed: int = 0, grace: float = 3.0) -> None:
         if len(set(names)) != len(names) or not 0 < len(names) < 255 or _SWITCH in names:
@@ -232,7 +235,7 @@ class Hosts:
     # ---- faults
 
     def fault(self, faults: Faults, *, source: str | None = None, target: str | None = None) -> None:
-        """Instead of what was there on the paths from ``source`` to ``target``; None: all. In force on return."""
+        """Replace the faults from ``source`` to ``target`` (None: all hosts). They are in effect on return."""
         sources = [host.index for host in self if source in (None, host.name)]
         targets = [host.index for host in self if target in (None, host.name)]
         if not sources or not targets:
@@ -242,7 +245,7 @@ class Hosts:
         self._set_paths(itertools.product(sources, targets))
 
     def heal(self) -> None:
-        """All paths without faults, all cables in."""
+        """Clear all faults and bring all links up."""
         for host in self:
             if host.index in self._down:
                 host.up()
@@ -282,7 +285,7 @@ class Hosts:
             raise HostsProblem(f"the wire ended ({self._wire.wait(_PATIENCE)}): {self._wire.stderr.read()[-500:]}")
         return json.loads(line)
 
-    # ---- making them
+    # ---- setup
 
     def _names(self) -> list[str]:
         return [*(host.namespace for host in self), *([] if self._with_wire else [self._switch])]
@@ -295,7 +298,7 @@ class Hosts:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
-            start_new_session=True,  # Ctrl-C is for the test, which ends it
+            start_new_session=True,  # Ctrl-C must reach only the test, which then stops wire.py
         )
         if self._answer() != "ready":
             raise HostsProblem("the wire does not start")

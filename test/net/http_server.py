@@ -1,11 +1,11 @@
-"""``python http_server.py NAME ADDRESS PORT FILE``: a frontend for balancers. While FILE exists, no group serves.
+"""``python http_server.py NAME ADDRESS PORT FILE``: a mock frontend for load balancer tests.
 
-Then ``GET /ready`` is 503, and ``GET /`` waits, which otherwise answers with the name.
+``GET /`` responds with NAME. While FILE exists, no group serves: ``GET /ready`` returns 503, and ``GET /`` blocks.
 
-* ``POST /stream`` gives a line at once, and another for each SIGUSR1. ``POST /size`` answers with the size of the body.
-* ``POST /idle`` is the first request of its connection, or is too late: the server has just closed the idle connection.
-* ``POST /leave`` ends when its client has left.
-* ``GET /streams``, ``/waited``, ``/left``: how many streams were begun, requests waited, and clients left.
+* ``POST /stream`` sends one line at once, and another on each SIGUSR1. ``POST /size`` returns the size of the body.
+* ``POST /idle`` succeeds only as the first request of a connection. Later, the connection is closed as if it was idle.
+* ``POST /leave`` blocks until its client disconnects.
+* ``GET /streams``, ``/waited``, ``/left`` return the number of started streams, blocked requests and disconnects.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ counts = {"/streams": 0, "/waited": 0, "/left": 0}
 
 
 class Handler(BaseHTTPRequestHandler):
-    """One for each connection."""
+    """One instance handles one connection."""
 
     protocol_version = "HTTP/1.1"
     answered = False

@@ -1,4 +1,4 @@
-"""What happens to frames between two hosts: decided here, without a clock; done in ``wire.py``."""
+"""Decides which frames between two hosts are dropped or delayed, without a clock. ``wire.py`` applies the decisions."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from dataclasses import dataclass, fields
 
 @dataclass(frozen=True, kw_only=True)
 class Faults:
-    """Of one direction between two hosts. Times are seconds."""
+    """The faults in one direction between two hosts. Times are in seconds."""
 
     #: all frames are dropped silently
     blocked: bool = False
-    #: share of the frames that are lost, 0 to 1
+    #: fraction of the frames that are dropped, 0 to 1
     drop: float = 0.0
     delay: float = 0.0
-    #: up to so much more, for each frame; it keeps their order
+    #: the maximum random extra delay per frame; frames are not reordered
     jitter: float = 0.0
 
     def __post_init__(self) -> None:
@@ -30,22 +30,25 @@ NONE = Faults()
 
 
 class Path:
-    """One direction between two hosts. Which frames are hit depends on the seed, and on how many came before while
-    there were faults, only."""
+    """One direction between two hosts. Which frames are hit depends only on the seed and on the number of earlier
+    frames that were sent under faults."""
 
     def __init__(self, seed: str) -> None:
         self._random = random.Random(seed)
         self.faults = NONE
-        #: when the frame before arrives
+        #: the arrival time of the previous frame
         self._last = 0.0
-        #: how many frames are on their way
+        #: the number of frames in flight
         self.in_flight = 0
 
     def enter(self, now: float) -> float | None:
-        """When a frame that enters now arrives; None: it is lost. Each that has a time needs its ``leave``."""
+        """Return the arrival time of a frame sent at ``now``, or None if it is dropped.
+
+        The caller must call ``leave`` for each frame that gets an arrival time.
+        """
         faults = self.faults
         if faults != NONE or self.in_flight:
-            # Always two: which frames are dropped does not change with the other faults.
+            # Always draw both numbers, so that the other faults do not change which frames are dropped.
             drop, jitter = self._random.random(), self._random.random()
             if faults.blocked or drop < faults.drop:
                 return None
@@ -54,6 +57,6 @@ class Path:
         return now
 
     def leave(self) -> bool:
-        """A frame is at its end: whether it arrives. A blocked path has lost what was on its way."""
+        """Return whether a frame that is due is delivered. A blocked path drops the frames in flight."""
         self.in_flight -= 1
         return not self.faults.blocked

@@ -35,7 +35,7 @@ each_kind = pytest.mark.parametrize("kind", ["haproxy", NGINX])
 
 
 class Servers:
-    """Two of ``http_server.py``, and a file for each that takes its groups away."""
+    """Two ``http_server.py`` processes. Creating a server's ``no_group`` file simulates the loss of its groups."""
 
     def __init__(self, directory: Path) -> None:
         self.processes: dict[str, subprocess.Popen] = {}
@@ -49,7 +49,7 @@ class Servers:
         self.addresses[name] = (address, int(process.stdout.readline()))
 
     def count(self, what: str) -> list[int]:
-        """At each server: see ``http_server.py``."""
+        """Return the counter ``what`` of each server. ``http_server.py`` lists the counters."""
         return [
             int(httpx.get(f"http://{host}:{port}{what}", timeout=20).text) for host, port in self.addresses.values()
         ]
@@ -80,7 +80,7 @@ def who(balancer: Balancer, requests: int = 6) -> set[str]:
 
 
 def both_answer(balancer: Balancer) -> bool:
-    """A server that was away gets more than its share at first, or less."""
+    """Sends up to 50 requests, because the load is uneven just after a server has recovered."""
     answered: set[str] = set()
     for _ in range(50):
         answered |= who(balancer, requests=1)
@@ -94,7 +94,7 @@ def test_new_requests_go_to_the_live_server(servers: Servers, kind: str) -> None
     with Balancer(servers.addresses, kind=kind) as balancer:
         assert both_answer(balancer)
         servers.kill("a")
-        # Also before any check has failed: no byte of these was sent.
+        # This holds even before a health check fails: no byte was sent to "a", so the balancer can retry.
         assert who(balancer) == {"b"}
         port = servers.addresses["a"][1]
         servers.start("a", port=port)
@@ -152,7 +152,7 @@ def test_while_no_server_has_a_group_requests_wait_for_one(servers: Servers) -> 
 
 
 @each_kind
-def test_tokens_are_not_held_back(servers: Servers, kind: str) -> None:
+def test_streamed_tokens_are_forwarded_without_delay(servers: Servers, kind: str) -> None:
     took = []
     with (
         Balancer(servers.addresses, kind=kind) as balancer,
@@ -169,14 +169,14 @@ def test_tokens_are_not_held_back(servers: Servers, kind: str) -> None:
 
 
 @each_kind
-def test_large_requests_pass(servers: Servers, kind: str) -> None:
+def test_large_request_bodies_are_forwarded(servers: Servers, kind: str) -> None:
     with Balancer(servers.addresses, kind=kind) as balancer:
         answer = httpx.post(f"{balancer.url}/size", content=bytes(5_000_000), timeout=20)
         assert (answer.status_code, answer.text) == (200, "5000000")
 
 
 @each_kind
-def test_no_request_meets_a_connection_that_was_idle_for_too_long(servers: Servers, kind: str) -> None:
+def test_no_request_fails_on_a_stale_backend_connection(servers: Servers, kind: str) -> None:
     with Balancer(servers.addresses, kind=kind) as balancer, httpx.Client(timeout=20) as client:
         assert [client.post(f"{balancer.url}/idle").status_code for _ in range(6)] == [200] * 6
 

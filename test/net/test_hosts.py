@@ -24,7 +24,7 @@ PROGRAMS = Path(__file__).with_name("programs")
 pytestmark = pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))
 
 ECHO = str(Path(__file__).with_name("echo.py"))
-#: seconds for what has to happen at some time
+#: Timeout in seconds for events that must happen eventually.
 PATIENCE = 20.0
 
 
@@ -61,7 +61,7 @@ def exchange(connection: socket.socket, data: bytes = b"ping") -> None:
 
 
 def silent(connection: socket.socket, seconds: float = 0.15) -> bool:
-    """Whether nothing comes back: neither data nor the end of the connection."""
+    """Whether a ping gets no reply: neither data nor EOF."""
     before = connection.gettimeout()
     connection.settimeout(seconds)
     try:
@@ -86,7 +86,7 @@ def kill(process: subprocess.Popen) -> None:
 
 
 def arrived(sender: Host, sink: tuple[str, int], numbers: int) -> list[int]:
-    """Which of so many numbered datagrams come, in their order."""
+    """Send ``numbers`` numbered datagrams. Return all numbers that the sink has received, in order of arrival."""
     with datagrams(sender) as udp:
         for number in range(numbers):
             udp.sendto(str(number).encode(), sink)
@@ -151,7 +151,7 @@ def test_a_process_exit_is_seen_at_once_unless_the_link_is_down(pair: Hosts) -> 
         assert ended(unseen)
 
 
-def test_one_way_partition(wired: Hosts) -> None:
+def test_a_one_way_partition_blocks_only_that_direction(wired: Hosts) -> None:
     sink, sink_c = start(wired["a"]), start(wired["c"])
     wired.fault(Faults(blocked=True), source="b", target="a")
     assert arrived(wired["b"], sink_c, 10) == list(range(10))
@@ -167,11 +167,11 @@ def test_one_way_partition(wired: Hosts) -> None:
         with pytest.raises(TimeoutError):
             udp.recv(100)
     wired.heal()
-    # They arrived, although no reply got through.
+    # The datagrams arrived, although no reply got through.
     assert arrived(wired["b"], sink, 0) == list(range(10))
 
 
-def test_loss_and_delay(wired: Hosts) -> None:
+def test_packet_loss_and_delay_affect_real_sockets(wired: Hosts) -> None:
     address = start(wired["a"])
     wired.fault(Faults(drop=0.3), source="b", target="a")
     with datagrams(wired["b"]) as udp:
@@ -194,7 +194,7 @@ def test_unknown_and_duplicate_host_names_are_refused(pair: Hosts) -> None:
         Hosts("a", "a")
 
 
-def test_faults_need_the_wire() -> None:
+def test_faults_are_refused_without_wire_mode() -> None:
     with Hosts("a", "b") as hosts, pytest.raises(ValueError, match="wire=True"):
         hosts.fault(Faults(drop=0.5))
 
@@ -237,7 +237,7 @@ def test_a_failed_or_interrupted_test_leaks_nothing(then: str) -> None:
     eventually(lambda: not alive(wire))
 
 
-def test_the_next_test_removes_what_a_killed_one_left() -> None:
+def test_namespaces_leaked_by_a_killed_test_are_removed_by_the_next_test() -> None:
     process, prefix, wire = other_test("sleep")
     left = left_of(prefix)
     assert len(left) == 2

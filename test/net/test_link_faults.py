@@ -8,7 +8,7 @@ from net.link_faults import NONE, Faults, Path
 
 
 def arrivals(faults: Faults, frames: int = 1000, seed: str = "1") -> list[float | None]:
-    """Of frames that enter every millisecond."""
+    """Return the arrival times of frames that are sent one per millisecond."""
     path = Path(seed)
     path.faults = faults
     return [path.enter(number * 0.001) for number in range(frames)]

@@ -1,9 +1,9 @@
-"""The network of ``Hosts(wire=True)``: a switch in a process, which does to frames what the kernel has no netem for.
+"""The network of ``Hosts(wire=True)``: a user-space switch that injects faults, for kernels without netem.
 
-``python wire.py SEED NETNS_FILE...`` makes a TAP device ``eth0`` in each of the network namespaces. Host i has the
-address ``02:00:00:00:00:<i + 1>``; other destinations are lost. Says ``ready``, takes orders from stdin, one JSON line
-each (``{"from": [i], "to": [j], "faults": {...}}``, ``{"carrier": i, "up": true}``), and answers each with a line when
-it is in force. Ends, and its devices with it, when stdin does.
+``python wire.py SEED NETNS_FILE...`` creates a TAP device ``eth0`` in each network namespace. Host i has the address
+``02:00:00:00:00:<i + 1>``; frames for other destinations are dropped. The process prints ``ready``, then reads commands
+from stdin, one JSON line each (``{"from": [i], "to": [j], "faults": {...}}``, ``{"carrier": i, "up": true}``), and
+acknowledges each with a line once it is in effect. At the end of stdin it exits, which removes the devices.
 """
 
 from __future__ import annotations
@@ -101,11 +101,11 @@ class Wire:
 
     def _arrive(self, path: Path, tap: int, frame: bytes) -> None:
         if path.leave():
-            # A device that is down or full loses it, as a cable would.
+            # A device that is down or full drops the frame, as a real link would.
             with contextlib.suppress(OSError):
                 os.write(tap, frame)
 
-    # ---- orders
+    # ---- commands
 
     def _take_orders(self, stdin: int) -> bool:
         data = os.read(stdin, 65_536)

@@ -1,6 +1,6 @@
-"""In place of ``launch_worker_group``: writes who it is into a directory, and that it left on SIGTERM.
+"""A mock of ``launch_worker_group``: records its pid, its flags and its exit on SIGTERM in a directory.
 
-``python ray_child.py DIRECTORY STATUS FLAGS...``: with a STATUS of 78 it ends with that at once.
+``python ray_child.py DIRECTORY STATUS FLAGS...``: with a nonzero STATUS, it exits with that status at once.
 """
 
 from __future__ import annotations

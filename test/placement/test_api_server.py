@@ -27,7 +27,7 @@ def test_api_server_accepts_the_manifests_and_rejects_mistakes(tmp_path: Path) -
     policy["metadata"]["name"] = "wrong"
     policy["spec"]["podSelectors"] = {}
     (tmp_path / "wrong.yaml").write_text(yaml.safe_dump(policy))
-    # As docs/guides/kubernetes.md has it: the whole folder.
+    # Apply whole folders, as docs/guides/kubernetes.md does.
     folders = (MANIFESTS, MANIFESTS / "router", tmp_path)
     arguments = [argument for folder in folders for argument in ("-f", str(folder))]
     said = subprocess.run(

@@ -50,7 +50,7 @@ def selected(selector: dict[str, str]) -> list[Manifest]:
 
 
 def all_frontends(port: str) -> str:
-    """As DNS knows the pods of a stateful set together."""
+    """Return the address that resolves to all frontend pods: the StatefulSet's headless service."""
     number = next(p["containerPort"] for p in container(FRONTENDS)["ports"] if p["name"] == port)
     return f"{FRONTENDS['spec']['serviceName']}:{number}"
 
@@ -69,7 +69,7 @@ def test_manifests_use_only_valid_flags(workload: Manifest) -> None:
     assert flags(workload).keys() <= known
 
 
-def test_groups_join_and_query_every_frontend() -> None:
+def test_groups_join_and_probe_every_frontend() -> None:
     assert flags(GROUPS)["join"] == all_frontends("cluster")
     probe = container(GROUPS)["readinessProbe"]["exec"]["command"]
     assert re.findall(r"http://([^,\s]+)", probe[-1]) == [all_frontends("http")]
@@ -102,7 +102,7 @@ def test_the_grace_period_allows_a_drain(workload: Manifest) -> None:
     grace = workload["spec"]["template"]["spec"]["terminationGracePeriodSeconds"]
     before = container(workload).get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", ["sleep", "0"])
     drain = float(flags(workload).get("drain-timeout", DRAIN_TIMEOUT if workload is FRONTENDS else 0))
-    # A frontend alone has no groups to end.
+    # A frontend pod has no local groups to stop.
     assert grace > float(before[1]) + drain + (10 if workload is FRONTENDS else STOP_TIMEOUT_S)
 
 
@@ -123,7 +123,7 @@ def test_no_probe_kills_a_frontend_that_has_no_groups() -> None:
     assert FRONTENDS["spec"]["podManagementPolicy"] == "Parallel"
 
 
-def test_a_service_keeps_its_frontends_while_no_group_serves() -> None:
+def test_the_frontend_readiness_probe_does_not_depend_on_groups() -> None:
     torchvision_shim.install()
     pytest.importorskip("sglang")
     from sglang_kevlar.server.probe_paths import FRONTEND_READY
@@ -137,7 +137,7 @@ def test_a_node_can_be_drained_of_pods_that_are_not_ready() -> None:
     assert {budget["spec"].get("unhealthyPodEvictionPolicy") for budget in budgets} == {"AlwaysAllow"}
 
 
-# ---- each other
+# ---- consistency between the manifests
 
 
 @pytest.mark.parametrize("manifest", MANIFESTS, ids=identity)
@@ -161,7 +161,7 @@ def test_volumes_and_probes_are_defined(workload: Manifest) -> None:
     assert "readinessProbe" in container(workload), "a rollout would take the next before this one serves"
 
 
-# ---- others
+# ---- multi-node and router manifests
 
 
 def test_the_multi_node_manifest_uses_only_valid_flags(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,7 +37,7 @@ class Children:
         return [json.loads(path.read_text()) for path in self.directory.glob("*.json")]
 
     def alive(self) -> dict[str, dict[str, Any]]:
-        """By name."""
+        """Return the running children, keyed by group name."""
         return {flag(c, "--name"): c for c in self.all() if Path(f"/proc/{c['pid']}").exists()}
 
     def wait(self, condition: Callable[[dict[str, dict[str, Any]]], bool], what: str) -> dict[str, dict[str, Any]]:
@@ -64,7 +64,7 @@ def cluster() -> Iterator[str]:
 def start_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     from ray.cluster_utils import Cluster
 
-    # Its sockets need a short path.
+    # Ray's Unix sockets need a short path.
     with tempfile.TemporaryDirectory(prefix="kv-ray-", ignore_cleanup_errors=True) as directory:
         monkeypatch.setenv("RAY_TMPDIR", directory)
         monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")

@@ -7,9 +7,9 @@ import types
 
 from sglang_cpu import torchvision_shim
 
-# torch and torchvision do not fit each other there.
+# torch and torchvision are incompatible in such an installation.
 torchvision_shim.install()
-# The benchmark imports `datasets`, but needs it only for data sets that the tests do not ask for.
+# The benchmark imports `datasets`, but needs it only for data sets that the tests do not use.
 if importlib.util.find_spec("datasets") is None:
     sys.modules["datasets"] = types.ModuleType("datasets")
     sys.modules["datasets"].load_dataset = None

@@ -15,5 +15,5 @@ import sglang.srt.models.deepseek_common.utils as utils
 handler = handlers.AttentionBackendRegistry.get_handler("torch_native")
 assert handler is mla_attention.absorb_always
 assert handler(None, None) is handlers.AttnForwardMethod.MLA
-# A backend in this list gets the part with the positions apart.
+# A backend in this list gets the RoPE part as a separate tensor.
 assert "torch_native" not in utils.FORWARD_ABSORB_CORE_ATTENTION_BACKENDS

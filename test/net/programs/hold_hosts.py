@@ -1,4 +1,4 @@
-"""Another test, which creates two hosts and then fails (`fail`) or waits (`sleep`)."""
+"""Simulates a test that creates two hosts and then fails (`fail`) or waits (`sleep`)."""
 
 import signal
 import sys
