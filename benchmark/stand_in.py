@@ -175,9 +175,9 @@ class Group:
     def turn(self, longest: float) -> None:
         import msgspec
 
-        from sglang_kevlar.core.group_messages import REPORT_INTERVAL, KillGroupMessage
+        from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, KillGroupMessage
 
-        if time.monotonic() > self._told + REPORT_INTERVAL:
+        if time.monotonic() > self._told + REPORT_INTERVAL_S:
             self._told = time.monotonic()
             for control in self._controls:
                 control.send(self._report)

@@ -29,7 +29,7 @@ class Exchange:
         self._request: list[dict[str, Any]] = [{"type": "http.request", "body": body, "more_body": False}]
         self._changed = asyncio.Event()
         self._room = math.inf if read is None else read
-        self._has_room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         scope = {
             "type": "http",
             "asgi": {"version": "3.0", "spec_version": "2.3"},
@@ -56,8 +56,8 @@ class Exchange:
     async def _send(self, message: dict[str, Any]) -> None:
         if message["type"] == "http.response.body" and message.get("body"):
             while not self._room and not self.left.is_set():
-                self._has_room.clear()
-                await self._has_room.wait()
+                self._has_capacity.clear()
+                await self._has_capacity.wait()
             self._room -= 1
         if not self.left.is_set():
             self.sent.append(message)
@@ -65,7 +65,7 @@ class Exchange:
 
     def read(self, messages: int) -> None:
         self._room += messages
-        self._has_room.set()
+        self._has_capacity.set()
 
     async def until(self, condition: Any, timeout: float = 20.0) -> Exchange:
         """Wait for ``condition(self)``, which must become true by the end of the response."""
@@ -83,7 +83,7 @@ class Exchange:
 
     async def leave(self) -> Exchange:
         self.left.set()
-        self._has_room.set()
+        self._has_capacity.set()
         await asyncio.wait([self.task], timeout=20)
         assert self.task.done()
         return self

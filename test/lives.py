@@ -15,7 +15,7 @@ def begin(known: KnownGroup, epoch: int = 1, state: State = "joining", weights: 
     lifecycle.weights = weights
     for wanted, step in (
         ("joining", lifecycle.become_ready),
-        ("resting", lifecycle.join),
+        ("out_of_rotation", lifecycle.join),
         ("serving", lifecycle.serve),
     ):
         if lifecycle.state != state:

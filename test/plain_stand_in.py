@@ -73,21 +73,22 @@ class StandIn:
         info: Mapping[str, Any] = {},
         secure: ssl.SSLContext | None = None,
         poison: Callable[[Mapping[str, Any]], bool] = lambda body: False,
-        half: str = "",
+        worker_type: str = "",
         refuses: Callable[[Mapping[str, Any]], bool] = lambda body: False,
     ) -> None:
         """``step``: seconds per forward pass. ``per_token``: prefill seconds per uncached prompt token, during which no
         request gets a token. ``repeats``: whether stream events are cumulative. ``poison``: selects requests that crash
-        the server a few passes after their arrival. ``half``: the role in PD disaggregation; without its counterpart
-        the server waits, as SGLang does for minutes. ``refuses``: selects requests to reject as too long."""
-        self._half, self._refuses = half, refuses
+        the server a few passes after their arrival. ``worker_type``: the role in PD disaggregation; without its
+        counterpart the server waits, as SGLang does for minutes. ``refuses``: selects requests to reject as too
+        long."""
+        self._worker_type, self._refuses = worker_type, refuses
         self.port, self._host = port, host
         self._step, self._per_token, self._repeats, self._key, self.poison = step, per_token, repeats, key, poison
         self._secure = secure
         self._info = {"model_path": "m", "dtype": "float32", "version": "stand-in", "max_total_num_tokens": 1_000_000}
         self._info |= {"enable_deterministic_inference": True, **info}
-        if half:
-            self._info |= {"disaggregation_mode": half, "disaggregation_bootstrap_port": 8998}
+        if worker_type:
+            self._info |= {"disaggregation_mode": worker_type, "disaggregation_bootstrap_port": 8998}
         #: whether KV transfers to this server stall
         self.unreached = False
         #: bodies of all requests to /generate, the tokens that were computed for prompts, and the ids that were aborted
@@ -266,10 +267,10 @@ class StandIn:
         if self._refuses(body):
             return web.json_response({"error": {"message": "too long"}}, status=400)
         self._answers.append(request)
-        if self._half == "prefill":
+        if self._worker_type == "prefill":
             return await self._compute(request, body)
         if not body.get("stream"):
-            if self._half:
+            if self._worker_type:
                 await self._get_kv(request, body)
             return web.json_response(await self._whole(body))
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
@@ -277,7 +278,7 @@ class StandIn:
         if self.poison(body):
             asyncio.get_running_loop().call_later(10 * self._step, lambda: asyncio.ensure_future(self.die()))
             await asyncio.sleep(3600)
-        cached = await (self._get_kv(request, body) if self._half else self._prefill(prompt))
+        cached = await (self._get_kv(request, body) if self._worker_type else self._prefill(prompt))
         made: list[int] = []
         context = bytearray(prompt)
         with contextlib.suppress(ConnectionError):

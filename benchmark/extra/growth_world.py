@@ -74,7 +74,7 @@ BYSTANDER, BYSTANDER_INTERVAL = "bystander", 0.002
 AT = "at "
 #: Seconds for which an idle frontend's monitoring of its groups is measured.
 WATCHED = 2.0
-REPORT_INTERVAL = 0.5
+REPORT_INTERVAL_S = 0.5
 
 
 class Point(msgspec.Struct, frozen=True):
@@ -192,7 +192,7 @@ class StandIns:
         while True:
             for report in self._reports:
                 sockets[report.group].send(msgspec.msgpack.encode(report))
-            if self._commands.poll(REPORT_INTERVAL):
+            if self._commands.poll(REPORT_INTERVAL_S):
                 break
         for socket in sockets.values():
             socket.close(linger=0)
@@ -502,7 +502,7 @@ class Watcher:
             self._commands.recv()
         while len(self._ready) < self._groups:
             await asyncio.sleep(0.01)
-        await asyncio.sleep(2 * REPORT_INTERVAL)
+        await asyncio.sleep(2 * REPORT_INTERVAL_S)
         begin = Clocks.now()
         await asyncio.sleep(WATCHED)
         spent = Clocks.now().since(begin)

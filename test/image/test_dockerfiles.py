@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from sglang_kevlar.config import cli
-from sglang_kevlar.config.plan import DRAIN_TIMEOUT, KevlarArgs
+from sglang_kevlar.config.plan import DEFAULT_DRAIN_TIMEOUT_S, KevlarArgs
 from sglang_kevlar.config.support_matrix import known_fields, option
 from sglang_kevlar.install_engine import pins
 from sglang_kevlar.runtime.launcher.main import STOP_TIMEOUT_S
@@ -49,7 +49,7 @@ def test_images_run_as_any_user_and_drain_on_stop(text: str) -> None:
     assert "STOPSIGNAL SIGTERM" in text and "\nHEALTHCHECK " in text
     assert not re.search(r"^(ENTRYPOINT|CMD)", text, re.MULTILINE), "commands are written out, as for upstream's image"
     said = re.search(r"--stop-timeout (\d+)", text)
-    assert said is not None and int(said[1]) > DRAIN_TIMEOUT + STOP_TIMEOUT_S
+    assert said is not None and int(said[1]) > DEFAULT_DRAIN_TIMEOUT_S + STOP_TIMEOUT_S
 
 
 def test_the_build_context_has_only_what_is_needed() -> None:
@@ -112,7 +112,7 @@ def test_services_use_valid_flags_and_have_time_to_drain(name: str) -> None:
     python, m, module, *given = service["command"]
     assert (python, m) == ("python3", "-m")
     assert {flag.partition("=")[0] for flag in given} <= known_flags(module)
-    assert float(service["stop_grace_period"].removesuffix("s")) > DRAIN_TIMEOUT + STOP_TIMEOUT_S
+    assert float(service["stop_grace_period"].removesuffix("s")) > DEFAULT_DRAIN_TIMEOUT_S + STOP_TIMEOUT_S
     assert service["shm_size"], "the default is 64 MiB"
 
 

@@ -360,7 +360,7 @@ class Sim(ResponseSink):
             group.end_epoch()
             group.report("down")
         elif ready and strike("restart by the operator", 0.002, group):
-            self.membership.groups[group.id].moves_at = None
+            self.membership.groups[group.id].migrates_at = None
             self.lose(group, "operator")
         elif ready and strike("hang", 0.004, group):
             group.hung = draw.randrange(2, 12)
@@ -380,7 +380,7 @@ class Sim(ResponseSink):
         known = self.membership.groups[group.id]
         if known.draining and not draining:
             self.drained_until[group.id] = self.loop.now
-        known.moves_at = self.loop.now + self.random.randrange(10) if draining else None
+        known.migrates_at = self.loop.now + self.random.randrange(10) if draining else None
 
     def strike(self, kind: str, probability: float, group: SimGroup | None = None) -> bool:
         struck = self.faults.strike(kind, probability)

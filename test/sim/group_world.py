@@ -14,7 +14,7 @@ from faults import Faults
 from watching_frontend import DEATH_SEEN_WITHIN, Frontend, Work
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.group_messages import REPORT_INTERVAL, KillGroupMessage
+from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, KillGroupMessage
 
 SEATS = ("rank0", "rank1", "detokenizer")
 #: why the frontend ends an epoch
@@ -28,7 +28,7 @@ STOPPED_WITHIN, FOUND_WITHIN = 1.5, 7.0
 
 
 class GroupProcess:
-    """The true state of a process, and the supervisor's view of it (`life_cycle.MemberState`)."""
+    """The true state of a process, and the supervisor's view of it (`runtime.supervisor.controller.MemberState`)."""
 
     def __init__(self, world: GroupWorld, pid: int, name: str, state: str, longest: float) -> None:
         """``longest``: the maximum startup time in seconds."""
@@ -109,7 +109,7 @@ class Warmth:
 
 
 class Supervisor:
-    """What a simulated supervisor adds to a `life_cycle.EpochController`."""
+    """What a simulated supervisor adds to a `runtime.supervisor.controller.EpochController`."""
 
     def __init__(self, world: Any, warmth: Warmth, **how: Any) -> None:
         self.world, self.warm = world, warmth
@@ -161,7 +161,7 @@ class Supervisor:
             self._on_dead(member, f"{member.name} ended", by_itself=member.by_itself, hopeless=False)
             self._gone_if_empty()
         self._check_deadlines()
-        self.wakes_at = min(self._next_deadline(), now + REPORT_INTERVAL)
+        self.wakes_at = min(self._next_deadline(), now + REPORT_INTERVAL_S)
         self._report()
 
     def shut_down(self) -> None:

@@ -197,5 +197,5 @@ def test_a_hang_that_the_frontend_does_not_see_is_noticed(monkeypatch):
 
 
 def test_a_false_alarm_is_noticed(monkeypatch):
-    monkeypatch.setattr(failure_detection, "PROGRESS_STRETCH", 1.0)
+    monkeypatch.setattr(failure_detection, "BUSY_DEADLINE_FACTOR", 1.0)
     caught("a false alarm", Group, often={"slow": 5.0})

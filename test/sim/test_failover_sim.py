@@ -128,12 +128,12 @@ def test_a_resume_one_token_late_is_noticed(monkeypatch):
 
 
 def test_a_handoff_that_leaks_its_load_is_noticed(monkeypatch):
-    def hand_over(self: Dispatcher, request: InFlight, group: int) -> None:
+    def hand_off(self: Dispatcher, request: InFlight, group: int) -> None:
         self.abort_attempt(request)
-        self.journal.hand_over(request.entry)
+        self.journal.hand_off(request.entry)
         self._dispatch(request, group)
 
-    monkeypatch.setattr(Dispatcher, "hand_over", hand_over)
+    monkeypatch.setattr(Dispatcher, "hand_off", hand_off)
     caught("has another load", first=3)
 
 

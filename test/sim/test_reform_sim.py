@@ -228,7 +228,7 @@ def test_endless_retries_of_failing_reforms_are_noticed():
     class Stubborn(Group):
         def _end_epoch(self, end: EpochEnd) -> None:
             super()._end_epoch(end)
-            self._reforming._breaker.worked()
+            self._reforming._breaker.succeeded()
 
     caught("though that is set aside|must not be used again|though re-forms are set aside", Stubborn)
 
@@ -274,7 +274,7 @@ def test_a_short_lived_reform_that_resets_the_failure_count_is_noticed():
         def _on_ready(self) -> None:
             super()._on_ready()
             if self.reformed:
-                self._reforming._breaker.worked()
+                self._reforming._breaker.succeeded()
 
     caught("though that is set aside|must not be used again|before its time", Gullible, first=21)
 

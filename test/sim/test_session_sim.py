@@ -73,7 +73,7 @@ def test_missing_lease_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_lease_that_counts_our_own_stalls_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link, "MAX_TICK", 1000.0)
+    monkeypatch.setattr(link, "MAX_TICK_S", 1000.0)
     caught("of watched time only", first=3)
 
 

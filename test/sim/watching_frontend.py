@@ -10,7 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import MAX_TICK
+from sglang_kevlar.core.failure_detection import MAX_TICK_S
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership, GroupReady
@@ -79,7 +79,7 @@ class Frontend:
         self._world, self._faults = world, world.faults
         self.membership = GroupMembership(args)
         #: polls for which a process must be seen stopped before the grace period can end, however long our own pauses
-        self._least_stop = int(args.stop_grace / MAX_TICK) + 2
+        self._least_stop = int(args.stop_grace / MAX_TICK_S) + 2
         self._reports: deque[tuple[GroupReportMessage, dict[str, GroupProcess]]] = deque()
         #: the processes of the last report
         self._watched: dict[str, GroupProcess] = {}

@@ -146,10 +146,10 @@ class World(ResponseSink):
         lifecycle.watch.suspicions = ()
         self.actor.on_event(GroupTrusted(group, lifecycle.epoch))
 
-    def drain(self, *groups: int, moves_at: float = math.inf) -> None:
+    def drain(self, *groups: int, migrates_at: float = math.inf) -> None:
         """Mark exactly these groups as draining."""
         for known in self.known:
-            known.moves_at = moves_at if known.id in groups else None
+            known.migrates_at = migrates_at if known.id in groups else None
 
     def lose(self, group: int, epoch: int = 1, kind: Any = "exit") -> None:
         if self.known[group].epoch == epoch:

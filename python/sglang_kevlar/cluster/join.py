@@ -21,7 +21,7 @@ from sglang_kevlar.cluster.protocol import (
     OverMessage,
     RefusedMessage,
     Setup,
-    ToldMessage,
+    SetupMessage,
     decode,
     to_group,
 )
@@ -91,7 +91,7 @@ def _setup(frame: bytes) -> Setup:
         message = decode(to_group, frame)
     except BadFrameError as problem:
         raise JoinRefusedError(f"the frontend speaks another protocol: {problem}") from problem
-    if isinstance(message, ToldMessage):
+    if isinstance(message, SetupMessage):
         there, here = message.setup.kevlar.get(UPSTREAM), version("sglang")
         if there not in (None, here):
             raise JoinRefusedError(f"it runs SGLang {there}, and this group {here}")

@@ -104,7 +104,7 @@ class AskMessage(_Message, frozen=True, kw_only=True, tag="ask"):
     version: int = CLUSTER_VERSION
 
 
-class ToldMessage(_Message, frozen=True, kw_only=True, tag="told"):
+class SetupMessage(_Message, frozen=True, kw_only=True, tag="told"):
     setup: Setup
 
 
@@ -206,7 +206,7 @@ FromGroup = (
     | OverMessage
 )
 ToGroup = (
-    ToldMessage
+    SetupMessage
     | WeightsAtMessage
     | WelcomeMessage
     | RefusedMessage

@@ -17,7 +17,7 @@ from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES
 from sglang_kevlar.cluster.sessions.link import MAX_UNACKED_MESSAGES
 from sglang_kevlar.config.addresses import is_loopback
 from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError, limit_frames, secure_client
-from sglang_kevlar.runtime.processes.port_probe import NOBODY, leads_to_itself
+from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_itself
 
 #: ZMQ's queue limits for each peer. The send limit exceeds the number of messages that a session may leave
 #: unacknowledged.
@@ -184,7 +184,7 @@ class Dealer(WatchedSocket):
         size, reason = 0, None
         while reason is None and (event := self._monitor.next()) is not None:
             if event[0] == zmq.EVENT_CONNECTED:  # the value is its file descriptor
-                reason = NOBODY if leads_to_itself(event[1]) else None
+                reason = NOT_LISTENING if leads_to_itself(event[1]) else None
             elif event[0] == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self._connected = True
                 arrivals.append(Connected())

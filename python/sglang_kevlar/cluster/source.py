@@ -28,7 +28,7 @@ from sglang_kevlar.cluster.sessions.table import JoinedGroup, JoinedGroups
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.core.group_lifecycle import REMOVED, GroupLifecycle
-from sglang_kevlar.core.group_messages import FOR_PROMPTS, KillGroupMessage
+from sglang_kevlar.core.group_messages import IS_PREFILL, KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError, GroupSource, Place, processes
 from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.kv.replication.status import summary
@@ -153,7 +153,7 @@ class GroupSessions(GroupSource):
             host=current.host,
             local=False,
             standby=current.role == "standby",
-            for_prompts=bool(ready.init_info.get(FOR_PROMPTS)),
+            is_prefill=bool(ready.init_info.get(IS_PREFILL)),
             version=current.version,
             endpoints=tuple(ready.shadow_endpoints),
         )

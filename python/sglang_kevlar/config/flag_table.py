@@ -21,7 +21,7 @@ KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
 #: Environment variable that holds the admin key, if no flag gives one. `ctl` reads it too.
 ADMIN_KEY_ENVIRONMENT = "SGLANG_KEVLAR_ADMIN_API_KEY"
 #: Default of --drain-timeout, in seconds.
-DRAIN_TIMEOUT = 60.0
+DEFAULT_DRAIN_TIMEOUT_S = 60.0
 
 
 class Flag(msgspec.Struct, frozen=True):
@@ -156,7 +156,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             _non_negative_seconds,
             remote="own",
         ),
-    ] = DRAIN_TIMEOUT
+    ] = DEFAULT_DRAIN_TIMEOUT_S
     stop_grace: Annotated[
         float,
         Flag(

@@ -8,7 +8,7 @@ import hashlib
 import msgspec
 
 from sglang_kevlar.config.configuration import Configuration
-from sglang_kevlar.config.flag_table import DRAIN_TIMEOUT as DRAIN_TIMEOUT
+from sglang_kevlar.config.flag_table import DEFAULT_DRAIN_TIMEOUT_S as DEFAULT_DRAIN_TIMEOUT_S
 from sglang_kevlar.config.flag_table import KevlarArgs as KevlarArgs
 
 PROTOCOL_VERSION = 1

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_matrix import option
-from sglang_kevlar.config.support_table import AGAIN, ERROR, Kind, Served
+from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, Kind, Served
 
 
 def summary(
@@ -72,7 +72,7 @@ def fates(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
         return _list(names + [kind.name.lower() for kind in kinds if kind.recovery_mode == recovery_mode])
 
     text = "After a failover, requests resume "
-    text += f"with their KV cache recomputed, because of {again}" if (again := named(AGAIN)) else "exactly"
+    text += f"with their KV cache recomputed, because of {again}" if (again := named(RECOMPUTED)) else "exactly"
     return text + (f"; requests that use {error} fail with an error" if (error := named(ERROR)) else "")
 
 

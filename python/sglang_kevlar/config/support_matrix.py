@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from sglang_kevlar.config.support_table import (
-    AGAIN,
     DROPPED,
     ERROR,
-    EXACTLY,
+    EXACT,
     KINDS,
+    RECOMPUTED,
     REFUSED,
     REFUSED_ENVIRONMENT,
     SERVED,
@@ -115,7 +115,7 @@ def help_text() -> str:
         "Requests after a failover",
         "  In-flight requests are continued exactly: the client gets the same response as without the failure. These "
         "SGLang flags are exceptions:",
-        f"  {AGAIN}, with {_uses([row for row in SERVED if row.recovery_mode == AGAIN])}",
+        f"  {RECOMPUTED}, with {_uses([row for row in SERVED if row.recovery_mode == RECOMPUTED])}",
         f"  {ERROR}, if a request uses {_uses([row for row in SERVED if row.recovery_mode == ERROR])}",
         f"  refused at startup: {_uses(REFUSED)}",
     ]
@@ -156,7 +156,7 @@ def markdown() -> str:
         _table(("Refused", "When", "Why"), refused)
         + _table(("Supported", "Requests after a failover", "Tested by", "Remark"), rows)
         + _table(("Accepted and ignored", "Why"), dropped)
-        + f"The other arguments ({others}) keep their SGLang meaning, and requests are {EXACTLY}.\n"
+        + f"The other arguments ({others}) keep their SGLang meaning, and requests are {EXACT}.\n"
     )
 
 

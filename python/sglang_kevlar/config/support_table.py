@@ -14,7 +14,7 @@ import msgspec
 
 from sglang_kevlar.core.resumability import RecoveryMode
 
-EXACTLY, AGAIN, ERROR = RecoveryMode.EXACTLY, RecoveryMode.AGAIN, RecoveryMode.ERROR
+EXACT, RECOMPUTED, ERROR = RecoveryMode.EXACT, RecoveryMode.RECOMPUTED, RecoveryMode.ERROR
 
 
 class Served(msgspec.Struct, frozen=True):
@@ -24,7 +24,7 @@ class Served(msgspec.Struct, frozen=True):
     #: What operators should know about the flag.
     remark: str = ""
     #: How in-flight requests recover when their worker group fails.
-    recovery_mode: RecoveryMode = EXACTLY
+    recovery_mode: RecoveryMode = EXACT
     #: Repository path of a test that ran with the flag. Empty: untested.
     ran: str = ""
     #: The values that this row covers, in words. Empty: all except SGLang's default.
@@ -43,7 +43,7 @@ class Kind(msgspec.Struct, frozen=True):
     #: Whether a model belongs to the class, given SGLang's ``ModelConfig``.
     applies: Callable[[Any], bool]
     remark: str = ""
-    recovery_mode: RecoveryMode = EXACTLY
+    recovery_mode: RecoveryMode = EXACT
     ran: str = ""
 
 
@@ -79,7 +79,7 @@ def _refused_values(field: str, values: tuple[str, ...], reason: str) -> Refused
 
 def _recomputed(field: str, remark: str = "") -> Served:
     """A flag with which the KV cache is always recomputed after a failover."""
-    return Served(field, remark, AGAIN, when="set", applies=bool)
+    return Served(field, remark, RECOMPUTED, when="set", applies=bool)
 
 
 def _one_of(field: str, values: tuple[str, ...], remark: str = "", **fields: Any) -> Served:
@@ -227,8 +227,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("dense_dwdp_size"),
     Served("shared_experts_dwdp_size"),
     Served("lm_head_vp_size"),
-    Served("attn_cp_size", _SHARDED, AGAIN, when="above 1", applies=_above_one),
-    Served("dcp_size", _SHARDED, AGAIN, when="above 1", applies=_above_one),
+    Served("attn_cp_size", _SHARDED, RECOMPUTED, when="above 1", applies=_above_one),
+    Served("dcp_size", _SHARDED, RECOMPUTED, when="above 1", applies=_above_one),
     _recomputed("cp_kv_layout", _SHARDED),
     _recomputed("enable_prefill_cp", _SHARDED),
     _recomputed("enable_cp_tp_group_sharing", _SHARDED),
@@ -254,7 +254,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served("enable_http_worker_reuseport", "Ignored: frontends always share their port this way."),
     Served("detokenizer_worker_num", "Ignored: each worker group has one detokenizer.", ran="test/e2e/test_flags.py"),
-    _other_than("device", ("cuda", "cpu"), "Groups do not copy KV from each other.", recovery_mode=AGAIN),
+    _other_than("device", ("cuda", "cpu"), "Groups do not copy KV from each other.", recovery_mode=RECOMPUTED),
     # ---- Outputs other than tokens
     Served("enable_return_hidden_states", _HIDDEN, ERROR, ran="test/e2e/test_flags.py"),
     _one_of("return_hidden_states_mode", ("full",), _HIDDEN, recovery_mode=ERROR, ran="test/e2e/test_flags.py"),
@@ -269,7 +269,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served(
         "disable_radix_cache",
         "A migrated request is recomputed from its first token.",
-        AGAIN,
+        RECOMPUTED,
         ran="test/e2e/test_flags.py",
     ),
     Served(

@@ -41,7 +41,7 @@ class ActivityLog:
         spent: defaultdict[str, float] = defaultdict(float)
         most, longest, pass_tokens = 0, 0.0, 0
         for (at, seen), (end, _) in pairwise([*observations, (until, observations[-1][1])]):
-            spent[_doing(seen, requests)] += end - at
+            spent[_activity_of(seen, requests)] += end - at
             for beat in _passes(seen):
                 most = max(most, beat.tokens)
                 if (took := at - max(since, beat.phase_start_ns / 1e9)) > longest:
@@ -64,7 +64,7 @@ def _passes(seen: Observation) -> list[Heartbeat]:
     return [beat for beat in seen.beats.values() if beat.phase is Phase.FORWARD]
 
 
-def _doing(seen: Observation, requests: int) -> str:
+def _activity_of(seen: Observation, requests: int) -> str:
     if stopped := sorted(seen.stopped | seen.traced):
         return f"{stopped[0]} was stopped"
     phases = {beat.phase for beat in seen.beats.values()}

@@ -149,9 +149,9 @@ class SuspectTrials:
 
     def alone(self, now: float) -> bool:
         """Whether a request is being tried alone, so that no other may begin."""
-        return self.is_in_progress(now) and self._on_trial is not None and tried_alone(self._on_trial)
+        return self.is_in_progress(now) and self._on_trial is not None and runs_in_isolation(self._on_trial)
 
-    def may_go(self, entry: Entry, settled: bool, now: float) -> bool:
+    def may_dispatch(self, entry: Entry, settled: bool, now: float) -> bool:
         """Whether ``entry`` may be dispatched now. Ask only while a group could take it.
 
         ``settled``: all other migrated requests have had a token from their new group.
@@ -162,7 +162,7 @@ class SuspectTrials:
         if since is None:
             # If the wait had begun before a group came back, all suspects would go there at once.
             since = self._held[entry.rid] = now
-        if now - since > (MAX_TRIAL_S if tried_alone(entry) else FIRST_CRASH_TRIAL_S):
+        if now - since > (MAX_TRIAL_S if runs_in_isolation(entry) else FIRST_CRASH_TRIAL_S):
             return not self.alone(now)
         return settled and not self.is_in_progress(now)
 
@@ -174,5 +174,5 @@ class SuspectTrials:
         return now - entry.attempt.sent_at <= MAX_TRIAL_S
 
 
-def tried_alone(entry: Entry) -> bool:
+def runs_in_isolation(entry: Entry) -> bool:
     return entry.suspect and len(entry.crashes_without_progress) + len(entry.intake_crashes) > 1

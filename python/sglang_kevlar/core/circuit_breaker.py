@@ -31,5 +31,5 @@ class CircuitBreaker:
             self.open_until = now + self._length
             self._length = min(self._longest, 2 * self._length)
 
-    def worked(self) -> None:
+    def succeeded(self) -> None:
         self.failures, self._length, self.open_until = 0, self._shortest, float("-inf")

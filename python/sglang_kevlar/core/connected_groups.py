@@ -84,7 +84,7 @@ class ConnectedGroups:
         before = {lifecycle: lifecycle.serves for lifecycle in lifecycles}
         choose_serving(lifecycles, self._groups.active)
         for lifecycle, served in before.items():
-            if lifecycle.is_emptied:
+            if lifecycle.is_cordoned:
                 self.router.forget_prefixes(lifecycle.group)  # other groups get these prefixes, and keep them
             if lifecycle.serves != served:
                 self._metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
@@ -92,7 +92,7 @@ class ConnectedGroups:
 
     def is_degraded(self, weights: WeightsName) -> bool:
         """Whether fewer groups serve these weights than should, so that capacity is lost."""
-        return len(self.router.having(weights)) < self._groups.active
+        return len(self.router.with_weights(weights)) < self._groups.active
 
     def set_weights(self, channels: Iterable[Channel], weights: WeightsName) -> None:
         """Note the weights that these groups serve from now on. With `CHANGING` they exchange no KV."""

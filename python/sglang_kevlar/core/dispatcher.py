@@ -33,14 +33,14 @@ RequestT = TypeVar("RequestT", bound=InFlight)
 logger = logging.getLogger(__name__)
 
 #: seconds that a client is told to wait after a 503
-RETRY_AFTER = 5
+RETRY_AFTER_S = 5
 #: Held requests are dispatched in portions, so that other streams get their tokens in between. One portion has this
 #: many context tokens, which take some milliseconds. Sending a request costs as much as ``REQUEST_COST`` tokens besides
 #: its own.
 DISPATCH_TOKENS_PER_ITERATION = 300_000
 REQUEST_COST = 8192
 #: how many held requests, or sub-requests of a batch, are ended in one loop iteration
-ABORTED_AT_ONCE = 128
+ABORTS_PER_ITERATION = 128
 #: an exception's text may repeat a whole prompt
 MAX_MESSAGE_LENGTH = 500
 
@@ -82,7 +82,7 @@ class Dispatcher(Generic[RequestT]):
         #: whether `_pump_rest` is running
         self._pumping = False
         #: paces requests that end together: those that are held, and the sub-requests of a batch
-        self._endings = PerTickLimiter(ABORTED_AT_ONCE)
+        self._endings = PerTickLimiter(ABORTS_PER_ITERATION)
 
     # ---- new requests --------------------------------------------------------------------------------------------
 
@@ -134,12 +134,12 @@ class Dispatcher(Generic[RequestT]):
         elif pinned_group is not None and pinned_group in self._groups.router.groups:
             self._dispatch(request, pinned_group)
         elif self.is_served(entry) and not must_wait(
-            self._has_room(entry), self._is_degraded(entry), self._waiting(self.weights_for(entry))
+            self._has_capacity(entry), self._is_degraded(entry), self._waiting(self.weights_for(entry))
         ):
             self._dispatch(request, self._choose(request))
         elif not self.hold.hold(entry.rid, time.monotonic(), redirected=False, begun=bool(call and call.requests)):
             full = f"request {entry.rid}: the hold queue is full ({self._args.hold_queue} requests)"
-            self._refuse_soon(request, Failure(503, full, "queue_full", RETRY_AFTER))
+            self._refuse_soon(request, Failure(503, full, "queue_full", RETRY_AFTER_S))
         else:
             self._events.held(entry.rid)
 
@@ -201,15 +201,15 @@ class Dispatcher(Generic[RequestT]):
 
     def is_served(self, entry: Entry) -> bool:
         """Whether a group with the right weights for this request serves."""
-        return bool(self._groups.router.having(self.weights_for(entry)))
+        return bool(self._groups.router.with_weights(self.weights_for(entry)))
 
     def _is_degraded(self, entry: Entry) -> bool:
         return self._groups.is_degraded(self.weights_for(entry))
 
-    def _has_room(self, entry: Entry) -> bool:
-        return self._groups.router.has_room(entry.reserved_tokens, self.weights_for(entry), role_for(entry))
+    def _has_capacity(self, entry: Entry) -> bool:
+        return self._groups.router.has_capacity(entry.reserved_tokens, self.weights_for(entry), role_for(entry))
 
-    def begin_with(self, weights: WeightsName) -> None:
+    def switch_weights(self, weights: WeightsName) -> None:
         """Let requests begin with these weights from now on, also those that are held and have not begun."""
         changed = []
         for request in self.in_flight.values():
@@ -269,7 +269,7 @@ class Dispatcher(Generic[RequestT]):
         #: whether groups with these weights serve, during one search
         served: dict[str, bool] = {}
 
-        def can_go(rid: str) -> bool:
+        def can_dispatch(rid: str) -> bool:
             nonlocal settled
             entry = self.in_flight[rid].entry
             if (weights := self.weights_for(entry)) not in served:
@@ -278,16 +278,16 @@ class Dispatcher(Generic[RequestT]):
                 return False
             if entry.suspect and settled is None:
                 settled = not self.trials.is_in_progress(now) and self._all_have_resumed()
-            return self.trials.may_go(entry, not entry.suspect or bool(settled), now)
+            return self.trials.may_dispatch(entry, not entry.suspect or bool(settled), now)
 
         while budget > 0:
             served.clear()
-            held = self.hold.first(can_go) if self._groups.router.any_serves() else None
+            held = self.hold.first(can_dispatch) if self._groups.router.any_serves() else None
             if held is None:
                 return False
             request = self.in_flight[held.rid]
             redirected = request.entry.redirects > 0
-            if not redirected and self._is_degraded(request.entry) and not self._has_room(request.entry):
+            if not redirected and self._is_degraded(request.entry) and not self._has_capacity(request.entry):
                 if self.journal.other_weights is None:
                     return False
                 full.add(self.weights_for(request.entry))
@@ -302,7 +302,7 @@ class Dispatcher(Generic[RequestT]):
             else:
                 self.refuse(request, Failure(500, refusal.message, refusal.kind))
         served.clear()
-        return self.hold.first(can_go) is not None
+        return self.hold.first(can_dispatch) is not None
 
     def _release(self, rid: str) -> None:
         """Take a request out of the hold queue."""
@@ -319,7 +319,7 @@ class Dispatcher(Generic[RequestT]):
         for held in self.hold.expired(time.monotonic()):
             self.trials.remove(held.rid)
             waited = f"waited {self._args.hold_timeout:g} s for a worker group to serve it"
-            failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER)
+            failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
             self._endings.enter(partial(self.refuse, self.in_flight[held.rid], failure))
         self.pump()
 
@@ -328,26 +328,26 @@ class Dispatcher(Generic[RequestT]):
     def _choose(self, request: RequestT, spread: bool = False) -> int:
         weights = self.weights_for(request.entry)
         router = self._groups.router
-        preferred = router.having(weights).get(-1 if request.preferred_group is None else request.preferred_group)
+        preferred = router.with_weights(weights).get(-1 if request.preferred_group is None else request.preferred_group)
         # A retry must not go back to the group that failed it, even if only that group has capacity.
         if preferred is not None and (request.retry is not None or preferred.takes(request.entry.reserved_tokens)):
             assert request.preferred_group is not None
             return request.preferred_group
         tokens, role = request.entry.reserved_tokens, role_for(request.entry)
         # A response that has begun resumes on any group with capacity. A prefill waits for the prefill groups.
-        anywhere = role == "decode" and not router.has_room(tokens, weights, role)
+        anywhere = role == "decode" and not router.has_capacity(tokens, weights, role)
         exact = not request.is_relayed and any(hook.needs_exact_group(request) for hook in self._hooks)
         group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact)
         assert group is not None, "asked only while a group serves"
         return group
 
-    def hand_over(self, request: RequestT, group: int) -> None:
+    def hand_off(self, request: RequestT, group: int) -> None:
         """Hand a request off to a decode group, because its prefill is done."""
         attempt = request.entry.attempt
         assert attempt is not None
         self.abort_attempt(request)
         self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
-        self.journal.hand_over(request.entry)
+        self.journal.hand_off(request.entry)
         self._dispatch(request, group)
         request.is_handed_off = True
 
@@ -365,7 +365,7 @@ class Dispatcher(Generic[RequestT]):
             self._events.redirected(
                 entry.rid, group=group, epoch=channel.epoch, delivered_tokens=request.delivered_tokens
             )
-        elif not entry.hand_overs:
+        elif not entry.handoffs:
             self._events.dispatched(entry.rid)
         try:
             message = request.for_attempt(attempt, channel.remote)
@@ -375,7 +375,7 @@ class Dispatcher(Generic[RequestT]):
         except CannotSendError as reason:
             why = f"request {entry.rid}: {reason}"
             # A request that another group had accepted is no mistake of its client.
-            accepted = entry.redirects or entry.hand_overs
+            accepted = entry.redirects or entry.handoffs
             failure = Failure(500, why, "not_continuable") if accepted else Failure(400, why, "invalid")
             self._refuse_soon(request, failure)
 

@@ -15,7 +15,7 @@ from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.journal import Entry
 
 #: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
-RETRY = 1.0
+RETRY_INTERVAL_S = 1.0
 
 
 class Drainer:
@@ -43,8 +43,8 @@ class Drainer:
             now = time.monotonic()
             if not _drain_cause(channel.lifecycle):
                 continue
-            tried_at, received, heard_at = before.get(channel, (-RETRY, -1, now))
-            if now - tried_at < RETRY:
+            tried_at, received, heard_at = before.get(channel, (-RETRY_INTERVAL_S, -1, now))
+            if now - tried_at < RETRY_INTERVAL_S:
                 self._tried[channel] = before[channel]
                 continue
             if channel.received != received:
@@ -100,4 +100,4 @@ def _drain_cause(lifecycle: GroupLifecycle) -> str:
         return "emptied for a weight update"
     if lifecycle.known.withheld == REMOVED:
         return REMOVED
-    return "drained by an operator" if lifecycle.known.moves_in(time.monotonic()) == 0 else ""
+    return "drained by an operator" if lifecycle.known.migrates_in(time.monotonic()) == 0 else ""

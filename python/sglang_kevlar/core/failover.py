@@ -87,7 +87,7 @@ class Failover(ABC, Generic[RequestT]):
         #: None only wakes the loop
         self._inbox: asyncio.Queue[Event | BaseException | None] = asyncio.Queue()
         self._message_budget = PerTickLimiter(MESSAGES_PER_ITERATION)
-        self._first_serves = asyncio.Event()
+        self._first_group_serves = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self.outages = Outages()
         self.groups = ConnectedGroups(groups, settings, dp_ranks, metrics, self.hooks)
@@ -188,15 +188,15 @@ class Failover(ABC, Generic[RequestT]):
         self.spawn(self._receive(channel))
         # The group may still run requests of a frontend that crashed. Their clients are gone.
         self.groups.send(channel, self.dispatcher.abort_of_all(self.make_abort(abort_all=True)))
-        await self._let_serve(channel)
+        await self._bring_up_to_date(channel)
 
-    def check_again(self, channel: Channel) -> None:
+    def resync(self, channel: Channel) -> None:
         """Take a group out of service until `Clients.prepare_group` has brought it up to date again."""
         channel.lifecycle.mark_out_of_date()
         self.route()
-        self.spawn(self._let_serve(channel))
+        self.spawn(self._bring_up_to_date(channel))
 
-    async def _let_serve(self, channel: Channel) -> None:
+    async def _bring_up_to_date(self, channel: Channel) -> None:
         reason = await self._clients.prepare_group(channel)
         if channel.lifecycle.is_over:
             return
@@ -207,7 +207,7 @@ class Failover(ABC, Generic[RequestT]):
             logger.info("worker group %d was gone for %s", channel.group, outage)
         # Before the lock is taken, because an update that is broadcast meanwhile must reach this group too.
         channel.lifecycle.join()
-        self._first_serves.set()
+        self._first_group_serves.set()
         async with self.lock:
             if channel.closed:
                 return
@@ -282,11 +282,11 @@ class Failover(ABC, Generic[RequestT]):
 
     async def first_group(self) -> None:
         """Wait until a first group serves, but only briefly: the frontend may have just started."""
-        if self._first_serves.is_set():
+        if self._first_group_serves.is_set():
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_GROUP_TIMEOUT_S):
-                await self._first_serves.wait()
+                await self._first_group_serves.wait()
 
     # ---- tasks ---------------------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Failure detection for one epoch of a group: judges the observations of its processes.
 
 A false alarm kills a healthy group. So only *watched* time counts: if the frontend itself did not run (a starved
-machine, a blocked loop, a suspended host), the interval between two observations counts as ``MAX_TICK`` at most.
+machine, a blocked loop, a suspended host), the interval between two observations counts as ``MAX_TICK_S`` at most.
 Nothing here reads a clock.
 """
 
@@ -13,46 +13,46 @@ from collections.abc import Hashable, Sequence
 import msgspec
 
 from sglang_kevlar.core.activity_log import ActivityLog
-from sglang_kevlar.core.group_messages import REPORT_INTERVAL, LossKind
+from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, LossKind
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.settings import FailoverSettings
 
 #: seconds between two observations while a group is suspect; the monitor tries to keep to this
-OBSERVE_INTERVAL = 0.05
+SUSPECT_POLL_INTERVAL_S = 0.05
 #: seconds between two observations while no group is suspect.
 #: That halves the cost, and finds a stopped process 25 ms later on average.
-CALM_INTERVAL = 2 * OBSERVE_INTERVAL
+HEALTHY_POLL_INTERVAL_S = 2 * SUSPECT_POLL_INTERVAL_S
 #: how many seconds the interval between two observations of a group counts at most
-MAX_TICK = CALM_INTERVAL
+MAX_TICK_S = HEALTHY_POLL_INTERVAL_S
 #: A supervisor that has been silent for so many watched seconds makes its group suspect, but not lost:
 #: the group serves without it.
-REPORT_SILENCE = 10 * REPORT_INTERVAL
+REPORT_TIMEOUT_S = 10 * REPORT_INTERVAL_S
 #: A supervisor whose group does not serve hangs when it has been silent for so many watched seconds. It may wait for 20
 #: of them until the processes of a dead epoch have ended.
-SUPERVISOR_HANGS = 60.0
+SUPERVISOR_TIMEOUT_S = 60.0
 #: While a process runs or waits for a CPU, its phase ages this much more slowly.
 #: So its deadline is four times as long at most.
-PROGRESS_STRETCH = 4.0
+BUSY_DEADLINE_FACTOR = 4.0
 #: A process counts as running when it uses, or waits for, at least this share of a CPU. Idle threads need less.
 PROGRESS_SHARE = 0.05
 #: A process is *held up* when it is stopped much of the time but not for good: by a debugger, or by a CPU limiter that
 #: stops and continues it. It is slow, and has not crashed. So its requests migrate, and the deadlines of its epoch are
 #: extended by this many seconds.
-HELD_UP_TIME = 240.0
+HELD_UP_EXTENSION_S = 240.0
 #: the suffix of the suspicion that names such a process
 HELD_UP = "is held up by a debugger or a CPU limiter"
 #: the suffix of the suspicion of a remote group that exits when its requests have migrated
-TOLD_TO_END = "is told to end"
+EXITING = "is told to end"
 #: Seconds of stopped time that are counted beyond ``stop_grace``. They decay at half speed when the process runs again,
 #: so that a group under a CPU limiter does not get its requests back at once.
-HELD_UP_REST = 1.0
+HELD_UP_HYSTERESIS_S = 1.0
 #: While a process of the launch compiles a kernel, deadlines are longer by at most this, which is the default of
 #: SGLang's own watchdog. Any rank may be waiting for that compiler's file lock.
 COMPILE_TIME_S = 300.0
 #: seconds after which a phase counts as long, unless a quarter of its deadline is less
-LONG = 1.0
+LONG_PHASE_S = 1.0
 #: seconds between two samples of the CPU time of a process that is in a long phase
-SAMPLE_INTERVAL = 0.5
+CPU_SAMPLE_INTERVAL_S = 0.5
 
 SUPERVISOR = "supervisor"
 _BUSY = (Phase.FORWARD, Phase.CONTROL)
@@ -72,7 +72,7 @@ class PhaseWatch:
         self._began = beat.phase, beat.since_ns, beat.steps
         #: seconds that we watched
         self.watched = 0.0
-        #: the same seconds, but those in which the process ran count less (`PROGRESS_STRETCH`)
+        #: the same seconds, but those in which the process ran count less (`BUSY_DEADLINE_FACTOR`)
         self.age = 0.0
         #: seconds in which its epoch was held up, and which count as neither
         self.held_up = 0.0
@@ -94,7 +94,7 @@ class PhaseWatch:
                 used = max(0.0, cpu.run - before.run) + max(0.0, cpu.wait - before.wait)
                 self._running = used >= PROGRESS_SHARE * (self.watched - at)
             self._sample = (cpu, self.watched)
-        self.age += tick / PROGRESS_STRETCH if self._running else tick
+        self.age += tick / BUSY_DEADLINE_FACTOR if self._running else tick
 
 
 def deadline(beat: Heartbeat, args: FailoverSettings) -> float | None:
@@ -112,10 +112,10 @@ def deadline(beat: Heartbeat, args: FailoverSettings) -> float | None:
     return None
 
 
-def lasts_long(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
+def is_in_long_phase(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
     """Whether a process has been in its phase so long that it may hang, and that others may wait for it."""
     limit = deadline(beat, args)
-    return limit is not None and now - beat.since_ns / 1e9 > min(LONG, limit / 4)
+    return limit is not None and now - beat.since_ns / 1e9 > min(LONG_PHASE_S, limit / 4)
 
 
 def nears_deadline(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
@@ -127,7 +127,7 @@ def nears_deadline(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
 class EpochWatch:
     """All evidence about one epoch of a group. ``suspicions`` names what looks wrong but does not prove a loss yet."""
 
-    def __init__(self, args: FailoverSettings, now: float, max_tick: float = MAX_TICK) -> None:
+    def __init__(self, args: FailoverSettings, now: float, max_tick: float = MAX_TICK_S) -> None:
         """``max_tick``: how many seconds the interval between two observations counts at most."""
         self._args = args
         self._at = now
@@ -189,7 +189,7 @@ class EpochWatch:
         self.activity.record(now, obs)
         tick = self._watched_until(now)
         suspicions: list[str] = []
-        if self._silence > REPORT_SILENCE:
+        if self._silence > REPORT_TIMEOUT_S:
             suspicions.append("supervisor silent")
         loss = self._observe_stopped(obs, tick, now, suspicions)
         self._observe_held_up(obs.stopped | obs.traced, tick)
@@ -220,7 +220,7 @@ class EpochWatch:
         for name in (kept | self._stopped_s.keys()) - {SUPERVISOR}:
             if name in kept:
                 # The first observation proves no duration yet.
-                total = min(self._stopped_s.get(name, -tick) + tick, self._args.stop_grace + HELD_UP_REST)
+                total = min(self._stopped_s.get(name, -tick) + tick, self._args.stop_grace + HELD_UP_HYSTERESIS_S)
             else:
                 total = self._stopped_s[name] - tick / 2
             if name in kept or total > 0:
@@ -244,7 +244,7 @@ class EpochWatch:
             limit = deadline(beat, self._args)
             if limit is None or (busy and beat.phase is Phase.IDLE):
                 continue
-            if held_up and watch.held_up < HELD_UP_TIME:
+            if held_up and watch.held_up < HELD_UP_EXTENSION_S:
                 watch.held_up += tick
                 continue
             if obs.compiling and watch.compiled < COMPILE_TIME_S and nears_deadline(beat, self._args, now):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Literal
 
-from sglang_kevlar.core.failure_detection import HELD_UP, TOLD_TO_END, EpochWatch
+from sglang_kevlar.core.failure_detection import EXITING, HELD_UP, EpochWatch
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 Role = Literal["active", "standby"]
 #: docs/design/recovery.md has the table of these states, and of what leads from one to the next.
-State = Literal["starting", "joining", "resting", "serving", "over"]
+State = Literal["starting", "joining", "out_of_rotation", "serving", "over"]
 #: The role of an external worker under SGLang's PD disaggregation. Empty: it does both prefill and decode.
-Half = Literal["", "prefill", "decode"]
+WorkerType = Literal["", "prefill", "decode"]
 #: what users see in /kevlar/status
-Shown = Literal["starting", "ready", "suspect", "down", "draining"]
+ShownState = Literal["starting", "ready", "suspect", "down", "draining"]
 #: `KnownGroup.withheld` of a group that leaves for good
 REMOVED = "it was removed"
 
@@ -47,7 +47,7 @@ class GroupLifecycle:
         #: evidence about the processes
         self.watch = watch
         #: whether the frontend was told that the group is suspect, and that it is held up
-        self.told = (False, False)
+        self.reported_health = (False, False)
         #: the order to kill this epoch, repeated if it reports after it was declared lost
         self.kill: KillGroupMessage | None = None
         #: name of the group's weights; `CHANGING` during an update, or if they are unknown
@@ -55,7 +55,7 @@ class GroupLifecycle:
         #: whether the group has every update in `weights.update_log`, so that the next frontend need not replay them
         self.has_changes = False
         #: how many requests of other frontends or clients the group reports
-        self.elsewhere = 0
+        self.foreign_requests = 0
         #: whether the group is being drained for a rolling weight update
         self.is_updating_weights = False
         #: the group that had the replica of this epoch's KV when the epoch ended
@@ -85,12 +85,12 @@ class GroupLifecycle:
     @property
     def is_up_to_date(self) -> bool:
         """Whether it has the same weights and adapters as the others, so that it could serve."""
-        return self.state in ("resting", "serving")
+        return self.state in ("out_of_rotation", "serving")
 
     @property
     def has_joined(self) -> bool:
         """Whether the group is up to date, or was when the epoch ended."""
-        return (self.ended_in or self.state) in ("resting", "serving")
+        return (self.ended_in or self.state) in ("out_of_rotation", "serving")
 
     @property
     def is_ready(self) -> bool:
@@ -102,7 +102,7 @@ class GroupLifecycle:
         return self.state == "over"
 
     @property
-    def is_emptied(self) -> bool:
+    def is_cordoned(self) -> bool:
         """Whether it gets no new requests: it is drained, withheld, or to get other weights."""
         return self.is_updating_weights or self.known.draining or bool(self.known.withheld)
 
@@ -115,12 +115,12 @@ class GroupLifecycle:
     def held_up(self) -> bool:
         """Whether its requests should migrate, because a process is held up or the group `is_exiting`. Remote groups
         report that in their suspicions."""
-        return any(why.endswith((HELD_UP, TOLD_TO_END)) for why in self.suspicions)
+        return any(why.endswith((HELD_UP, EXITING)) for why in self.suspicions)
 
     @property
     def is_exiting(self) -> bool:
         """Whether the group ends as soon as it has no request."""
-        return any(why.endswith(TOLD_TO_END) for why in self.suspicions)
+        return any(why.endswith(EXITING) for why in self.suspicions)
 
     # ---- what happens --------------------------------------------------------------------------------------------
 
@@ -131,18 +131,18 @@ class GroupLifecycle:
 
     def join(self) -> None:
         """The group has all updates."""
-        self._transition("resting", "joining")
+        self._transition("out_of_rotation", "joining")
 
     def serve(self) -> None:
-        assert not self.is_emptied, f"{self} is to be empty"
-        self._transition("serving", "resting")
+        assert not self.is_cordoned, f"{self} is cordoned"
+        self._transition("serving", "out_of_rotation")
 
-    def rest(self) -> None:
-        self._transition("resting", "serving")
+    def leave_rotation(self) -> None:
+        self._transition("out_of_rotation", "serving")
 
     def mark_out_of_date(self) -> None:
         """The group gets other weights, or has to show that it has all changes."""
-        self._transition("joining", "resting", "serving")
+        self._transition("joining", "out_of_rotation", "serving")
 
     def end(self, cause: str) -> None:
         """The processes have exited, or will be killed. This state is final."""
@@ -165,10 +165,10 @@ class KnownGroup:
         self.id = group
         self.role: Role = role
         #: during a drain by an operator: when the remaining requests migrate (monotonic time)
-        self.moves_at: float | None = None
+        self.migrates_at: float | None = None
         #: any other reason why the group gets no requests although it could serve: it leaves, or its pod is not ready
         self.withheld = ""
-        self.half: Half = ""
+        self.worker_type: WorkerType = ""
         #: epoch 0 until the group is first heard of
         self.lifecycle = GroupLifecycle(self, 0, EpochWatch(args, 0.0))
 
@@ -179,14 +179,14 @@ class KnownGroup:
     @property
     def draining(self) -> bool:
         """Whether an operator keeps new requests away."""
-        return self.moves_at is not None
+        return self.migrates_at is not None
 
-    def moves_in(self, now: float) -> float | None:
+    def migrates_in(self, now: float) -> float | None:
         """Seconds until the requests of a draining group migrate."""
-        return None if self.moves_at is None else max(0.0, self.moves_at - now)
+        return None if self.migrates_at is None else max(0.0, self.migrates_at - now)
 
     @property
-    def shown(self) -> Shown:
+    def shown(self) -> ShownState:
         lifecycle = self.lifecycle
         if not lifecycle.is_ready:
             return "down" if lifecycle.is_over else "starting"
@@ -207,8 +207,8 @@ def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
     """
     able: dict[tuple[str, bool], list[GroupLifecycle]] = {}
     for lifecycle in lifecycles:
-        if lifecycle.is_up_to_date and not lifecycle.is_emptied:
-            able.setdefault((lifecycle.weights, lifecycle.known.half == "prefill"), []).append(lifecycle)
+        if lifecycle.is_up_to_date and not lifecycle.is_cordoned:
+            able.setdefault((lifecycle.weights, lifecycle.known.worker_type == "prefill"), []).append(lifecycle)
     serving: set[GroupLifecycle] = set()
     for fit in able.values():
         can = [lifecycle for lifecycle in fit if not lifecycle.suspicions] or fit
@@ -217,9 +217,9 @@ def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
         serving |= {*active, *standby[: max(0, (wanted or len(fit)) - len(active))]}
     paired = {lifecycle for lifecycle in serving if lifecycle.partners & serving}
     paired |= {partner for lifecycle in paired for partner in lifecycle.partners}
-    serving = {lifecycle for lifecycle in serving if not lifecycle.known.half or lifecycle in paired}
+    serving = {lifecycle for lifecycle in serving if not lifecycle.known.worker_type or lifecycle in paired}
     for lifecycle in lifecycles:
         if lifecycle.serves and lifecycle not in serving:
-            lifecycle.rest()
+            lifecycle.leave_rotation()
         elif not lifecycle.serves and lifecycle in serving:
             lifecycle.serve()

@@ -1,7 +1,7 @@
 """Messages between a group supervisor (DEALER) and the frontend (ROUTER), msgpack over ``Paths.control``.
 
 A report contains everything that the supervisor knows, and does not build on earlier ones. The supervisor sends one at
-every change and every ``REPORT_INTERVAL``. So a frontend that starts late or restarts needs nothing else.
+every change and every ``REPORT_INTERVAL_S``. So a frontend that starts late or restarts needs nothing else.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 #: seconds between two reports when nothing changes
-REPORT_INTERVAL = 0.5
+REPORT_INTERVAL_S = 0.5
 
 #: Keys of the ``init_info`` that ranks report when they are ready:
 #: the address at which ranks of other hosts reach the rank's shadow store
@@ -23,7 +23,7 @@ KV_SOURCE = "kv_source"
 #: the address at which other hosts reach the rank for that transfer; empty if they cannot
 KV_ADDRESS = "kv_address"
 #: whether the rank belongs to a prefill group
-FOR_PROMPTS = "for_prompts"
+IS_PREFILL = "for_prompts"
 #: the source of the rank's weights: "files", "memory", "shared memory", "weight cache", or "group N"
 WEIGHTS_FROM = "weights_from"
 #: where ranks of other hosts can copy the rank's initial weights; in reports a list

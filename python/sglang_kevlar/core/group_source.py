@@ -48,7 +48,7 @@ class Place:
     local: bool = True
     standby: bool = False
     #: whether the group is a prefill group
-    for_prompts: bool = False
+    is_prefill: bool = False
     #: version of SGLang-Kevlar that the group runs; KV is copied only within one version
     version: str = ""
     #: by rank: the address at which ranks of other hosts reach its shadow store; empty if they cannot

@@ -39,7 +39,7 @@ class WorkerGroups:
     @property
     def active(self) -> int:
         """How many groups should serve. When fewer do, new requests may have to wait."""
-        return sum(known.role == "active" and known.half != "prefill" for known in self._known())
+        return sum(known.role == "active" and known.worker_type != "prefill" for known in self._known())
 
     def open(self, ready: GroupReady) -> Channel:
         source = self._source(ready.group)

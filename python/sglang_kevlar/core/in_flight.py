@@ -33,7 +33,7 @@ class Call:
     #: whether any of its requests was dispatched
     begun: bool = False
     #: whether the client has got any output; all requests of the call were submitted before that
-    answered: bool = False
+    has_output: bool = False
     #: whether no group has the weights any more, so that further requests of this call are refused
     refused: bool = False
     #: the ids that the client gave: one for the whole call, or one for each prompt
@@ -50,7 +50,7 @@ class Call:
 
     def runs(self, in_flight: Mapping[str, InFlight]) -> bool:
         """Whether groups may have more work for the call. The client may take any time to read the response."""
-        return not self.answered or not in_flight.keys().isdisjoint(self.requests)
+        return not self.has_output or not in_flight.keys().isdisjoint(self.requests)
 
 
 @dataclass
@@ -62,7 +62,7 @@ class PendingRetry:
     #: the finish reason that the group gave
     reason: Reason
     #: whether the group failed before it had generated a token
-    at_once: bool
+    before_first_token: bool
     #: monotonic time
     failed_at: float
     #: all output tokens before the failed position, including those that the client has not got

@@ -19,12 +19,12 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from sglang_kevlar.core.resumability import RecoveryMode
-from sglang_kevlar.core.resume_state import MOVED, ResumeState
+from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 #: Separates the request id from the attempt in a wire id. Wire ids are looked up; only the frontend's prefix and the
-#: `MOVED` suffix are ever parsed.
+#: `MIGRATED_SUFFIX` suffix are ever parsed.
 WIRE_SEPARATOR = "~"
 
 
@@ -100,7 +100,7 @@ class Entry:
     #: count for --max-redirects, so that maintenance cannot use up the budget for failovers.
     uncounted_migrations: int = 0
     #: handoffs from a prefill group to a decode group, which do not count as ``redirects``
-    hand_overs: int = 0
+    handoffs: int = 0
     #: tokens that were recomputed because of migrations, as the resuming groups reported
     recomputed_tokens: int = 0
     #: why the response may differ from a failure-free one; empty if it is exact
@@ -203,7 +203,7 @@ class Journal:
         assert not entry.delivered or entry.weights == has, f"request {entry.rid} continues with other weights"
         self._next_attempt += 1
         # SGLang aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
-        end = MOVED if entry.redirects or entry.hand_overs else ";"
+        end = MIGRATED_SUFFIX if entry.redirects or entry.handoffs else ";"
         wire_rid = f"{self.mark}{entry.rid}{WIRE_SEPARATOR}{self._incarnation}.{self._next_attempt}{end}"
         entry.started = entry.had_token = False
         entry.attempt = Attempt(wire_rid, group, epoch, entry.reserved_tokens, now)
@@ -315,11 +315,11 @@ class Journal:
         entry.uncounted_migrations += 1
         entry.ever_started |= entry.started
 
-    def hand_over(self, entry: Entry) -> None:
+    def hand_off(self, entry: Entry) -> None:
         """End an attempt whose prefill is done. The request resumes on a decode group."""
         assert entry.attempt is not None and entry.delivered and self.is_migratable(entry)
         self._end_attempt(entry)
-        entry.hand_overs += 1
+        entry.handoffs += 1
         entry.ever_started = True
 
     def fence(
@@ -411,7 +411,7 @@ class Journal:
         if not (entry.delivered or entry.has_begun):
             return RecoveryMode.FROM_START
         return (
-            RecoveryMode.EXACTLY
+            RecoveryMode.EXACT
             if entry.non_resumable_reason is None and self.serves(entry.weights)
             else RecoveryMode.ERROR
         )

@@ -11,10 +11,10 @@ from collections.abc import Callable
 
 
 class PerTickLimiter:
-    """Lets ``at_once`` actions run in one loop iteration. The others wait, in arrival order."""
+    """Lets ``per_iteration`` actions run in one loop iteration. The others wait, in arrival order."""
 
-    def __init__(self, at_once: int) -> None:
-        self._at_once = self._left = at_once
+    def __init__(self, per_iteration: int) -> None:
+        self._per_iteration = self._left = per_iteration
         self._waiting: deque[Callable[[], object]] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -26,9 +26,9 @@ class PerTickLimiter:
             act()
             return
         if loop is not self._loop:  # a test or a program may have one loop after the other
-            self._loop, self._left = loop, self._at_once
+            self._loop, self._left = loop, self._per_iteration
             self._waiting.clear()
-        if self._left == self._at_once:
+        if self._left == self._per_iteration:
             loop.call_soon(self._next_iteration, loop)
         if self._left:
             self._left -= 1
@@ -45,7 +45,7 @@ class PerTickLimiter:
     def _next_iteration(self, loop: asyncio.AbstractEventLoop) -> None:
         if loop is not self._loop:
             return
-        self._left = self._at_once
+        self._left = self._per_iteration
         if self._waiting:
             loop.call_soon(self._next_iteration, loop)
         while self._waiting and self._left:

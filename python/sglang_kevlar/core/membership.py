@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_HANGS, EpochWatch, Loss
+from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_TIMEOUT_S, EpochWatch, Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, GroupReportMessage, KillGroupMessage, LossKind
 from sglang_kevlar.core.heartbeat import Observation
@@ -151,9 +151,10 @@ class GroupTable(Generic[G]):
     def _suspicion_event(self, g: G) -> list[Event]:
         """An event if the group has become suspect or held up, or has recovered."""
         lifecycle = g.lifecycle
-        if not lifecycle.is_ready or lifecycle.told == (told := (bool(lifecycle.suspicions), lifecycle.held_up)):
+        health = bool(lifecycle.suspicions), lifecycle.held_up
+        if not lifecycle.is_ready or lifecycle.reported_health == health:
             return []
-        lifecycle.told = told
+        lifecycle.reported_health = health
         if not lifecycle.suspicions:
             return [GroupTrusted(g.id, g.epoch)]
         return [GroupSuspect(g.id, g.epoch, "; ".join(lifecycle.suspicions), lifecycle.held_up)]
@@ -226,4 +227,4 @@ class GroupMembership(GroupTable[Group]):
     def needs_another_supervisor(self, group: int, now: float) -> bool:
         """Poll a group that does not serve. Returns whether its supervisor hangs, so that the group cannot restart."""
         lifecycle = self.groups[group].lifecycle
-        return not lifecycle.is_ready and lifecycle.watch.silent_for(now) > SUPERVISOR_HANGS
+        return not lifecycle.is_ready and lifecycle.watch.silent_for(now) > SUPERVISOR_TIMEOUT_S

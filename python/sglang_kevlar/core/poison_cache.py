@@ -6,10 +6,10 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-#: Seconds for which an equal request is refused. The verdict may be wrong, or the cause may have been fixed.
-REMEMBERED = 300.0
+#: How long an equal request is refused. The verdict may be wrong, or the cause may have been fixed.
+TTL_S = 300.0
 #: the oldest entry is evicted first
-MOST = 1000
+MAX_ENTRIES = 1000
 
 RequestT = TypeVar("RequestT")
 
@@ -20,17 +20,17 @@ class PoisonCache(Generic[RequestT]):
     def __init__(self, digest: Callable[[RequestT], bytes]) -> None:
         self._digest = digest
         #: what the client was told, and until when that holds, by digest
-        self._told: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        self._refusals: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
 
-    def add(self, request: RequestT, told: str, now: float) -> None:
+    def add(self, request: RequestT, refusal: str, now: float) -> None:
         digest = self._digest(request)
-        self._told.pop(digest, None)
-        self._told[digest] = told, now + REMEMBERED
-        while len(self._told) > MOST:
-            self._told.popitem(last=False)
+        self._refusals.pop(digest, None)
+        self._refusals[digest] = refusal, now + TTL_S
+        while len(self._refusals) > MAX_ENTRIES:
+            self._refusals.popitem(last=False)
 
     def find(self, request: RequestT, now: float) -> str | None:
         """What the client of an equal request was told."""
-        while self._told and next(iter(self._told.values()))[1] <= now:
-            self._told.popitem(last=False)
-        return self._told.get(self._digest(request), (None,))[0] if self._told else None
+        while self._refusals and next(iter(self._refusals.values()))[1] <= now:
+            self._refusals.popitem(last=False)
+        return self._refusals.get(self._digest(request), (None,))[0] if self._refusals else None

@@ -17,7 +17,7 @@ BYTES_PER_TOKEN = 4
 #: The capacity of an index. The least recently used blocks are evicted first.
 MAX_BLOCKS = 32_768
 #: the namespace of prompts without any
-ORDINARY = "\0\0"
+DEFAULT_NAMESPACE = "\0\0"
 
 
 class PrefixIndex:
@@ -38,7 +38,7 @@ class PrefixIndex:
         return next((at for at, block in enumerate(blocks) if block not in self.blocks), len(blocks))
 
 
-def block_hashes(prompt: array[int] | list[int], namespace: str = ORDINARY) -> array[int]:
+def block_hashes(prompt: array[int] | list[int], namespace: str = DEFAULT_NAMESPACE) -> array[int]:
     """One hash for each full block, which covers all tokens before it, too.
 
     ``namespace`` separates prompts that the radix trees of the groups separate (by LoRA adapter, extra_key or
@@ -62,6 +62,6 @@ def text_block_hashes(text: bytes) -> array[int]:
     return hashes
 
 
-def first_hash(namespace: str = ORDINARY) -> int:
+def first_hash(namespace: str = DEFAULT_NAMESPACE) -> int:
     """The hash of an empty prompt. ``zlib.crc32`` continues from it, with any number of tokens at a time."""
     return zlib.crc32(namespace.encode())

@@ -13,10 +13,10 @@ from typing import Protocol
 
 class RecoveryMode(StrEnum):
     #: The response equals a failure-free one: in float32, and in half precision if its KV is found.
-    EXACTLY = "continued exactly"
+    EXACT = "continued exactly"
     #: The request resumes after its last delivered token, and its KV is always recomputed, never copied from another
     #: group. In half precision a near-tie may fall the other way.
-    AGAIN = "continued by recomputation"
+    RECOMPUTED = "continued by recomputation"
     #: The client has no output yet, so another group starts the request again.
     FROM_START = "run again from its start"
     #: The request ends as it would with SGLang, but with a message that says so.

@@ -7,7 +7,7 @@ from array import array
 import msgspec
 
 #: the suffix of a wire id if another group had accepted the request before
-MOVED = "+;"
+MIGRATED_SUFFIX = "+;"
 #: ``err_type`` with which a group reports that a request crashes the scheduler (`worker.poison_bisect`)
 POISON_ERR_TYPE = "culprit"
 #: ``err_type`` of a request that a scheduler has ended because its logits were NaN or infinite

@@ -57,7 +57,7 @@ class Retries:
 
     def untried_groups(self, request: InFlight, group: int) -> list[int]:
         """The serving groups but ``group`` whose queues were not full for this request, the least busy first."""
-        serving = self._router.having(self._dispatcher.weights_for(request.entry))
+        serving = self._router.with_weights(self._dispatcher.weights_for(request.entry))
         others = serving.keys() - request.full_groups - {group}
         return sorted(others, key=lambda other: (serving[other].tokens, other))
 
@@ -75,7 +75,7 @@ class Retries:
         assert attempt is not None
         if request.is_probe or not self._dispatcher.journal.is_migratable(entry):
             return False
-        serving = self._router.having(self._dispatcher.weights_for(entry))
+        serving = self._router.with_weights(self._dispatcher.weights_for(entry))
         others = [group for group in serving if group != attempt.group]
         if not others and not is_non_finite(reason):
             return False
@@ -86,9 +86,9 @@ class Retries:
             how = " without cached KV"
         said = "Request %r failed on worker group %d; retrying on group %d%s: %.300s"
         logger.warning(said, entry.rid, attempt.group, target, how, reason and reason.get("message"))
-        at_once = not (entry.had_token or tokens)
+        before_first_token = not (entry.had_token or tokens)
         request.retry = PendingRetry(
-            attempt.group, attempt.epoch, reason, at_once, time.monotonic(), entry.delivered + tokens
+            attempt.group, attempt.epoch, reason, before_first_token, time.monotonic(), entry.delivered + tokens
         )
         self._dispatcher.end_for_migration(entry)
         self._dispatcher.migrate(request, target)
@@ -100,7 +100,7 @@ class Retries:
             return
         ended_well = reason is not None and reason.get("type") != "abort"
         # A first token says enough only if the first group had none. Otherwise a later one may fail again.
-        if ended_well or (pending.at_once and tokens):
+        if ended_well or (pending.before_first_token and tokens):
             pending.settled = True
             self._groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
 

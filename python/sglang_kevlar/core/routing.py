@@ -47,7 +47,7 @@ class GroupLoad:
     @property
     def all_requests(self) -> int:
         """Including the requests of other frontends and clients."""
-        return self.requests + self.lifecycle.elsewhere
+        return self.requests + self.lifecycle.foreign_requests
 
     def fits(self, tokens: int) -> bool:
         """Whether the group can hold ``tokens`` more without evicting KV that it uses."""
@@ -61,18 +61,18 @@ class GroupLoad:
 class RequestRouter:
     """Chooses among the groups that serve. The caller adds a group when it is ready, and removes it when it is gone."""
 
-    def __init__(self, args: FailoverSettings, draw: Random | None = None, for_prompts: bool = False) -> None:
-        """``draw``: the source of random choices. ``for_prompts``: choose among external prefill workers, and not among
+    def __init__(self, args: FailoverSettings, draw: Random | None = None, is_prefill: bool = False) -> None:
+        """``draw``: the source of random choices. ``is_prefill``: choose among external prefill workers, and not among
         all other groups."""
         self._args = args
-        self._policy = (args.prefill_policy if for_prompts else args.decode_policy) or args.policy
-        if for_prompts and self._policy == "session_aware":
+        self._policy = (args.prefill_policy if is_prefill else args.decode_policy) or args.policy
+        if is_prefill and self._policy == "session_aware":
             self._policy = "cache_aware"  # no routing key comes here, but a session's prompts share their prefix
-        self._for_prompts = for_prompts
-        self._draw = draw or Random()
+        self._is_prefill = is_prefill
+        self._random = draw or Random()
         self._loads: dict[int, GroupLoad] = {}
         #: The mean tokens of this frontend's requests. Those of other clients are assumed to be alike.
-        self._usual = 1.0
+        self._mean_tokens = 1.0
         #: the last choice of round robin
         self._last = -1
         #: the group of each routing key; the one used last comes last
@@ -94,7 +94,7 @@ class RequestRouter:
         return any(self._serves(load.lifecycle) for load in self._loads.values())
 
     def _serves(self, lifecycle: GroupLifecycle) -> bool:
-        return lifecycle.serves and (lifecycle.known.half == "prefill") == self._for_prompts
+        return lifecycle.serves and (lifecycle.known.worker_type == "prefill") == self._is_prefill
 
     def add(self, lifecycle: GroupLifecycle, capacity_tokens: int) -> None:
         assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
@@ -106,10 +106,10 @@ class RequestRouter:
     def transfer_affinity(self, group: int, preferred_group: int) -> None:
         """Route the prefixes of a lost group to ``preferred_group``, which has the replica of its KV."""
         lost = self._loads[group]
-        if (inherits := self.having(lost.lifecycle.weights).get(preferred_group)) is not None:
+        if (inherits := self.with_weights(lost.lifecycle.weights).get(preferred_group)) is not None:
             inherits.prompts.remember(lost.prompts.blocks)
 
-    def having(self, weights: WeightsName, role: PdRole | None = None) -> dict[int, GroupLoad]:
+    def with_weights(self, weights: WeightsName, role: PdRole | None = None) -> dict[int, GroupLoad]:
         """The groups that serve ``weights``, and do the work of ``role`` if one is given.
         The first are all of them, except during a rolling update (`weights.rolling_plan`)."""
         loads = self._loads.items()
@@ -135,7 +135,7 @@ class RequestRouter:
         lost group would land on one other group. ``exact``: prefer groups that can resume every request exactly.
         ``among``: the only candidates, if not all groups are.
         """
-        groups = self.having(weights, role)
+        groups = self.with_weights(weights, role)
         if among is not None:
             groups = {group: load for group, load in groups.items() if load.lifecycle in among}
         if exact:
@@ -145,9 +145,9 @@ class RequestRouter:
             groups = better or groups
         if not groups:
             return None
-        if any(load.lifecycle.elsewhere for load in groups.values()):
+        if any(load.lifecycle.foreign_requests for load in groups.values()):
             ours = sum(load.requests for load in groups.values())
-            self._usual = sum(load.tokens for load in groups.values()) / ours if ours else 1.0
+            self._mean_tokens = sum(load.tokens for load in groups.values()) / ours if ours else 1.0
         least = min(groups, key=self._busy)
         if spread or len(groups) == 1:
             return least
@@ -175,13 +175,13 @@ class RequestRouter:
             self._last = min((group for group in groups if group > self._last), default=min(groups))
             return self._last
         if self._policy == "random":
-            return self._draw.choice([*groups])
+            return self._random.choice([*groups])
         if self._policy in ("power_of_two", "session_aware"):
             return self._less_busy_of_two(groups)
         return None
 
     def _less_busy_of_two(self, groups: Collection[int]) -> int:
-        return min(self._draw.sample([*groups], min(2, len(groups))), key=self._busy)
+        return min(self._random.sample([*groups], min(2, len(groups))), key=self._busy)
 
     def for_unparsed(self, key: str | None) -> int | None:
         """The group for a request of which only the routing key is known; None: any that is little busy."""
@@ -195,7 +195,7 @@ class RequestRouter:
             return None
         group = self._keys.pop(key, -1)
         if group not in groups:
-            group = self._draw.choice([*groups]) if self._policy == "manual" else self._less_busy_of_two(groups)
+            group = self._random.choice([*groups]) if self._policy == "manual" else self._less_busy_of_two(groups)
         self._keys[key] = group
         if len(self._keys) > MAX_ROUTING_KEYS:
             self._keys.popitem(last=False)
@@ -205,7 +205,8 @@ class RequestRouter:
         load = self._loads[group]
         load.requests += 1
         load.tokens += tokens
-        if load.lifecycle.known.half != "decode":  # a decode worker gets the KV of all prompts from prefill workers
+        # A decode worker gets the KV of all prompts from prefill workers.
+        if load.lifecycle.known.worker_type != "decode":
             load.prompts.remember(blocks)
 
     def finished(self, group: int, epoch: int, tokens: int) -> None:
@@ -222,13 +223,13 @@ class RequestRouter:
         """The group gets other weights, so its cache is empty."""
         self._loads[group].prompts.blocks.clear()
 
-    def has_room(self, tokens: int, weights: WeightsName = CHANGING, role: PdRole | None = None) -> bool:
+    def has_capacity(self, tokens: int, weights: WeightsName = CHANGING, role: PdRole | None = None) -> bool:
         """Whether a group with ``weights`` can hold ``tokens`` more without evicting KV that it uses."""
-        return any(load.takes(tokens) for load in self.having(weights, role).values())
+        return any(load.takes(tokens) for load in self.with_weights(weights, role).values())
 
     def _busy(self, group: int) -> tuple[float, int, int]:
         load = self._loads[group]
-        return (load.tokens + load.lifecycle.elsewhere * self._usual, load.all_requests, group)
+        return (load.tokens + load.lifecycle.foreign_requests * self._mean_tokens, load.all_requests, group)
 
     def _only_fits(self, group: int, other: int, tokens: int) -> bool:
         return self._loads[group].fits(tokens) and not self._loads[other].fits(tokens)

@@ -110,7 +110,7 @@ class SglangProbes(RequestHooks):
             raise InconclusiveError(result)
         if generation != self.generation:
             raise InconclusiveError("an admin call has interrupted the audit")
-        self._crashes[probe.decode_steps].worked()
+        self._crashes[probe.decode_steps].succeeded()
         return result
 
     async def before_control(self, request: object) -> None:

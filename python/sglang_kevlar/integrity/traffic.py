@@ -111,7 +111,7 @@ class Traffic(RequestHooks):
 
     def _on_prefilled(self, request: SglangRequest, group: GroupTraffic, dp_rank: int | None, now: float) -> None:
         entry = request.entry
-        has_migrated = bool(entry.redirects or entry.hand_overs)
+        has_migrated = bool(entry.redirects or entry.handoffs)
         group.budget.earn(request.recomputed_now if has_migrated else entry.prompt_tokens - entry.cached_tokens)
         if has_migrated:
             if (context := _context_of(request, entry.context_tokens, dp_rank)) is not None:

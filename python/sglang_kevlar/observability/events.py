@@ -294,7 +294,7 @@ class HandoffRecord:
         self._done += 1
         self._recomputed += recomputed_tokens
         self._pauses.append(pause_s)
-        self._metrics.hand_over(group, pause_s, recomputed_tokens)
+        self._metrics.hand_off(group, pause_s, recomputed_tokens)
 
     def status(self) -> dict[str, Any]:
         """``hand_overs`` of /kevlar/status."""

@@ -18,7 +18,7 @@ States: TypeAlias = list[tuple[int, str, int]]
 #: How often the states are polled. When a group changes, the frontend also calls `look` at once.
 POLL_INTERVAL_S = 0.25
 #: for how many seconds changes are kept
-WINDOW = 900.0
+WINDOW_S = 900.0
 #: How many changes of one group are kept. If a group changes very often, its timeline becomes shorter.
 CHANGES = 256
 #: state of a group that no longer exists
@@ -51,9 +51,9 @@ class Timeline:
             if group not in seen and changes[-1].state != GONE:
                 changes.append(Change(now, GONE, changes[-1].epoch))
             # The last change before the window shows the state at its beginning.
-            while len(changes) > 1 and changes[1].at < now - WINDOW:
+            while len(changes) > 1 and changes[1].at < now - WINDOW_S:
                 changes.popleft()
-            if changes[-1].state == GONE and changes[-1].at < now - WINDOW:
+            if changes[-1].state == GONE and changes[-1].at < now - WINDOW_S:
                 del self._changes[group]
 
     def changes(self) -> list[dict[str, Any]]:
@@ -90,7 +90,7 @@ class History:
             "instance": self.instance,
             "now": round(now, 3),
             "at": datetime.now(UTC).isoformat(timespec="milliseconds"),
-            "window_s": WINDOW,
+            "window_s": WINDOW_S,
             "groups": self._timeline.changes(),
             "rolling": self._latency.rolling(now),
             "seconds": self._latency.seconds(now, after if instance in (None, self.instance) else -1),

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 #: for how many seconds the numbers are kept
-WINDOW = 600
+WINDOW_S = 600
 #: how many seconds `rolling` covers
 ROLLING = 60
 #: Upper bounds of the histogram buckets in seconds, from 1 ms to a minute. Each is a quarter above the last.
@@ -44,7 +44,7 @@ class RollingLatency:
 
     def __init__(self) -> None:
         self._current = _Second(-1)
-        self._past: deque[_Second] = deque(maxlen=WINDOW)
+        self._past: deque[_Second] = deque(maxlen=WINDOW_S)
 
     def tokens(self, now: float, waited: float, count: int, first: bool, steps: int = 1) -> None:
         """A request got ``count`` tokens at once, ``waited`` seconds after its last ones, or after it arrived.
@@ -91,7 +91,7 @@ class RollingLatency:
                 _quantile(one.gaps, 0.99, one.gap_max),
                 _ms(one.gaps, one.gap_max),
             ]
-            for one in self._over(now, WINDOW)
+            for one in self._over(now, WINDOW_S)
             if one.second > after
         ]
 

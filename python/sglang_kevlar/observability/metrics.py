@@ -99,7 +99,7 @@ class NoMetrics:
     def approximate(self) -> None:
         """A request has resumed, but its response may differ from a failure-free one."""
 
-    def hand_over(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
+    def hand_off(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
         """A request has its first token from a decode group, after a handoff from the prefill group ``group``."""
 
     def refused(self, kind: str) -> None: ...
@@ -313,7 +313,7 @@ class PrometheusMetrics(NoMetrics):
     def approximate(self) -> None:
         self._approximate.inc()
 
-    def hand_over(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
+    def hand_off(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
         self._hand_overs.labels(group).inc()
         self._hand_over_pause.observe(pause_s)
         self._hand_over_recomputed.inc(recomputed_tokens)

@@ -114,7 +114,7 @@ class Reforming:
             self._loading.failed(now)
             self.suspect = False
         elif not self.loads_in_place:
-            self._loading.worked()
+            self._loading.succeeded()
             self._proved = True
 
     def ended(self, served_for: float | None, by_itself: bool, now: float) -> None:
@@ -124,7 +124,7 @@ class Reforming:
         """
         if self.reformed:
             if served_for is not None and served_for >= HEALTHY_AFTER_S:
-                self._breaker.worked()
+                self._breaker.succeeded()
             elif by_itself:
                 self._breaker.failed(now)
         elif served_for is None and by_itself:
@@ -136,8 +136,8 @@ class Reforming:
     def forget(self, now: float) -> bool:
         """Reset both circuit breakers, because an operator may have fixed the cause. Returns whether one was open."""
         was_open = self._breaker.is_open(now) or self._loading.is_open(now)
-        self._breaker.worked()
-        self._loading.worked()
+        self._breaker.succeeded()
+        self._loading.succeeded()
         self.suspect = False
         return was_open
 

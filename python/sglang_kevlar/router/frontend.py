@@ -12,7 +12,7 @@ from sglang.srt.runtime_context import get_serving
 
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.dispatcher import RETRY_AFTER, Dispatcher
+from sglang_kevlar.core.dispatcher import RETRY_AFTER_S, Dispatcher
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.membership import Event
@@ -75,7 +75,7 @@ async def take_over(
         return waits and (compatibility.unread != known or bool(differs and entry.delivered))
 
     why = f"its workers are gone, and their replacement {server.url} cannot resume it"
-    failure = Failure(503, f"{why}: {differs}" if differs else why, "weights", RETRY_AFTER)
+    failure = Failure(503, f"{why}: {differs}" if differs else why, "weights", RETRY_AFTER_S)
     await failover.refuse_running(is_lost, failure)
 
 

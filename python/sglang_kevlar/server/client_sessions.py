@@ -51,7 +51,7 @@ class ClientSessions(RequestHooks):
         """Let the group with the fewest requests open a session. Raises ConnectionError if none can."""
         session = self._sessions.get(request.session_id)
         channel = None if session is None else self._channel(session)
-        if session is not None and channel is not None and not channel.lifecycle.is_emptied:
+        if session is not None and channel is not None and not channel.lifecycle.is_cordoned:
             # Another group would open it, and the client's next turn would come without the earlier ones.
             session.streaming |= bool(request.streaming)  # the earlier session may have timed out in the group
             self._groups.send(channel, request)
@@ -104,7 +104,7 @@ class ClientSessions(RequestHooks):
             closed = f", or it was closed to make room: {MAX_SESSIONS} others were used later" if self._was_full else ""
             raise InvalidRequestError(f"request {request.rid}: there is no session {params.id}{closed}")
         channel = self._channel(session)
-        if channel is None or channel.lifecycle.is_emptied:
+        if channel is None or channel.lifecycle.is_cordoned:
             raise InvalidRequestError(
                 f"request {request.rid}: session {params.id} was in worker group {session.group}, which was lost or is "
                 f"being emptied; open another one"

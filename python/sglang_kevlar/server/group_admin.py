@@ -28,8 +28,8 @@ class GroupAdmin:
         for group in groups:
             known = self.known(group["id"])
             group["weight_version"], group["running"], group["queued"] = None, running[known.id], 0
-            group["work"] = failover.groups.router.roles.get(known.id) or known.half or None
-            group["grace_left_s"] = known.moves_in(time.monotonic())
+            group["work"] = failover.groups.router.roles.get(known.id) or known.worker_type or None
+            group["grace_left_s"] = known.migrates_in(time.monotonic())
             group["moves_in_s"] = group["grace_left_s"]  # the former name
             outage = failover.outages.last.get(known.id)
             group["last_outage"] = None if outage is None else outage.rounded()
@@ -57,7 +57,7 @@ class GroupAdmin:
 
         The drain persists across restarts of the group. A later call replaces the deadline, and None ends the drain.
         """
-        self.known(group).moves_at = None if grace is None else time.monotonic() + grace
+        self.known(group).migrates_at = None if grace is None else time.monotonic() + grace
         self._failover.route()
 
     def epoch_to_restart(self, group: int) -> int:
@@ -69,7 +69,7 @@ class GroupAdmin:
 
     def restart(self, group: int, epoch: int) -> None:
         """Migrate the group's requests and restart it, even if it hangs during startup."""
-        self.known(group).moves_at = None
+        self.known(group).migrates_at = None
         self._groups.kill(group, epoch, "restart asked for by an operator", planned=True)
 
     def known(self, group: int) -> KnownGroup:

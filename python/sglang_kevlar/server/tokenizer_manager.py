@@ -278,7 +278,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self._generating[id(call)] = None if obj.background else outcome
         try:
             async for output in stream:
-                call.answered = True
+                call.has_output = True
                 if checks:
                     self._check_output(checks, output, outcome)
                 yield output

@@ -24,7 +24,7 @@ FIRST_SIZE = 1 << 16
 #: the most bytes that an entry takes beside its name: a length, the padding, the value and its timestamp
 _ENTRY_OVERHEAD_BYTES = 4 + 8 + 16
 #: seconds until a failed allocation is retried, and until it is logged again
-RETRY = 10.0
+RETRY_INTERVAL_S = 10.0
 LOG_INTERVAL_S = 600.0
 
 
@@ -74,7 +74,7 @@ class PreallocatedMetricsFile:
             _allocate(self._file, _ENTRY_OVERHEAD_BYTES + len(key.encode()))
             self._values = self._values or _MmapedDict(self._name)
         except OSError as error:
-            self._try_at = now + RETRY
+            self._try_at = now + RETRY_INTERVAL_S
             if now >= PreallocatedMetricsFile._log_at:
                 PreallocatedMetricsFile._log_at = now + LOG_INTERVAL_S
                 logger.warning(

@@ -64,14 +64,14 @@ class RollingState(Rollout):
     def _old_requests_here(self) -> int:
         """Count the in-flight requests on the old weights, and the calls that may still submit such requests."""
         requests = [request for request in self._requests.in_flight.values() if request.entry.weights == self.old]
-        calls = {c for c in self._requests.calls if c.weights == self.old and not (c.refused or c.answered)}
+        calls = {c for c in self._requests.calls if c.weights == self.old and not (c.refused or c.has_output)}
         return len(requests) + len(calls - {request.call for request in requests})
 
     def _begin_with(self, weights: WeightsName, other: WeightsName | None) -> None:
         """Start new requests on ``weights``. Earlier requests may continue on the weights ``other``."""
         journal = self._requests.journal
         journal.weights, journal.other_weights = weights, other
-        self._requests.begin_with(weights)
+        self._requests.switch_weights(weights)
         self._name_weights()
 
     async def refuse_old(self, member: tuple[int, int] | None) -> None:

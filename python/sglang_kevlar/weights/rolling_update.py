@@ -303,7 +303,7 @@ class RollingUpdater(RollingState):
             await self._sync_siblings()
             if channel.lifecycle.is_over:
                 return False
-            if not last and not self._connected.router.having(update.old):
+            if not last and not self._connected.router.with_weights(update.old):
                 return False
             left = self._requests.journal.running_on(*member) or self._sibling_use.runs_on(channel.group)
             if not left and not (last and self._old_requests()) and not self._control.awaits(member):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sglang_kevlar.core.group_messages import (
     COPIES_KV,
-    FOR_PROMPTS,
+    IS_PREFILL,
     KV_ADDRESS,
     WEIGHTS_AT,
     WEIGHTS_FROM,
@@ -53,7 +53,7 @@ class _ReadyPipe:
 
     def send(self, init_info: dict[str, Any]) -> None:
         is_prefill = self._incarnation.group < self._incarnation.plan.kevlar.prefill_groups
-        self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, FOR_PROMPTS: is_prefill})
+        self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, IS_PREFILL: is_prefill})
 
 
 class Rank:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.managers.schedule_batch import Req
 
-from sglang_kevlar.core.resume_state import MOVED, ResumeState
+from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
 
@@ -64,7 +64,7 @@ def move_last_to_front(queue: Any) -> None:
 
 def was_accepted(req: Req) -> bool:
     """Whether this group or another one has run or queued the request before."""
-    return bool(req.retracted_stain) or req.rid.endswith(MOVED)
+    return bool(req.retracted_stain) or req.rid.endswith(MIGRATED_SUFFIX)
 
 
 def apply_resume(req: Req, resume: ResumeState, scheduler: Scheduler) -> None:

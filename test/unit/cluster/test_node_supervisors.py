@@ -19,7 +19,7 @@ from debugger import stopped_by_a_debugger
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths
 from sglang_kevlar.core.failure_detection import HELD_UP
-from sglang_kevlar.core.group_messages import REPORT_INTERVAL, GroupReportMessage, KillGroupMessage
+from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
 from waiting import eventually
@@ -228,7 +228,7 @@ def test_ranks_of_the_second_node_wait_for_a_rank_paused_by_a_debugger(group: Gr
     ready = group.report("ready")
 
     def stays_ready(seconds: float) -> GroupReportMessage:
-        for _ in range(round(seconds / REPORT_INTERVAL)):
+        for _ in range(round(seconds / REPORT_INTERVAL_S)):
             report = group.report("")
             assert (report.phase, report.epoch) == ("ready", ready.epoch), report.cause
         return report
@@ -236,7 +236,7 @@ def test_ranks_of_the_second_node_wait_for_a_rank_paused_by_a_debugger(group: Gr
     with stopped_by_a_debugger(second.pid("rank1") if traced else pid_of(ready, "rank0")):
         report = stays_ready(1.5)
         while traced and not report.suspicions_elsewhere:
-            report = stays_ready(REPORT_INTERVAL)
+            report = stays_ready(REPORT_INTERVAL_S)
         assert report.suspicions_elsewhere == [f"node 1 (h1): rank1 {HELD_UP}"] * traced
         (second.run_dir / "step").touch()
         stays_ready(2 * HANG_TIMEOUT)

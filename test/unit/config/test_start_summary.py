@@ -6,7 +6,7 @@ import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.start_summary import fates, summary, untested_warning
-from sglang_kevlar.config.support_table import AGAIN, ERROR, Kind, Served
+from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, Kind, Served
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_summary_says_why_there_are_not_more_groups() -> None:
 
 
 def test_recovery_modes_and_untested_features_are_listed() -> None:
-    exact, again = Served("tp_size", ran="a"), Served("dcp_size", recovery_mode=AGAIN)
+    exact, again = Served("tp_size", ran="a"), Served("dcp_size", recovery_mode=RECOMPUTED)
     twice = [Served("dllm_algorithm", recovery_mode=ERROR)] * 2
     kind = Kind("Strange models", bool, recovery_mode=ERROR)
     assert fates([exact], []) == "After a failover, requests resume exactly"

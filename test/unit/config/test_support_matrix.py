@@ -13,11 +13,11 @@ from sglang_kevlar.config import support_matrix
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.start_summary import untested_warning
 from sglang_kevlar.config.support_table import (
-    AGAIN,
     DROPPED,
     ERROR,
-    EXACTLY,
+    EXACT,
     KINDS,
+    RECOMPUTED,
     REFUSED,
     REFUSED_ENVIRONMENT,
     SERVED,
@@ -169,7 +169,7 @@ def test_a_default_launch_matches_no_row(defaults):
 def test_each_flag_in_use_has_its_recovery_mode(defaults):
     flags = {"dcp_size": 8, "enable_return_hidden_states": True, "tp_size": 2, "speculative_algorithm": "DSPARK"}
     assert used(defaults, **flags) == {
-        "dcp_size": AGAIN, "enable_return_hidden_states": ERROR, "tp_size": EXACTLY, "speculative_algorithm": EXACTLY
+        "dcp_size": RECOMPUTED, "enable_return_hidden_states": ERROR, "tp_size": EXACT, "speculative_algorithm": EXACT
     }  # fmt: skip
 
 
@@ -187,7 +187,7 @@ def test_every_test_file_named_in_the_matrix_exists():
 
 def test_help_lists_each_recovery_mode():
     text = support_matrix.help_text()
-    for message in ("continued exactly", f"{AGAIN}, with --", f"{ERROR}, if a", "refused at startup: --"):
+    for message in ("continued exactly", f"{RECOMPUTED}, with --", f"{ERROR}, if a", "refused at startup: --"):
         assert message in text
     assert max(map(len, text.splitlines())) <= 100
 

@@ -23,7 +23,7 @@ def test_breaker_backs_off_exponentially_and_resets_after_a_success() -> None:
         now = max(now, breaker.open_until)
         assert not breaker.is_open(now)
     assert lengths[:5] == [0.0, 300.0, 600.0, 1200.0, 2400.0] and lengths[-1] == LONGEST
-    breaker.worked()
+    breaker.succeeded()
     breaker.failed(now)
     assert not breaker.is_open(now)
     breaker.failed(now)
@@ -40,7 +40,7 @@ def test_breaker_opens_after_consecutive_failures_for_a_bounded_time(
         now = max(now, breaker.open_until) + pause
         assert not breaker.is_open(now)
         if works:
-            breaker.worked()
+            breaker.succeeded()
             in_a_row = 0
         else:
             since = since if in_a_row else now

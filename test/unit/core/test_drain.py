@@ -10,8 +10,8 @@ from actor_world import ARGS, LENGTH, World, play
 from frontend_fakes import AbortReq
 from invariants import check_books
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.drain import RETRY
-from sglang_kevlar.core.failure_detection import HELD_UP, TOLD_TO_END
+from sglang_kevlar.core.drain import RETRY_INTERVAL_S
+from sglang_kevlar.core.failure_detection import EXITING, HELD_UP
 from sglang_kevlar.core.journal import Journal
 
 
@@ -21,7 +21,7 @@ def test_drained_requests_resume_after_their_last_token_and_the_old_attempt_is_f
         world.submit("a")
         old = world.attempt()
         await world.output(old.group, (old.wire_rid, [5], "x", None))
-        world.drain(old.group, moves_at=0)
+        world.drain(old.group, migrates_at=0)
         world.actor.route()
         assert await world.actor.drainer.migrate_away(old.group) == 0
         new = world.attempt()
@@ -40,7 +40,7 @@ def test_requests_finish_on_a_draining_group_if_no_other_group_serves() -> None:
         await world.ready(0)
         world.submit("a")
         wire = world.wire()
-        world.drain(0, moves_at=0)
+        world.drain(0, migrates_at=0)
         world.actor.route()
         assert await world.actor.drainer.migrate_away(0) == 1
         await world.output(0, (wire, [5], "x", LENGTH))
@@ -63,7 +63,7 @@ def test_non_resumable_request_stays_while_the_others_migrate() -> None:
         world.actor.route()
         await world.output(group, *((world.wire(r), [5], "x", None) for r in ("c", "fixed") if _on(world, r, group)))
         world.actor.dispatcher.in_flight["fixed"].entry.non_resumable_reason = "it has no way to"
-        world.drain(group, moves_at=0)
+        world.drain(group, migrates_at=0)
         world.actor.route()
         assert await world.actor.drainer.migrate_away(group) == 1 and _on(world, "fixed", group)
         assert all(world.attempt(rid).group != group for rid in ("a", "b", "c"))
@@ -82,7 +82,7 @@ def test_started_request_without_partial_outputs_is_not_restarted_by_a_drain() -
         old = world.attempt()
         entry = world.actor.dispatcher.in_flight["a"].entry
         entry.non_resumable_reason, entry.started = "it has no way to", True
-        world.drain(old.group, moves_at=0)
+        world.drain(old.group, migrates_at=0)
         world.actor.route()
         assert await world.actor.drainer.migrate_away(old.group) == 1 and _on(world, "a", old.group)
         entry.started = False  # the request is only queued there
@@ -102,16 +102,16 @@ def test_requests_migrate_off_a_group_paused_by_a_debugger_and_the_group_serves_
         await asyncio.sleep(10)
         assert _on(world, "a", 0) and _on(world, "fixed", 0), "no other group serves"
         await world.ready(1)
-        await asyncio.sleep(RETRY)
+        await asyncio.sleep(RETRY_INTERVAL_S)
         assert _on(world, "a", 1) and _on(world, "fixed", 0)
         await world.output(0, (world.wire("fixed"), [6], "y", None))  # the group is slow, but progresses
-        await asyncio.sleep(ARGS.hang_timeout - 2 * RETRY)
+        await asyncio.sleep(ARGS.hang_timeout - 2 * RETRY_INTERVAL_S)
         assert world.text["fixed"] == "xy" and not world.refusals()
-        await asyncio.sleep(4 * RETRY)  # the request has now stalled for the hang timeout
+        await asyncio.sleep(4 * RETRY_INTERVAL_S)  # the request has now stalled for the hang timeout
         assert world.refusals() == {"fixed": "not_continuable"}
         assert not world.killed and set(world.actor.groups.router.groups) == {1}
         world.trust(0)
-        await asyncio.sleep(RETRY)
+        await asyncio.sleep(RETRY_INTERVAL_S)
         assert set(world.actor.groups.router.groups) == {0, 1}
 
     play(script)
@@ -143,14 +143,14 @@ def test_leaving_group_serves_until_its_requests_migrate_or_finish() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit("a")
-        w.suspect(0, f"the group {TOLD_TO_END}")
+        w.suspect(0, f"the group {EXITING}")
         w.submit("b")
         await asyncio.sleep(20)
         assert w.requests(0) == [w.wire("a"), w.wire("b")] and not w.groups.gone
         await w.ready(1)
         await asyncio.sleep(2)
         assert w.requests(1) == [w.wire("a"), w.wire("b")] and w.groups.gone[0] == 0
-        w.suspect(1, f"the group {TOLD_TO_END}")
+        w.suspect(1, f"the group {EXITING}")
         w.lose(0, kind="left")
         for rid in "ab":
             await w.output(1, (w.wire(rid), [1], "x", {"type": "length"}))
@@ -164,7 +164,7 @@ def test_drain_migrates_at_its_deadline_and_retries_while_requests_remain() -> N
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit("a")
-        w.known[0].moves_at = w.loop.time() + 5
+        w.known[0].migrates_at = w.loop.time() + 5
         w.actor.route()
         await w.ready(1)
         w.submit("b")
@@ -172,13 +172,13 @@ def test_drain_migrates_at_its_deadline_and_retries_while_requests_remain() -> N
         assert _on(w, "a", 0) and _on(w, "b", 1)
         await asyncio.sleep(1)
         assert _on(w, "a", 1), "its time is over"
-        w.known[1].moves_at = w.loop.time()
+        w.known[1].migrates_at = w.loop.time()
         w.actor.route()
         await asyncio.sleep(5)
         assert _on(w, "a", 1) and _on(w, "b", 1), "no other group serves"
-        w.known[0].moves_at = None
+        w.known[0].migrates_at = None
         w.actor.route()
-        await asyncio.sleep(RETRY + 0.3)
+        await asyncio.sleep(RETRY_INTERVAL_S + 0.3)
         assert _on(w, "a", 0) and _on(w, "b", 0)
 
     play(script)
@@ -188,7 +188,7 @@ def test_error_during_migration_ends_the_frontend() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         w.actor.drainer.migrate_away = None  # type: ignore[assignment, method-assign]
-        w.known[0].moves_at = 0.0
+        w.known[0].migrates_at = 0.0
         await asyncio.sleep(1)
 
     with pytest.raises(TypeError):

@@ -241,7 +241,7 @@ def test_requests_migrate_if_their_group_is_lost_during_a_recheck():
         await w.ready(0, 1)
         w.submit("a")
         group = w.attempt().group
-        w.actor.check_again(w.actor.groups.channels[group])
+        w.actor.resync(w.actor.groups.channels[group])
         w.lose(group)
         await asyncio.sleep(0.01)
         assert w.attempt().group == 1 - group

@@ -13,7 +13,7 @@ from frontend_fakes import (
 )
 from lives import begin
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.dispatcher import ABORTED_AT_ONCE, RETRY_AFTER
+from sglang_kevlar.core.dispatcher import ABORTS_PER_ITERATION, RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupReady, GroupTrusted
@@ -31,7 +31,7 @@ def test_full_hold_queue_refuses_a_request_after_submit_returns():
         assert not w.aborted  # SGLang is not done with the request yet
         await asyncio.sleep(0)
         assert w.refusals() == {"c": "queue_full"}
-        assert (outcome.failure.status, outcome.failure.retry_after) == (503, RETRY_AFTER)
+        assert (outcome.failure.status, outcome.failure.retry_after) == (503, RETRY_AFTER_S)
         assert "c" in outcome.failure.message and len(w.actor.dispatcher.hold) == 2
 
     play(script)
@@ -138,7 +138,7 @@ def test_refusal_of_a_large_batch_yields_to_the_event_loop():
         w.actor.dispatcher.refuse(w.actor.dispatcher.in_flight["5"], Failure(500, "no", "poison"))
         seen = 0
         while len(aborts) < 999:
-            assert len(aborts) - seen <= ABORTED_AT_ONCE
+            assert len(aborts) - seen <= ABORTS_PER_ITERATION
             seen = len(aborts)
             await asyncio.sleep(0)
 
@@ -171,7 +171,7 @@ def test_held_requests_are_ended_over_several_loop_iterations(aborted):
             w.actor.dispatcher.expire()
         left = 1000
         while left:
-            assert left - len(held) <= ABORTED_AT_ONCE
+            assert left - len(held) <= ABORTS_PER_ITERATION
             left = len(held)
             await asyncio.sleep(0)
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import HELD_UP, HELD_UP_TIME, MAX_TICK, OBSERVE_INTERVAL, SUPERVISOR_HANGS
+from sglang_kevlar.core.failure_detection import (
+    HELD_UP,
+    HELD_UP_EXTENSION_S,
+    MAX_TICK_S,
+    SUPERVISOR_TIMEOUT_S,
+    SUSPECT_POLL_INTERVAL_S,
+)
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
@@ -44,7 +50,7 @@ class Watcher:
         self.start = now
         self.events: list = []
 
-    def look(self, beats=(), stopped=(), cpu=None, step: float = OBSERVE_INTERVAL, traced=(), runs=None) -> list:
+    def look(self, beats=(), stopped=(), cpu=None, step: float = SUSPECT_POLL_INTERVAL_S, traced=(), runs=None) -> list:
         self.now += step
         obs = Observation(dict(beats), frozenset(stopped), cpu or {}, frozenset(traced), runs or {})
         events = self.membership.on_observation(0, 1, obs, self.now)
@@ -53,7 +59,7 @@ class Watcher:
 
     def watch(self, seconds: float, report_too: bool = True, **kwargs) -> GroupLost | None:
         """Poll every OBSERVE_INTERVAL for this long, or until the group is lost."""
-        for _ in range(round(seconds / OBSERVE_INTERVAL)):
+        for _ in range(round(seconds / SUSPECT_POLL_INTERVAL_S)):
             if report_too:
                 self.membership.on_report(report(1, "ready"), self.now)
             for event in self.look(**kwargs):
@@ -169,7 +175,7 @@ def test_supervisor_exit_is_a_loss():
 
 def test_drain_persists_across_restarts():
     membership = ready()
-    membership.groups[0].moves_at = 100.0
+    membership.groups[0].migrates_at = 100.0
     assert membership.groups[0].shown == "draining"
     events = membership.declare_lost(0, 1, "restart", 101, planned=True)
     assert lost(events).kind == "operator"
@@ -180,13 +186,13 @@ def test_drain_persists_across_restarts():
     assert membership.groups[0].shown == "down"
     membership.on_report(report(2, "ready"), 102)
     assert membership.groups[0].shown == "draining"
-    membership.groups[0].moves_at = None
+    membership.groups[0].migrates_at = None
     assert membership.groups[0].lifecycle.is_ready
 
 
 def test_crash_of_a_draining_group_is_detected():
     membership = ready()
-    membership.groups[0].moves_at = 100.0
+    membership.groups[0].migrates_at = 100.0
     assert lost(membership.on_process_exit(0, 1, "rank0", 101)).kind == "exit"
 
 
@@ -198,7 +204,7 @@ def test_process_stopped_longer_than_the_grace_period_is_a_loss(name):
     watcher = Watcher(ready())
     event = watcher.watch(5, stopped=[name])
     assert event is not None and event.kind == "stopped" and name in event.cause
-    assert ARGS.stop_grace < event.detect_s <= ARGS.stop_grace + 2 * OBSERVE_INTERVAL
+    assert ARGS.stop_grace < event.detect_s <= ARGS.stop_grace + 2 * SUSPECT_POLL_INTERVAL_S
     assert isinstance(watcher.events[0], GroupSuspect)
 
 
@@ -214,7 +220,7 @@ def test_process_stopped_within_the_grace_period_is_only_suspect():
 def test_process_paused_by_a_debugger_is_suspect_but_not_lost():
     watcher = Watcher(ready())
     beats = {name: watcher.beat(Phase.FORWARD) for name in ("rank0", "rank1")}  # rank 1 waits for rank 0
-    assert watcher.watch(HELD_UP_TIME, beats=beats, traced=["rank0"]) is None
+    assert watcher.watch(HELD_UP_EXTENSION_S, beats=beats, traced=["rank0"]) is None
     (suspect,) = watcher.events
     assert suspect.held_up and suspect.why == f"rank0 {HELD_UP}"
     assert watcher.watch(3.0) is None  # the debugger has detached, and the rank runs again
@@ -226,7 +232,7 @@ def test_rank_may_wait_for_a_paused_rank_on_another_node():
     beats = {"rank0": watcher.beat(Phase.FORWARD)}
     there = {"suspicions_elsewhere": [f"node 1: rank1 {HELD_UP}"]}
     watcher.membership.on_report(report(1, "ready", **there), watcher.now)
-    assert watcher.watch(HELD_UP_TIME, report_too=False, beats=beats) is None
+    assert watcher.watch(HELD_UP_EXTENSION_S, report_too=False, beats=beats) is None
     assert next(e.held_up for e in watcher.events if isinstance(e, GroupSuspect))
     watcher.membership.on_report(report(1, "ready"), watcher.now)
     assert watcher.watch(1.0) is None and watcher.membership.groups[0].lifecycle.is_ready
@@ -235,9 +241,9 @@ def test_rank_may_wait_for_a_paused_rank_on_another_node():
 def test_debugger_that_never_detaches_is_a_hang():
     watcher = Watcher(ready())
     beats = {"rank0": watcher.beat(Phase.FORWARD, tokens=0)}
-    event = watcher.watch(2 * HELD_UP_TIME, beats=beats, traced=["rank0"])
+    event = watcher.watch(2 * HELD_UP_EXTENSION_S, beats=beats, traced=["rank0"])
     assert event is not None and event.kind == "hang"
-    assert 0 < watcher.now - watcher.start - HELD_UP_TIME - ARGS.hang_timeout < 1
+    assert 0 < watcher.now - watcher.start - HELD_UP_EXTENSION_S - ARGS.hang_timeout < 1
 
 
 def test_brief_pause_for_a_stack_dump_causes_no_event():
@@ -254,8 +260,8 @@ def test_process_throttled_by_repeated_stops_is_suspect_but_not_lost(seen_runnin
     watcher = Watcher(ready())
     for turn in range(1000):
         stops = {"stopped": ["rank0"], "runs": {"rank0": turn}}
-        assert watcher.watch(3 * OBSERVE_INTERVAL, **stops) is None
-        assert watcher.watch(seen_running * OBSERVE_INTERVAL) is None
+        assert watcher.watch(3 * SUSPECT_POLL_INTERVAL_S, **stops) is None
+        assert watcher.watch(seen_running * SUSPECT_POLL_INTERVAL_S) is None
     assert watcher.membership.groups[0].lifecycle.held_up
     assert [e.held_up for e in watcher.events if isinstance(e, GroupSuspect)][-1]
     event = watcher.watch(1.0, stopped=["rank0"], runs={"rank0": 1000})
@@ -291,11 +297,11 @@ def test_silent_supervisor_of_a_non_serving_group_needs_replacing(phase):
             found = found or membership.needs_another_supervisor(0, now)
         return found
 
-    assert not look(SUPERVISOR_HANGS - 1, OBSERVE_INTERVAL)
+    assert not look(SUPERVISOR_TIMEOUT_S - 1, SUSPECT_POLL_INTERVAL_S)
     membership.on_report(report(2, phase), now)
     assert not look(86400.0, 300.0), "time in which we did not watch"
     membership.on_report(report(2, phase), now)
-    assert look(SUPERVISOR_HANGS + 1, OBSERVE_INTERVAL)
+    assert look(SUPERVISOR_TIMEOUT_S + 1, SUSPECT_POLL_INTERVAL_S)
 
 
 def test_silent_supervisor_of_a_serving_group_is_not_replaced():
@@ -378,7 +384,7 @@ def test_detokenizer_without_heartbeats_is_hung_even_if_the_ranks_progress():
     event = None
     while event is None and watcher.now < watcher.start + 60:
         beats = {"rank0": watcher.beat(Phase.FORWARD, steps=int(watcher.now * 10)), "detokenizer": stands_still}
-        event = watcher.watch(OBSERVE_INTERVAL, beats=beats)
+        event = watcher.watch(SUSPECT_POLL_INTERVAL_S, beats=beats)
     assert event is not None and event.kind == "hang" and "detokenizer in LISTENING" in event.cause
     assert 3.0 < event.detect_s < 3.2
 
@@ -413,7 +419,11 @@ def test_rank_that_uses_or_waits_for_a_cpu_gets_a_longer_but_bounded_deadline():
     while event is None and watcher.now < watcher.start + 60:
         passed = watcher.now - watcher.start
         # waiting on a starved machine: 20 % of a CPU in all
-        cpu = {"rank0": CpuTime(passed * 0.05, passed * 0.15)} if round(passed / OBSERVE_INTERVAL) % 10 == 0 else {}
+        cpu = (
+            {"rank0": CpuTime(passed * 0.05, passed * 0.15)}
+            if round(passed / SUSPECT_POLL_INTERVAL_S) % 10 == 0
+            else {}
+        )
         event = next((e for e in watcher.look({"rank0": beat}, cpu=cpu) if isinstance(e, GroupLost)), None)
     assert event is not None and event.kind == "hang"
     assert 2.5 * limit < event.detect_s < 4 * limit + 1
@@ -452,7 +462,7 @@ def test_slow_frontend_still_detects_a_stopped_rank():
     while watcher.membership.groups[0].lifecycle.is_ready:
         watcher.look(stopped=["rank0"], step=1.0)
         looks += 1
-    assert looks == int(ARGS.stop_grace / MAX_TICK) + 2
+    assert looks == int(ARGS.stop_grace / MAX_TICK_S) + 2
 
 
 def test_clock_that_stalls_or_steps_back_causes_no_loss():

@@ -59,7 +59,7 @@ def test_repeat_of_a_poison_request_is_refused_without_another_crash(number: int
         await asyncio.sleep(0.01)
         assert w.refusals() == {"culprit": "poison", "again": "poison"} and w.attempt("other")
         assert "ValueError: x" in w.aborted[-1].finished_reason["message"]
-        await asyncio.sleep(poison_cache.REMEMBERED)
+        await asyncio.sleep(poison_cache.TTL_S)
         w.submit("later", prompt=7)
         assert w.attempt("later")
 
@@ -67,7 +67,7 @@ def test_repeat_of_a_poison_request_is_refused_without_another_crash(number: int
 
 
 def test_poison_cache_is_bounded_and_evicts_the_oldest(monkeypatch: Any) -> None:
-    monkeypatch.setattr(poison_cache, "MOST", 3)
+    monkeypatch.setattr(poison_cache, "MAX_ENTRIES", 3)
     known = poison_cache.PoisonCache(digest_of)
     for length in range(1, 5):
         known.add(tokenized("r", [1] * length), str(length), 0.0)

@@ -40,7 +40,7 @@ def prompt(blocks: int, seed: int = 0, namespace: str = "") -> array[int]:
 
 def test_router_without_groups_chooses_none_and_has_no_capacity():
     assert RequestRouter(KevlarArgs()).choose([]) is None
-    assert not RequestRouter(KevlarArgs()).has_room(0)
+    assert not RequestRouter(KevlarArgs()).has_capacity(0)
 
 
 def test_least_loaded_group_is_chosen_by_tokens_then_requests():
@@ -128,8 +128,8 @@ def test_capacity_is_counted_per_group():
     r = router(2, capacity=100)
     r.started(0, 60, [])
     r.started(1, 60, [])
-    assert r.has_room(40)
-    assert not r.has_room(41)
+    assert r.has_capacity(40)
+    assert not r.has_capacity(41)
 
 
 def test_only_groups_with_the_requests_weights_are_candidates():
@@ -137,12 +137,12 @@ def test_only_groups_with_the_requests_weights_are_candidates():
     r.started(0, 10, [])
     give(r, 0, "new")
     assert r.choose([]) == 1 and r.choose([], weights="new") == 0 and r.choose([], weights="gone") is None
-    assert set(r.having("new")) == {0} and 0 not in r.having("")
-    assert not r.has_room(0, "gone") and r.has_room(0, "new")
+    assert set(r.with_weights("new")) == {0} and 0 not in r.with_weights("")
+    assert not r.has_capacity(0, "gone") and r.has_capacity(0, "new")
     r.add(lifecycle(9, 1, "serving", weights="new"), 5)
-    assert r.has_room(1 << 40, "new"), "an idle one takes any"
+    assert r.has_capacity(1 << 40, "new"), "an idle one takes any"
     r.started(9, 5, [])
-    assert not r.has_room(1 << 40, "new")
+    assert not r.has_capacity(1 << 40, "new")
 
 
 def test_affinity_is_not_transferred_to_a_group_with_other_weights():
@@ -232,7 +232,7 @@ def test_round_robin_cycles_through_the_serving_groups():
     r = router(3, policy="round_robin")
     r.started(1, 500, prompt(3))
     assert [r.choose(prompt(3)) for _ in range(5)] == [0, 1, 2, 0, 1]
-    r.groups[2].lifecycle.rest()
+    r.groups[2].lifecycle.leave_rotation()
     assert [r.choose([]) for _ in range(3)] == [0, 1, 0]
 
 
@@ -245,11 +245,11 @@ def test_random_policy_chooses_all_groups_about_equally_often():
 
 def test_prefill_and_decode_workers_may_have_their_own_policies():
     args = KevlarArgs(policy="round_robin", prefill_policy="random")
-    prompts, answers = RequestRouter(args, Random(5), for_prompts=True), RequestRouter(args)
+    prompts, answers = RequestRouter(args, Random(5), is_prefill=True), RequestRouter(args)
     for group in range(3):
         answers.add(lifecycle(group, 1, "serving"), 1000)
         prompts.add(lifecycle(group, 1, "serving"), 1000)
-        prompts._loads[group].lifecycle.known.half = "prefill"
+        prompts._loads[group].lifecycle.known.worker_type = "prefill"
     assert [answers.choose([]) for _ in range(6)] == [0, 1, 2] * 2
     drawn = [prompts.choose([]) for _ in range(30)]
     assert set(drawn) == {0, 1, 2} and drawn != [0, 1, 2] * 10
@@ -293,7 +293,7 @@ def test_a_routing_key_stays_with_its_group(monkeypatch, policy):
     assert len({*first.values()}) > 2
     assert {key: r.of_key(key) for key in first} == first and {key: r.for_unparsed(key) for key in first} == first
     lost = first["a"]
-    r.groups[lost].lifecycle.rest()
+    r.groups[lost].lifecycle.leave_rotation()
     moved = {key: r.of_key(key) for key in first}
     assert moved["a"] != lost and all(moved[key] == group for key, group in first.items() if group != lost)
     r._loads[lost].lifecycle.serve()
@@ -308,11 +308,11 @@ def test_a_routing_key_stays_with_its_group(monkeypatch, policy):
 def test_load_from_other_clients_counts_in_routing():
     r = router()
     r.started(0, 10, [])
-    r.groups[0].lifecycle.elsewhere = 3
+    r.groups[0].lifecycle.foreign_requests = 3
     for expected in (1, 1, 1, 0):
         assert r.choose([]) == expected
         r.started(expected, 1000, [])
     r.started(1, 10, prompt(3))
     assert r.choose(prompt(3)) == 1
-    r.groups[1].lifecycle.elsewhere = 40
+    r.groups[1].lifecycle.foreign_requests = 40
     assert r.choose(prompt(3)) == 0

@@ -64,13 +64,13 @@ def test_after_a_first_crash_a_suspect_waits_a_second_at_most() -> None:
     trials = SuspectTrials()
     entry = suspect("a", deaths=1)
     trials.hold(entry)
-    assert not trials.may_go(entry, settled=False, now=5.0), "however long no group could take it"
-    assert not trials.may_go(entry, settled=False, now=5.0 + FIRST_CRASH_TRIAL_S) and trials.may_go(
+    assert not trials.may_dispatch(entry, settled=False, now=5.0), "however long no group could take it"
+    assert not trials.may_dispatch(entry, settled=False, now=5.0 + FIRST_CRASH_TRIAL_S) and trials.may_dispatch(
         entry, True, now=5.0
     )
-    assert trials.may_go(entry, settled=False, now=5.1 + FIRST_CRASH_TRIAL_S)
+    assert trials.may_dispatch(entry, settled=False, now=5.1 + FIRST_CRASH_TRIAL_S)
     new = Entry("new", 1, 1, weights="")
-    assert trials.may_go(new, settled=False, now=0.0), "others do not wait for it"
+    assert trials.may_dispatch(new, settled=False, now=0.0), "others do not wait for it"
 
 
 def test_suspect_on_trial_blocks_other_requests_until_its_first_token_or_a_timeout() -> None:
@@ -81,10 +81,14 @@ def test_suspect_on_trial_blocks_other_requests_until_its_first_token_or_a_timeo
     trials.hold(entry), trials.hold(other)
     entry.attempt = Attempt("a~1", group=0, epoch=1, reserved_tokens=1, sent_at=1.0)
     trials.begin(entry)
-    assert trials.alone(now=2.0) and not trials.may_go(new, True, now=2.0) and not trials.may_go(other, True, now=2.0)
-    assert trials.may_go(new, True, now=1.1 + MAX_TRIAL_S)
+    assert (
+        trials.alone(now=2.0)
+        and not trials.may_dispatch(new, True, now=2.0)
+        and not trials.may_dispatch(other, True, now=2.0)
+    )
+    assert trials.may_dispatch(new, True, now=1.1 + MAX_TRIAL_S)
     entry.suspect = False  # as its first token does
-    assert not trials.alone(now=2.0) and trials.may_go(other, True, now=2.0)
+    assert not trials.alone(now=2.0) and trials.may_dispatch(other, True, now=2.0)
 
 
 def test_requests_are_scanned_once_per_message_however_many_suspects_wait() -> None:

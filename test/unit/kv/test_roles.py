@@ -68,9 +68,9 @@ def test_requests_are_routed_by_role_and_fall_back_to_the_other_role() -> None:
     made = router(1000, 1000, 1000)
     assert made.choose([], role=P) == 0 and made.choose([], role=D) == 1
     made.started(0, 1000, [])
-    assert made.choose([], 100, role=P) == 0 and not made.has_room(100, role=P) and made.has_room(100, role=D)
+    assert made.choose([], 100, role=P) == 0 and not made.has_capacity(100, role=P) and made.has_capacity(100, role=D)
     made.remove(0)
-    assert made.choose([], role=P) == 1 and made.has_room(100, role=P)
+    assert made.choose([], role=P) == 1 and made.has_capacity(100, role=P)
     made.remove(1)
     made.remove(2)
     assert made.choose([], role=P) is None and made.choose([], role=D) is None

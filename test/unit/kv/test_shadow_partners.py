@@ -26,7 +26,7 @@ from steps import exponent
     ],
 )
 def test_prefill_groups_replicate_to_serving_decode_groups(hosts, prompts, standbys, expected):
-    up = {i: Place(str(i), at, standby=str(i) in standbys, for_prompts=str(i) in prompts) for i, at in enumerate(hosts)}
+    up = {i: Place(str(i), at, standby=str(i) in standbys, is_prefill=str(i) in prompts) for i, at in enumerate(hosts)}
     assert partners(up, [], {}) == expected
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from sglang_kevlar.observability.latency import ROLLING, WINDOW, RollingLatency
+from sglang_kevlar.observability.latency import ROLLING, WINDOW_S, RollingLatency
 
 NOTHING = {"p50": None, "p99": None, "max": None}
 
@@ -67,8 +67,8 @@ def test_rolling_window_drops_samples_older_than_a_minute() -> None:
 
 def test_history_is_bounded_and_old_seconds_are_not_shown() -> None:
     latency = RollingLatency()
-    for second in range(3 * WINDOW):
+    for second in range(3 * WINDOW_S):
         latency.tokens(float(second), 0.01, 1, first=False)
-    rows = latency.seconds(3.0 * WINDOW, -1)
-    assert [rows[0][0], rows[-1][0]] == [2 * WINDOW, 3 * WINDOW - 1]
-    assert latency.seconds(10.0 * WINDOW, -1) == []
+    rows = latency.seconds(3.0 * WINDOW_S, -1)
+    assert [rows[0][0], rows[-1][0]] == [2 * WINDOW_S, 3 * WINDOW_S - 1]
+    assert latency.seconds(10.0 * WINDOW_S, -1) == []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sglang_kevlar.observability.history import CHANGES, WINDOW, Timeline
+from sglang_kevlar.observability.history import CHANGES, WINDOW_S, Timeline
 
 
 def test_only_state_changes_are_recorded() -> None:
@@ -25,8 +25,8 @@ def test_state_at_the_start_of_the_window_is_retained() -> None:
     timeline = Timeline()
     timeline.observe(0.0, [(0, "starting", 1)])
     timeline.observe(10.0, [(0, "ready", 1)])
-    timeline.observe(20.0 + WINDOW, [(0, "down", 1)])
-    assert timeline.changes()[0]["changes"] == [[10.0, "ready", 1], [20.0 + WINDOW, "down", 1]]
+    timeline.observe(20.0 + WINDOW_S, [(0, "down", 1)])
+    assert timeline.changes()[0]["changes"] == [[10.0, "ready", 1], [20.0 + WINDOW_S, "down", 1]]
 
 
 def test_removed_group_is_shown_as_gone_and_later_dropped() -> None:
@@ -37,7 +37,7 @@ def test_removed_group_is_shown_as_gone_and_later_dropped() -> None:
     timeline.observe(2.0, [(0, "ready", 1), (5, "starting", 4)])
     assert timeline.changes()[1]["changes"][-1] == [2.0, "starting", 4], "it may come back"
     timeline.observe(3.0, [(0, "ready", 1)])
-    timeline.observe(4.0 + WINDOW, [(0, "ready", 1)])
+    timeline.observe(4.0 + WINDOW_S, [(0, "ready", 1)])
     assert [one["group"] for one in timeline.changes()] == [0]
 
 

@@ -36,7 +36,7 @@ def make(run_dir):
 
 
 tempfile.tempdir = None  # the process that this one is forked from may have cached it
-hangs.MIN_HANG_TIMEOUT_S, hangs.SUPERVISOR_HANGS, startup_progress.LOG_INTERVAL_S = 0, 2, 0.3
+hangs.MIN_HANG_TIMEOUT_S, hangs.SUPERVISOR_TIMEOUT_S, startup_progress.LOG_INTERVAL_S = 0, 2, 0.3
 standby_frontend.START_DELAY_S = float(os.environ["NEXT_AFTER"])
 if os.environ.get("SIGTERM_BEFORE_JANITOR"):
     main.Janitor = InterruptedJanitor

@@ -129,7 +129,7 @@ class Steps:
 
         os.truncate(self.filler, 0)
         real = time.monotonic
-        time.monotonic = lambda: real() + metrics_files.RETRY
+        time.monotonic = lambda: real() + metrics_files.RETRY_INTERVAL_S
 
 
 steps = Steps()

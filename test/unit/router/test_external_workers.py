@@ -17,7 +17,7 @@ from frontend_fakes import AbortReq
 from plain_stand_in import Letters, StandIn, answer
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.prefix_index import BLOCK
-from sglang_kevlar.core.resume_state import MOVED
+from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.router.external import channel, source, table, tls
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.prefill_throttle import MAX_PREFILL_TOKENS, PrefillThrottle
@@ -61,7 +61,7 @@ def test_two_routers_share_the_same_workers(tmp_path) -> None:
         try:
             await other.serving(1)
             theirs = [other.ask(f"r{i}", [i, 7], 300) for i in range(8)]
-            await world.until(lambda: world.groups.known(0).lifecycle.elsewhere == 8)
+            await world.until(lambda: world.groups.known(0).lifecycle.foreign_requests == 8)
             ours = [world.ask(f"r{i}", [i, 7], 300) for i in range(6)]
             await world.until(lambda: all(client.tokens for client in ours))
             assert (world.load(0), world.load(1)) == (0, 6)
@@ -409,7 +409,7 @@ def test_migrated_requests_are_retried_first_on_a_full_worker(monkeypatch) -> No
         order.append(rid)
 
     async def main() -> None:
-        await asyncio.gather(*map(wait, ("new", f"moved{MOVED}", f"other{MOVED}")))
+        await asyncio.gather(*map(wait, ("new", f"moved{MIGRATED_SUFFIX}", f"other{MIGRATED_SUFFIX}")))
 
     asyncio.run(main())
     assert order[-1] == "new"

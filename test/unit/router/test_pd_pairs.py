@@ -19,7 +19,7 @@ from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.standalone.sglang_routes import find_endpoint
 
-PREFILL, DECODE = {"half": "prefill"}, {"half": "decode"}
+PREFILL, DECODE = {"worker_type": "prefill"}, {"worker_type": "decode"}
 PAIR = [PREFILL, DECODE]
 PROMPT = list(range(1, 70))
 
@@ -281,10 +281,10 @@ def test_responses_survive_repeated_prefill_and_decode_crashes(tmp_path) -> None
 
         running = [asyncio.ensure_future(clients(number)) for number in range(8)]
         for turn in range(30):
-            half = servers[:2] if turn % 2 else servers[2:]
+            worker_type = servers[:2] if turn % 2 else servers[2:]
             await world.until(lambda: len(world.actor.groups.router.groups) == 2)
             await asyncio.sleep(chance.uniform(0, 0.2))
-            victim = chance.choice(half)
+            victim = chance.choice(worker_type)
             await victim.die()
             await victim.start()
         over = True

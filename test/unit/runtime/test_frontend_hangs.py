@@ -10,7 +10,7 @@ import pytest
 
 from debugger import stopped_by_a_debugger
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failure_detection import HELD_UP_TIME, PROGRESS_STRETCH
+from sglang_kevlar.core.failure_detection import BUSY_DEADLINE_FACTOR, HELD_UP_EXTENSION_S
 from sglang_kevlar.core.heartbeat import CpuTime
 from sglang_kevlar.runtime.launcher.hangs import MIN_HANG_TIMEOUT_S, POLL_INTERVAL_S, LoopWatch
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
@@ -72,7 +72,7 @@ def test_frontend_paused_by_a_debugger_gets_a_longer_deadline(frontend) -> None:
     watched.page.listen()
     assert watched.silent_for(2 * POLL_INTERVAL_S) is None
     with stopped_by_a_debugger(watched.child.pid):
-        assert watched.silent_for(HELD_UP_TIME) is None
+        assert watched.silent_for(HELD_UP_EXTENSION_S) is None
         assert watched.silent_for(20.0) is not None
 
 
@@ -82,7 +82,9 @@ def test_a_loop_that_uses_cpu_gets_more_time(frontend, monkeypatch: pytest.Monke
     monkeypatch.setattr(ProcessWatch, "cpu_time", lambda _: CpuTime(0.1 * watched.now, 0.5 * watched.now))
     watched.page.listen()
     found = watched.silent_for(3600)
-    assert found is not None and 0.8 * PROGRESS_STRETCH * 10 < found <= PROGRESS_STRETCH * 10 + 3 * POLL_INTERVAL_S
+    assert (
+        found is not None and 0.8 * BUSY_DEADLINE_FACTOR * 10 < found <= BUSY_DEADLINE_FACTOR * 10 + 3 * POLL_INTERVAL_S
+    )
 
 
 @pytest.mark.parametrize("pause", [60.0, 86400.0])

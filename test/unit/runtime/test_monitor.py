@@ -204,7 +204,7 @@ def test_a_process_that_is_stopped_and_continued_many_times_a_second_is_not_lost
 
 
 def test_a_supervisor_that_hangs_is_killed_only_when_its_group_has_to_start(monkeypatch):
-    monkeypatch.setattr(membership, "SUPERVISOR_HANGS", 1.0)
+    monkeypatch.setattr(membership, "SUPERVISOR_TIMEOUT_S", 1.0)
 
     async def scenario(world: World) -> None:
         group = await world.ready()

@@ -70,7 +70,7 @@ def test_open_session_is_reopened_on_another_group_only_after_a_drain() -> None:
         assert opened(world) == group
         turn(world, "two", earlier="one")
         assert world.inputs[group][-1].session_params.rid == world.wire("one")
-        world.drain(group, moves_at=0)
+        world.drain(group, migrates_at=0)
         world.actor.route()
         world.actor.sessions.open(OpenSessionReqInput(capacity_of_str_len=1, session_id="s"))
         turn(world, "three")
@@ -85,7 +85,7 @@ def test_a_drained_group_finishes_its_session_requests_and_gets_no_more() -> Non
         await world.ready(0, 1)
         group = opened(world)
         turn(world, "waits")
-        world.drain(group, moves_at=0)
+        world.drain(group, migrates_at=0)
         world.actor.route()
         assert await world.actor.drainer.migrate_away(group) == 1
         with pytest.raises(InvalidRequestError, match="being emptied"):

@@ -117,7 +117,7 @@ class World:
         self.channels[group] = SimpleNamespace(
             group=group,
             epoch=epoch,
-            lifecycle=lifecycle(group, epoch, "resting" if up_to_date else "joining", weights="0"),
+            lifecycle=lifecycle(group, epoch, "out_of_rotation" if up_to_date else "joining", weights="0"),
             closed=False,
             remote=False,
             place=Place("here"),

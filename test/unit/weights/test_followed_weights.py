@@ -99,7 +99,7 @@ def test_requests_of_both_frontends_finish_on_their_initial_weights(run: Any) ->
             two.second.actor.dispatcher.call_ended(call)
         await asyncio.sleep(5)
         assert two.driver.status()["state"] == "done"  # type: ignore[index]
-        assert not two.followed.in_progress and sorted(two.second.actor.groups.router.having("new")) == [0, 1]
+        assert not two.followed.in_progress and sorted(two.second.actor.groups.router.with_weights("new")) == [0, 1]
 
     run(script)
 
@@ -122,7 +122,7 @@ def test_update_finishes_once_both_frontends_refuse_orphaned_requests(run: Any) 
         ask(two.second, "there")
         two.driver.start(Update(), "v1", 10.0)  # type: ignore[arg-type]
         await asyncio.sleep(5)
-        (last,) = two.first.actor.groups.router.having("old")
+        (last,) = two.first.actor.groups.router.with_weights("old")
         for world in (two.first, two.second):
             world.lose(last)
         await asyncio.sleep(60)

@@ -123,7 +123,7 @@ def test_requests_held_for_one_version_do_not_block_the_other(roll: Any) -> None
 def test_stalled_client_does_not_block_the_update(roll: Any, answered: bool) -> None:
     async def script(w: World, control: Control, driver: RollingUpdater) -> None:
         w.groups.kill = lambda *kill: pytest.fail(f"killed: {kill}")  # type: ignore[method-assign]
-        stalled = Call(answered=answered)
+        stalled = Call(has_output=answered)
         ask(w, "a", call=stalled)
         group = w.attempt("a").group
         driver.start(Update(), "v1", 60.0)  # type: ignore[arg-type]
@@ -152,7 +152,7 @@ def test_weights_that_crash_groups_are_rolled_back(roll: Any) -> None:
         assert status is not None and status["state"] == "failed" and "were lost while" in status["error"]
         assert len(control.taken) == 2 and control.content == "old"
         await asyncio.sleep(60)
-        assert sorted(w.actor.groups.router.having("old")) == [0, 1, 2, 3]
+        assert sorted(w.actor.groups.router.with_weights("old")) == [0, 1, 2, 3]
 
     roll(script, groups=4, deadly=True)
 
@@ -192,7 +192,7 @@ def test_requests_migrate_even_without_a_deadline(roll: Any) -> None:
 
 def test_undrainable_groups_do_not_block_the_frontend(roll: Any) -> None:
     async def script(w: World, control: Control, driver: RollingUpdater) -> None:
-        w.actor.groups.router.having = lambda weights: {}  # type: ignore[method-assign]  # no migration target
+        w.actor.groups.router.with_weights = lambda weights: {}  # type: ignore[method-assign]  # no migration target
         driver.start(Update(), "v1", 60.0)  # type: ignore[arg-type]
         await asyncio.sleep(90)
         status = driver.status()

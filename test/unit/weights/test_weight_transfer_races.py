@@ -100,7 +100,7 @@ class World:
 
     def start(self, *groups: int, serving: bool = True, epoch: int = 1) -> None:
         for group in groups:
-            FakeChannel(self, lifecycle(group, epoch, "resting" if serving else "joining"), Place("here"))
+            FakeChannel(self, lifecycle(group, epoch, "out_of_rotation" if serving else "joining"), Place("here"))
             self.weights[group] = self.changes.content if serving else "of the file"
 
     def lose(self, group: int) -> None:

@@ -31,8 +31,8 @@ from sglang_kevlar.cluster.protocol import (
     RefusedMessage,
     RequestsMessage,
     Setup,
+    SetupMessage,
     StateMessage,
-    ToldMessage,
     WeightsAtMessage,
     WelcomeMessage,
     clip,
@@ -258,7 +258,7 @@ class Sessions:
         groups = MAX_GROUPS if self.ending else sum(peer.identity.kind == "group" for peer in self)
         flags = {**self.setup.kevlar, GROUPS: groups, UPSTREAM: self.configuration.upstream}
         setup = msgspec.structs.replace(self.setup, kevlar=flags)
-        return [Send(sender, ToldMessage(session=ask.session, setup=setup)), HangUp(sender)]
+        return [Send(sender, SetupMessage(session=ask.session, setup=setup)), HangUp(sender)]
 
     def _join(self, sender: bytes, join: JoinMessage, now: float) -> list[Effect]:
         identity, effects = join.identity, list[Effect]()

@@ -22,9 +22,9 @@ from sglang_kevlar.cluster.protocol import (
     OverMessage,
     RefusedMessage,
     RequestsMessage,
+    SetupMessage,
     StateMessage,
     ToGroup,
-    ToldMessage,
     WeightsAtMessage,
     WelcomeMessage,
     clip,
@@ -43,7 +43,7 @@ from sglang_kevlar.cluster.sessions.link import (
 )
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.core.backoff import Backoff
-from sglang_kevlar.core.failure_detection import MAX_TICK
+from sglang_kevlar.core.failure_detection import MAX_TICK_S
 
 #: Timeouts for connecting, and then for the reply to the join.
 CONNECT_TIMEOUT_S = 10.0
@@ -82,7 +82,7 @@ class GroupSession:
         self._chunks: list[RequestsMessage] = []
 
     def tick(self, now: float) -> list[Effect]:
-        self._phase_s += min(max(now - self._ticked_at, 0.0), MAX_TICK)
+        self._phase_s += min(max(now - self._ticked_at, 0.0), MAX_TICK_S)
         self._ticked_at = max(now, self._ticked_at)
         if self.phase == "apart" and now >= self._retry_at:
             self._enter("dialling")
@@ -141,7 +141,7 @@ class GroupSession:
         problem: str | None
         if isinstance(message, OverMessage):
             return self._ended("over", message.reason, now, now, notify=False)
-        if isinstance(message, WelcomeMessage | RefusedMessage | ToldMessage | WeightsAtMessage):
+        if isinstance(message, WelcomeMessage | RefusedMessage | SetupMessage | WeightsAtMessage):
             problem = "received a second reply to the join"
         elif isinstance(message, BeatMessage):
             problem = link.on_beat(message)

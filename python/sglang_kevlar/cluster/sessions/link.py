@@ -5,7 +5,7 @@ send, connections to close, and events for the caller. The caller executes them 
 
 One connection carries one session, and each side numbers its messages. A session ends on an unexpected sequence number,
 when its connection closes, or when the peer is silent for longer than the lease. Silence counts only while this process
-runs: the interval between two ticks counts for at most `MAX_TICK`. An ended session never resumes.
+runs: the interval between two ticks counts for at most `MAX_TICK_S`. An ended session never resumes.
 
 It does not matter which side ends the session first. Once the frontend has ended it, the session delivers no more
 tokens, whatever the group believes. The group's work is wasted until it receives `OverMessage`, sees the connection
@@ -31,7 +31,7 @@ from sglang_kevlar.cluster.protocol import (
     ToGroup,
     WelcomeMessage,
 )
-from sglang_kevlar.core.failure_detection import MAX_TICK
+from sglang_kevlar.core.failure_detection import MAX_TICK_S
 
 #: The tick interval that the owners of sessions aim for.
 TICK_INTERVAL_S = 0.05
@@ -154,7 +154,7 @@ class Link:
 
     def tick(self, now: float, to: bytes) -> list[Effect] | None:
         """Returns the effects that are due, or None if the lease has expired. ``to``: see `Send`."""
-        self._silence_s += min(max(now - self._ticked_at, 0.0), MAX_TICK)
+        self._silence_s += min(max(now - self._ticked_at, 0.0), MAX_TICK_S)
         self._ticked_at = max(now, self._ticked_at)
         if self._silence_s > self.lease:
             return None

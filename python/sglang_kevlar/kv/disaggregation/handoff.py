@@ -147,7 +147,7 @@ class Handoffs(RequestHooks):
         incoming: Counter[int] = Counter()
         for copy in self._copies.values():
             incoming[copy.group] += copy.tokens
-        having = self._groups.router.having(entry.weights)
+        having = self._groups.router.with_weights(entry.weights)
         paths = {group: path for group in having if (path := self._roles.kv_path(attempt.group, group)) is not None}
         group = successor(entry, {group: having[group] for group in paths}, roles, incoming)
         if group is None:
@@ -189,7 +189,7 @@ class Handoffs(RequestHooks):
         del self._copies[copy.attempt.wire_rid]
         request = copy.request
         current = request.entry.attempt is copy.attempt and self._may_migrate(request)
-        if not current or copy.group not in self._groups.router.having(request.entry.weights):
+        if not current or copy.group not in self._groups.router.with_weights(request.entry.weights):
             return
         # On the memory path, the decode group reads the remaining KV when the request arrives.
         lag_tokens = 0 if copy.path == "memory" else request.entry.context_tokens - copy.context
@@ -213,7 +213,7 @@ class Handoffs(RequestHooks):
         assert request.entry.attempt is not None
         progress = self._progress[request]
         progress.source, progress.last_token_at = request.entry.attempt.group, request.waits_since or time.monotonic()
-        self._requests.hand_over(request, group)
+        self._requests.hand_off(request, group)
 
 
 def _shares_kv(request: SglangRequest) -> bool:

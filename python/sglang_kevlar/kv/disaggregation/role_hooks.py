@@ -46,7 +46,7 @@ class PdRoles(RequestHooks):
         self.ends[channel.group] = _kv_end(channel, ready.init_info)
         self._kv_arrives = True
         if channel.remote and not channel.place.standby:
-            self._roles[channel.group] = "prefill" if channel.place.for_prompts else "decode"
+            self._roles[channel.group] = "prefill" if channel.place.is_prefill else "decode"
 
     def on_group_lost(self, group: int, epoch: int) -> None:
         del self.ends[group]

@@ -61,11 +61,11 @@ def _choices(up: Mapping[int, Place], draining: Collection[int]) -> dict[int, li
         for from_local in (True, False):
             if there.endpoints or (from_local and there.local):
                 kinds = alike.setdefault((there.version, from_local), {})
-                kinds.setdefault((target in draining, there.for_prompts, there.standby), []).append(target)
+                kinds.setdefault((target in draining, there.is_prefill, there.standby), []).append(target)
     found: dict[tuple[str, bool, str, bool], list[list[int]]] = {}
     choices = {}
     for source, here in sorted(up.items()):
-        kind = (here.version, here.local, here.host, here.for_prompts)
+        kind = (here.version, here.local, here.host, here.is_prefill)
         if kind not in found:
             found[kind] = list(_ranked(here, up, alike.get((here.version, here.local), {})))
         choices[source] = next((possible for possible in found[kind] if possible != [source]), [])
@@ -76,8 +76,8 @@ def _ranked(
     here: Place, up: Mapping[int, Place], kinds: Mapping[tuple[bool, bool, bool], list[int]]
 ) -> Iterator[list[int]]:
     """The groups that are reachable from ``here``, in tiers, best first."""
-    for drains, same_host, for_prompts, wrong_standby in product((False, True), repeat=4):
-        standby = here.for_prompts if wrong_standby else not here.for_prompts
-        groups = kinds.get((drains, for_prompts, standby), ())
+    for drains, same_host, is_prefill, wrong_standby in product((False, True), repeat=4):
+        standby = here.is_prefill if wrong_standby else not here.is_prefill
+        groups = kinds.get((drains, is_prefill, standby), ())
         if possible := [group for group in groups if (up[group].host == here.host) == same_host]:
             yield possible

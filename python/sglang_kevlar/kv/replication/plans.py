@@ -84,7 +84,7 @@ class ReplicationHooks(RequestHooks):
 
     def on_groups_changed(self) -> None:
         channels = [channel for channel in self._groups.channels.values() if channel.lifecycle.is_up_to_date]
-        draining = {channel.group for channel in channels if channel.lifecycle.is_emptied}
+        draining = {channel.group for channel in channels if channel.lifecycle.is_cordoned}
         self._plans.flushing = self._groups.flushing
         for channel, plan in self._plans.news(channels, draining):
             self._groups.send(channel, plan)

@@ -5,9 +5,9 @@ target; it has a ROUTER socket. The KV itself travels through a window beside th
 `ParcelMessage` (see `kv.transport`).
 
 A session begins with `HelloMessage`, and the store replies with `AcceptMessage` or `RefuseMessage`. Then the source
-sends `ParcelMessage`, `EndedMessage`, `ForgetMessage` and `StillMessage`, with consecutive sequence numbers. The store
-replies with `AckMessage`, or with `ResyncMessage` if a message was lost or damaged, or the store was cleared. Every
-message names its session, so messages of an older session are dropped.
+sends `ParcelMessage`, `EndedMessage`, `ForgetMessage` and `KeepAliveMessage`, with consecutive sequence numbers. The
+store replies with `AckMessage`, or with `ResyncMessage` if a message was lost or damaged, or the store was cleared.
+Every message names its session, so messages of an older session are dropped.
 
 If all tensor-parallel ranks have the same KV (MLA), only the first rank of each pipeline stage sends and stores it, and
 the other ranks read that store.
@@ -115,7 +115,7 @@ class ForgetMessage(msgspec.Struct, frozen=True, kw_only=True, tag="forget"):
     sequence: int
 
 
-class StillMessage(msgspec.Struct, frozen=True, kw_only=True, tag="still"):
+class KeepAliveMessage(msgspec.Struct, frozen=True, kw_only=True, tag="still"):
     """A heartbeat. The store acknowledges it, which tells an idle source that the link works."""
 
     session: str
@@ -155,7 +155,7 @@ class ResyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="resync"):
     reason: str
 
 
-ToStore = HelloMessage | ParcelMessage | EndedMessage | ForgetMessage | StillMessage
+ToStore = HelloMessage | ParcelMessage | EndedMessage | ForgetMessage | KeepAliveMessage
 FromStore = AcceptMessage | RefuseMessage | AckMessage | ResyncMessage
 
 

@@ -32,12 +32,12 @@ from sglang_kevlar.kv.replication.protocol import (
     ForgetMessage,
     FromStore,
     HelloMessage,
+    KeepAliveMessage,
     Layout,
     ParcelMessage,
     RefuseMessage,
     ResyncMessage,
     ShadowCounters,
-    StillMessage,
     StoreAddress,
 )
 from sglang_kevlar.kv.replication.sockets import SEND_QUEUE_MESSAGES
@@ -260,7 +260,7 @@ class ShadowSender:
             self._receive()
             self._drain_queue()
             if self.link is not None and now - self._last_sent_at > HEARTBEAT_INTERVAL_S:
-                self._send(StillMessage(session=self._session, sequence=self._next_sequence()))
+                self._send(KeepAliveMessage(session=self._session, sequence=self._next_sequence()))
             waiting = self._socket is not None and (self.link is None or self._acked_sequence < self._sent_sequence)
             if waiting and now - self._progress_at > ACK_TIMEOUT_S:
                 raise TransportError(f"no reply for {ACK_TIMEOUT_S:g} s")
@@ -328,7 +328,7 @@ class ShadowSender:
 
     def _send(
         self,
-        message: HelloMessage | ParcelMessage | EndedMessage | ForgetMessage | StillMessage,
+        message: HelloMessage | ParcelMessage | EndedMessage | ForgetMessage | KeepAliveMessage,
         payload: np.ndarray | None = None,
     ) -> None:
         """Raises zmq.Again if the send queue is full, which means that the target is not reading."""

@@ -26,12 +26,12 @@ from sglang_kevlar.kv.replication.protocol import (
     ForgetMessage,
     FromStore,
     HelloMessage,
+    KeepAliveMessage,
     Layout,
     ParcelMessage,
     RefuseMessage,
     ResyncMessage,
     ShadowCounters,
-    StillMessage,
     ToStore,
 )
 from sglang_kevlar.kv.replication.store import ShadowStore
@@ -218,7 +218,7 @@ class ShadowServer:
     def _in_session(
         self,
         sender: _Peer,
-        message: ParcelMessage | EndedMessage | ForgetMessage | StillMessage,
+        message: ParcelMessage | EndedMessage | ForgetMessage | KeepAliveMessage,
         payload: memoryview | None,
     ) -> None:
         """Handle a message of a session. Raises TransportError with the reason if the session must restart."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from sglang_kevlar.core.drain import RETRY
+from sglang_kevlar.core.drain import RETRY_INTERVAL_S
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.router.discovery.registry import WorkerRegistry
@@ -35,4 +35,4 @@ class FailoverWorkerRegistry(WorkerRegistry):
             if not await self._failover.drainer.migrate_away(worker.id):
                 self.source.forget(worker)
                 return
-            await asyncio.sleep(RETRY)
+            await asyncio.sleep(RETRY_INTERVAL_S)

@@ -26,7 +26,7 @@ from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.prefix_index import block_hashes
-from sglang_kevlar.core.resume_state import MOVED
+from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.router.external import batches
 from sglang_kevlar.router.external.body import asked, explicit
 from sglang_kevlar.router.external.client_request import ClientRequest
@@ -178,7 +178,7 @@ class ExternalWorkerChannel(WorkerChannel):
         no_replay_reason, approximate, disconnects, crashes = "", "", 0, 0
         full_since: float | None = None
         try:
-            if rid.endswith(MOVED):
+            if rid.endswith(MIGRATED_SUFFIX):
                 await self.admit_migrated(rid, len(message.input_ids or ()) + len(response.tokens))
             for number in range(1, 1_000_000):
                 segment = next_segment(
@@ -240,7 +240,7 @@ class ExternalWorkerChannel(WorkerChannel):
 
     async def _wait_for_capacity(self, rid: str, until: float) -> None:
         """Wait before a retry. Migrated requests are retried before new ones."""
-        if rid.endswith(MOVED):
+        if rid.endswith(MIGRATED_SUFFIX):
             self._waiting_for_capacity.add(rid)
         try:
             await asyncio.sleep(BUSY_RETRY_INTERVAL_S)

@@ -18,7 +18,7 @@ import httptools
 import msgspec
 
 from sglang_kevlar.router.external import tls
-from sglang_kevlar.runtime.processes.port_probe import NOBODY, leads_to_itself
+from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_itself
 
 #: Size limit of a response that is not streamed.
 MAX_RESPONSE_BYTES = 256 << 20
@@ -273,7 +273,7 @@ class WorkerHttp:
             )
         if leads_to_itself(transport.get_extra_info("socket").fileno()):
             connection.close()
-            raise ConnectionRefusedError(errno.ECONNREFUSED, NOBODY)
+            raise ConnectionRefusedError(errno.ECONNREFUSED, NOT_LISTENING)
         return connection
 
     async def speaks_tls(self) -> bool:

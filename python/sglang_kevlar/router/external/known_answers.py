@@ -22,7 +22,7 @@ def compare_workers(service: IntegrityService, groups: ConnectedGroups) -> None:
         return {
             group: partial(_ask, channel)
             for group, channel in groups.channels.items()
-            if isinstance(channel, WorkerChannel) and not channel.server.half
+            if isinstance(channel, WorkerChannel) and not channel.server.worker_type
         }
 
     service.audits.append(WorkerComparison(workers, service.report))

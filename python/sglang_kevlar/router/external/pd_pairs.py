@@ -108,7 +108,7 @@ class PdChannel(Protocol):
 class PdPairs:
     def __init__(self, args: KevlarArgs, on_partner: Callable[[GroupLifecycle], None]) -> None:
         """``on_partner``: called with a decode worker's lifecycle when it first receives KV from a prefill worker."""
-        self._router = RequestRouter(args, for_prompts=True)
+        self._router = RequestRouter(args, is_prefill=True)
         self._channels: dict[int, PdChannel] = {}
         self._on_partner = on_partner
         self._probes: set[asyncio.Task[None]] = set()
@@ -118,16 +118,16 @@ class PdPairs:
         for group, gone in list(self._channels.items()):
             if gone.closed:
                 del self._channels[group]
-                if gone.server.half == "prefill":
+                if gone.server.worker_type == "prefill":
                     self._router.remove(group)
         for other in self._channels.values():
-            if other.server.half != channel.server.half:
-                both = (channel, other) if channel.server.half == "prefill" else (other, channel)
+            if other.server.worker_type != channel.server.worker_type:
+                both = (channel, other) if channel.server.worker_type == "prefill" else (other, channel)
                 task = asyncio.get_running_loop().create_task(self._probe_transfer(*both))
                 self._probes.add(task)
                 task.add_done_callback(self._probes.discard)
         self._channels[channel.lifecycle.group] = channel
-        if channel.server.half == "prefill":
+        if channel.server.worker_type == "prefill":
             self._router.add(channel.lifecycle, channel.server.capacity)
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
-from sglang_kevlar.core.group_lifecycle import Half
+from sglang_kevlar.core.group_lifecycle import WorkerType
 from sglang_kevlar.router.external.probe import ServerInfo, UnusableWorkerError, served_name
 
 #: The ``/server_info`` fields that must match for workers to resume each other's responses. The model path is not among
@@ -44,7 +44,7 @@ class ServerFacts:
     ranks: int = 1
     #: The KV event publisher; empty if there is none.
     publisher: Mapping[str, Any] = field(default_factory=dict)
-    half: Half = ""
+    worker_type: WorkerType = ""
     #: The port at which decode workers request this prefill worker's KV.
     bootstrap_port: int = 0
     fields: Fields = field(default_factory=dict)
@@ -93,7 +93,7 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
         json_flags=flags,
         ranks=ranks,
         publisher=events if isinstance(events := info.get("kv_events"), dict) else {},
-        half=cast(Half, "" if mode == "null" else mode),
+        worker_type=cast(WorkerType, "" if mode == "null" else mode),
         bootstrap_port=info.get("disaggregation_bootstrap_port") or 0,
         fields=fields_of(schema),
         info=info,

@@ -151,10 +151,10 @@ class ExternalWorkers(GroupSource):
         host = urlsplit(g.url).hostname or ""
         place = Place(g.url, host=host, local=False, version=f"sglang {state.facts.version}")
         is_alive = partial(_is_still_alive, ready.lifecycle, state.http)
-        pairs = self.pairs if state.facts.half == "decode" else None
+        pairs = self.pairs if state.facts.worker_type == "decode" else None
         epoch = WorkerEpoch(ready.lifecycle, place, state.facts, state.http, is_alive, pairs, state.ranks)
         state.channel = self._open_channel(epoch)
-        if state.facts.half:
+        if state.facts.worker_type:
             self.pairs.add(state.channel)
         return state.channel
 
@@ -259,7 +259,7 @@ class ExternalWorkers(GroupSource):
         self._states[g.id] = _EpochState(facts, http, WorkerSilence(self._args), ranks)
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
         began = time.monotonic()
-        self.act(self.table.answers(g, facts.capacity, began, facts.half))
+        self.act(self.table.answers(g, facts.capacity, began, facts.worker_type))
         lifecycle = g.lifecycle
         detectors = (_wait_for_exit(http, idle), self._poll_until_lost(g), _poll_readiness(self._states[g.id]))
         watches = [asyncio.ensure_future(watch) for watch in detectors]
@@ -312,7 +312,7 @@ class ExternalWorkers(GroupSource):
                 return Loss("hang", silent, now - silent_for)
             if not silent and (loss := state.silence.look(poll, now)) is not None:
                 # A silent worker may be waiting for its PD counterpart, or working on requests that are not streamed.
-                may_be_silent = state.facts.half or (state.channel is not None and state.channel.unstreamed)
+                may_be_silent = state.facts.worker_type or (state.channel is not None and state.channel.unstreamed)
                 if not may_be_silent or not await _generates_tokens(state.http):
                     return Loss(loss.kind, f"{g.url}: {loss.cause}", loss.since)
                 state.silence = WorkerSilence(self._args)
@@ -330,12 +330,12 @@ class ExternalWorkers(GroupSource):
             except (OSError, LookupError, TypeError, msgspec.ValidationError):
                 channel.set_loads([])  # older releases lack this route, or ask the scheduler
         requests = sum(load.requests for load in channel.loads)
-        g.lifecycle.elsewhere = max(0, requests - max(mine, channel.running))
+        g.lifecycle.foreign_requests = max(0, requests - max(mine, channel.running))
         waiting = sum(load.num_waiting_uncached_tokens for load in channel.loads)
         # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
         # clients' prompts are unknown.
         longest = max(channel.prompts, default=0)
-        if g.lifecycle.elsewhere:
+        if g.lifecycle.foreign_requests:
             longest = channel.server.info.get("max_req_input_len") or waiting
         prompts = min(max(waiting, sum(channel.prompts)), longest + PREFILL_BATCH_TOKENS)
         return WorkerPoll(channel.running - len(channel.paused), channel.tokens, prompts, repr(channel.loads))

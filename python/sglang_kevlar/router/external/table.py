@@ -14,7 +14,7 @@ import msgspec
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import Loss
-from sglang_kevlar.core.group_lifecycle import REMOVED, Half, KnownGroup
+from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup, WorkerType
 from sglang_kevlar.core.membership import Event, GroupTable
 
 #: At this limit, a new worker evicts the one that has been unreachable for longest.
@@ -94,9 +94,15 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         self._epochs[g.id] = g.epoch
         return events
 
-    def answers(self, g: ExternalWorker, capacity: int, now: float, half: Half = "") -> list[Event]:
+    def answers(self, g: ExternalWorker, capacity: int, now: float, worker_type: WorkerType = "") -> list[Event]:
         """Begin an epoch for a worker that passed its probe. ``capacity``: the size of its KV cache in tokens."""
-        g.role, g.unreachable_since, g.unfit, g.needs_token_check, g.half = "active", None, "", False, half
+        g.role, g.unreachable_since, g.unfit, g.needs_token_check, g.worker_type = (
+            "active",
+            None,
+            "",
+            False,
+            worker_type,
+        )
         return self.begins(g, {"max_total_num_tokens": capacity}, now)
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sglang_kevlar.core.dispatcher import RETRY_AFTER
+from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.journal import Attempt
@@ -105,7 +105,7 @@ class RelayAttempt(ChannelTask):
             self._refuse(Failure(refused.status, str(refused), "invalid"))
         except (BusyError, KVTransferUnreachableError) as why:
             if not self._try_other_worker():
-                self._refuse(Failure(503, f"no worker can take it now: {why}", "queue_full", RETRY_AFTER))
+                self._refuse(Failure(503, f"no worker can take it now: {why}", "queue_full", RETRY_AFTER_S))
         except Exception as error:  # otherwise the client would wait forever
             if self._is_current():
                 self._context.failover.dispatcher.fail(self._entry.rid, error)
@@ -136,7 +136,7 @@ class RelayAttempt(ChannelTask):
                 return  # the core migrates the request
             if disconnects > min(MAX_RECONNECTS, self._context.max_redirects):
                 if not (self._context.max_redirects and self._try_other_worker()):
-                    self._refuse(Failure(502, f"{broke} {disconnects} times", "redirect_limit", RETRY_AFTER))
+                    self._refuse(Failure(502, f"{broke} {disconnects} times", "redirect_limit", RETRY_AFTER_S))
                 return
 
     def _on_sending(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sglang_kevlar.core.dispatcher import RETRY_AFTER
+from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
@@ -93,7 +93,7 @@ class RelayedRequest(InFlight):
 
     def fail(self, failure: Failure) -> bool:
         if failure.kind == "not_continuable":  # a new request would succeed
-            failure = replace(failure, status=502, retry_after=RETRY_AFTER if self.job.is_idempotent else None)
+            failure = replace(failure, status=502, retry_after=RETRY_AFTER_S if self.job.is_idempotent else None)
         self.response.fail(failure)
         return False  # there are no sub-requests to abort
 

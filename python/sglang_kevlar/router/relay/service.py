@@ -11,7 +11,7 @@ from typing import Any
 from starlette.types import Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.dispatcher import RETRY_AFTER
+from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_source import Channel
@@ -113,7 +113,7 @@ class Relay(RequestHooks):
         return self._failover.groups.router.requests_on(worker.id)
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        if isinstance(channel, WorkerChannel) and self._args.only_routes and channel.server.half != "prefill":
+        if isinstance(channel, WorkerChannel) and self._args.only_routes and channel.server.worker_type != "prefill":
             channel.send(_ReasoningProbe(self.settings, self._probe_lock))
 
     # ---- requests ------------------------------------------------------------------------------------------------
@@ -125,13 +125,13 @@ class Relay(RequestHooks):
     async def _relay(self, job: RelayJob, scope: Scope, receive: Receive, downstream: StartedResponse) -> None:
         if not self.workers:
             why = "no worker is registered yet: add one by POST /workers"
-            return await downstream.fail(Failure(503, why, "no_group", RETRY_AFTER))
+            return await downstream.fail(Failure(503, why, "no_group", RETRY_AFTER_S))
         bound_to = None
         # A question about the workers is not held. Beside groups of its own, a frontend has to pick an external worker.
         if job.reason is None or not self._args.only_routes:
             await self._failover.first_group()
             if not (serving := self.serving()):
-                return await downstream.fail(Failure(503, "no worker can be reached", "no_group", RETRY_AFTER))
+                return await downstream.fail(Failure(503, "no worker can be reached", "no_group", RETRY_AFTER_S))
             bound_to = None if self._args.only_routes else serving[0].group
         response = ClientResponse(downstream, scope.get(fast_path.SCOPE_KEY))
         request = self._submit(job, response, bound_to)

@@ -91,6 +91,6 @@ def is_better_relayed(request: HttpRequest, facts: ServerFacts, settings: Resume
     needs_state = request.fields.get("previous_response_id") or request.path.startswith("/v1/responses/")
     if needs_state or any(name == b"idempotency-key" for name, _ in request.headers):
         return False
-    if facts.half and pd_requests.why_refused(request.fields) is not None:
+    if facts.worker_type and pd_requests.why_refused(request.fields) is not None:
         return False
     return not request.is_streamed or routes.is_reliable(request.path, request.fields, facts, settings)

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failure_detection import SUPERVISOR_HANGS, EpochWatch
+from sglang_kevlar.core.failure_detection import SUPERVISOR_TIMEOUT_S, EpochWatch
 from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.core.ticks import until_next
@@ -37,7 +37,7 @@ class LoopWatch:
         """``supervisors``: whether the monitored processes are supervisors rather than frontends or gateways."""
         self._paths = paths
         self._args = KevlarArgs(
-            hang_timeout=SUPERVISOR_HANGS if supervisors else max(MIN_HANG_TIMEOUT_S, kevlar.hang_timeout)
+            hang_timeout=SUPERVISOR_TIMEOUT_S if supervisors else max(MIN_HANG_TIMEOUT_S, kevlar.hang_timeout)
         )
         self._watched: dict[Child, _Watched] = {}
         #: when to call `poll` next

@@ -46,7 +46,7 @@ from sglang_kevlar.config.plan import (
     Paths,
 )
 from sglang_kevlar.config.start_summary import fates, summary, untested_warning
-from sglang_kevlar.config.support_table import AGAIN, KINDS, Kind, Served
+from sglang_kevlar.config.support_table import KINDS, RECOMPUTED, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
 from sglang_kevlar.runtime.launcher import upstream_check
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
@@ -164,8 +164,8 @@ def prepare(
     _check_supported(server_args, node, resolved=True)
     checks.dp_attention(flags_api.attn_dp_size(_decided(server_args)), _model_config(server_args))
     used, kinds = _served(server_args)
-    must_recompute = any(row.recovery_mode == AGAIN or row.alone for row in used) or any(
-        kind.recovery_mode == AGAIN for kind in kinds
+    must_recompute = any(row.recovery_mode == RECOMPUTED or row.alone for row in used) or any(
+        kind.recovery_mode == RECOMPUTED for kind in kinds
     )
     if not kevlar.only_routes:
         upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))

@@ -18,7 +18,7 @@ import zmq
 import zmq.asyncio
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failure_detection import CALM_INTERVAL, OBSERVE_INTERVAL, SUPERVISOR
+from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, SUPERVISOR, SUSPECT_POLL_INTERVAL_S
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.group_source import GroupSource, processes
 from sglang_kevlar.core.membership import Event, Group, GroupMembership
@@ -214,7 +214,9 @@ class GroupMonitor(GroupSource):
                 except Exception:
                     self._log(f"observe {g.id}", "observing group %d epoch %d failed", g.id, g.epoch, exc_info=True)
             calm = not any(g.lifecycle.suspicions for g in serving)
-            await asyncio.sleep(until_next(time.monotonic(), CALM_INTERVAL if calm else OBSERVE_INTERVAL))
+            await asyncio.sleep(
+                until_next(time.monotonic(), HEALTHY_POLL_INTERVAL_S if calm else SUSPECT_POLL_INTERVAL_S)
+            )
 
     def _observe_group(self, group: int) -> None:
         now = time.monotonic()

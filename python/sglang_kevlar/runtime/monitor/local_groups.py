@@ -10,7 +10,7 @@ import msgspec
 import zmq
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core.group_messages import FOR_PROMPTS, GroupReportMessage, KillGroupMessage
+from sglang_kevlar.core.group_messages import IS_PREFILL, GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.core.membership import Event, Group, GroupReady
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
@@ -72,7 +72,7 @@ class LocalGroups(GroupMonitor):
             str(lifecycle.group),
             host=self._host,
             standby=lifecycle.known.role == "standby",
-            for_prompts=bool(ready.init_info.get(FOR_PROMPTS)),
+            is_prefill=bool(ready.init_info.get(IS_PREFILL)),
             version=__version__,
             endpoints=tuple(ready.shadow_endpoints),
         )

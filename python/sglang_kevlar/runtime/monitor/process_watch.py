@@ -7,7 +7,7 @@ import signal
 from collections.abc import Iterable
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import SAMPLE_INTERVAL, lasts_long, nears_deadline
+from sglang_kevlar.core.failure_detection import CPU_SAMPLE_INTERVAL_S, is_in_long_phase, nears_deadline
 from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
@@ -151,7 +151,7 @@ def observe(
         if beat is None or beat.phase is leave_out:
             continue
         beats[name] = beat
-        if now - process.sampled_at >= SAMPLE_INTERVAL and lasts_long(beat, args, now):
+        if now - process.sampled_at >= CPU_SAMPLE_INTERVAL_S and is_in_long_phase(beat, args, now):
             cpu[name] = process.cpu_time()
             process.sampled_at = now
     compiling = (

@@ -14,7 +14,7 @@ import struct
 import urllib.request
 from typing import Any
 
-NOBODY = "nobody listens there"
+NOT_LISTENING = "nobody listens there"
 
 
 def reach(host: str, port: int, timeout: float) -> None:
@@ -27,7 +27,7 @@ def refuse_itself(connection: socket.socket) -> None:
     """Close ``connection`` and raise ConnectionRefusedError if it is connected to itself."""
     if leads_to_itself(connection.fileno()):
         connection.close()
-        raise ConnectionRefusedError(errno.ECONNREFUSED, NOBODY)
+        raise ConnectionRefusedError(errno.ECONNREFUSED, NOT_LISTENING)
 
 
 def leads_to_itself(descriptor: int) -> bool:

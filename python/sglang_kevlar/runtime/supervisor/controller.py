@@ -18,7 +18,7 @@ from typing import Generic, Protocol, TypeVar
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
-from sglang_kevlar.core.failure_detection import CALM_INTERVAL, EpochWatch
+from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, EpochWatch
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, LossKind
 from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.runtime.supervisor.warm_standby import WarmStandby
@@ -257,7 +257,7 @@ class EpochController(ABC, Generic[M]):
         if self._phase == "ready" and not self._fork_server.importing:
             deadlines.append(self._standby.due)
         if self._phase == "starting":
-            deadlines += [self._start_deadline, self._clock() + CALM_INTERVAL]
+            deadlines += [self._start_deadline, self._clock() + HEALTHY_POLL_INTERVAL_S]
         if self._stop_deadline is not None:
             deadlines.append(self._stop_deadline)
         return min(deadlines)

@@ -144,7 +144,7 @@ class ForkServerClient:
                 self.end()
                 self._due = self._breaker.open_until
         elif self.warm:
-            self._breaker.worked()
+            self._breaker.succeeded()
         self.suspect = False
 
     def failed(self) -> None:
@@ -157,7 +157,7 @@ class ForkServerClient:
         was_open = self._breaker.is_open(time.monotonic())
         if was_open:
             self._due = 0.0
-        self._breaker.worked()
+        self._breaker.succeeded()
         self.suspect = False
         return was_open
 

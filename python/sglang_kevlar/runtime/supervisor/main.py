@@ -28,7 +28,7 @@ import zmq
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import (
-    REPORT_INTERVAL,
+    REPORT_INTERVAL_S,
     SHADOW_ENDPOINT,
     WEIGHTS_AT,
     WEIGHTS_FROM,
@@ -343,7 +343,7 @@ class Supervisor(EpochController[Member]):
 
     def _report(self) -> None:
         now = time.monotonic()
-        self._next_report = now + REPORT_INTERVAL
+        self._next_report = now + REPORT_INTERVAL_S
         down = self._phase in ("down", "stopped")
         ready = self._phase == "ready"
         must_wait = self._standby.is_complete and self._why_state_is_unusable()

@@ -117,7 +117,7 @@ class WarmStandby(Generic[M]):
         ``by_itself``: neither an operator nor a frontend ended it, and none of its processes was killed.
         """
         if self.was_promoted and served_for is not None and served_for >= _HEALTHY_AFTER_S:
-            self._breaker.worked()
+            self._breaker.succeeded()
         elif self.was_promoted and by_itself:
             self._breaker.failed(now)
 
@@ -128,7 +128,7 @@ class WarmStandby(Generic[M]):
     def forget(self, now: float) -> bool:
         """Reset the circuit breaker, because an operator may have fixed the cause. Returns whether it was open."""
         was_open = self._breaker.is_open(now)
-        self._breaker.worked()
+        self._breaker.succeeded()
         return was_open
 
     def breaker_notes(self, now: float) -> list[str]:

@@ -69,7 +69,7 @@ class Follower(RollingState):
             known = self._state_in_first(channel)
             if known is None:
                 # The first frontend either restarts a group that missed a change, or brings it up to date.
-                self._failover.check_again(channel)
+                self._failover.resync(channel)
             elif known != (channel.lifecycle.weights, channel.lifecycle.is_updating_weights):
                 channel.lifecycle.is_updating_weights, changed = known[1], True
                 self._connected.set_weights([channel], known[0])

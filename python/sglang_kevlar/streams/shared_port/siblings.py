@@ -150,7 +150,7 @@ class SiblingFrontends:
     def drained(self) -> dict[int, float]:
         """The drained groups, each with the seconds until its requests migrate."""
         now, known = time.monotonic(), map(self._groups.known, self._groups.ids())
-        return {g.id: seconds for g in known if g is not None and (seconds := g.moves_in(now)) is not None}
+        return {g.id: seconds for g in known if g is not None and (seconds := g.migrates_in(now)) is not None}
 
     # ---- changes -------------------------------------------------------------------------------------------------
 
