@@ -31,7 +31,7 @@ from sglang_kevlar.reform import communicators, device_aborts  # noqa: E402
 from sglang_kevlar.reform.policy import LEAVE, LEAVE_TIMEOUT_S  # noqa: E402
 from sglang_kevlar.runtime.supervisor.free_port import free_port  # noqa: E402
 
-PATIENCE = 120.0
+TIMEOUT_S = 120.0
 
 
 class Left(BaseException):
@@ -104,8 +104,8 @@ class StandIn:
         self.group = group
 
         def abort(_: int) -> None:
-            graphs_gone.wait(PATIENCE)
-            peers.wait(PATIENCE)
+            graphs_gone.wait(TIMEOUT_S)
+            peers.wait(TIMEOUT_S)
 
         self.nccl = SimpleNamespace(lib={"ncclCommAbort": abort}, NCCL_CHECK=lambda _: None)
 
@@ -168,7 +168,7 @@ class Pair:
         for rank in range(2):
             self._hear(rank, "met")
 
-    def _hear(self, rank: int, word: str, patience: float = PATIENCE, asking: bool = False) -> None:
+    def _hear(self, rank: int, word: str, patience: float = TIMEOUT_S, asking: bool = False) -> None:
         process, pipe = self._members[rank]
         deadline = time.monotonic() + patience
         while not pipe.poll(0.2):

@@ -15,13 +15,13 @@ from sglang_kevlar.streams.peers.replication import Replication, _bytes
 
 
 @singledispatch
-def check_books(store: Any) -> None:
+def check_invariants(store: Any) -> None:
     """Check a shadow store under its lock, because other threads may be using the store."""
     with store._lock:
-        check_books(store._index)
+        check_invariants(store._index)
 
 
-@check_books.register
+@check_invariants.register
 def _(directory: Directory) -> None:
     assert len(directory._runs) == len(directory._by_identity)
     for identity, run in directory._by_identity.items():
@@ -30,10 +30,10 @@ def _(directory: Directory) -> None:
     tags = [source.incarnation for source in sources]
     assert len(tags) == len(set(tags)) and directory.tag not in tags
     for source in sources:
-        check_books(source)
+        check_invariants(source)
 
 
-@check_books.register
+@check_invariants.register
 def _(journal: Journal) -> None:
     for wire_rid, entry in journal._by_wire.items():
         assert entry.attempt is not None and entry.attempt.wire_rid == wire_rid
@@ -41,7 +41,7 @@ def _(journal: Journal) -> None:
     assert sum(entry.attempt is not None for entry in journal._entries.values()) == len(journal._by_wire)
 
 
-@check_books.register
+@check_invariants.register
 def _(source: Source) -> None:
     assert source.bytes == sum(kept.bytes for kept in source.records.values())
     assert len(source.by_key) == len(source.records)
@@ -52,7 +52,7 @@ def _(source: Source) -> None:
         assert [each.number for each in kept.yields] == list(range(len(kept.yields)))
 
 
-@check_books.register
+@check_invariants.register
 def _(replication: Replication) -> None:
     recorded = replication._records
     sizes = {name: _bytes(records) for name, records in recorded.items()}
@@ -70,7 +70,7 @@ def _(replication: Replication) -> None:
         assert not any(isinstance(record, EndedMessage) for record in records[:-1])
 
 
-@check_books.register
+@check_invariants.register
 def _(index: StoreIndex) -> None:
     assert len(index._free) + len(index._blocks) == index.capacity
     slots = [block.slot for block in index._blocks.values()] + index._free

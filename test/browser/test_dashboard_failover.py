@@ -19,7 +19,7 @@ from server import Server
 from streams import Repeated
 
 STREAMS = 6
-PATIENCE = 60.0
+TIMEOUT_S = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -61,16 +61,16 @@ def test_the_dashboard_shows_a_killed_rank(server: Server, page: chromium.Page, 
     page.js("document.querySelector('#span input[value=\"60\"]').click()")
     with Load(server) as load:
         # Wait until TTFT and ITL are plotted, and both groups have in-flight requests.
-        page.wait("document.querySelectorAll('#first polyline.p50, #inter polyline.p50').length >= 2", PATIENCE)
+        page.wait("document.querySelectorAll('#first polyline.p50, #inter polyline.p50').length >= 2", TIMEOUT_S)
         time.sleep(25 if "KEVLAR_SCREENSHOT" in os.environ else 1)
-        server.wait(lambda s: all(group["running"] >= 2 for group in s["groups"]), "requests on both groups", PATIENCE)
+        server.wait(lambda s: all(group["running"] >= 2 for group in s["groups"]), "requests on both groups", TIMEOUT_S)
         group = server.serving_group()
         epoch = server.group(group)["epoch"]
         server.kill(group)
 
-        page.wait(f"['down', 'starting'].includes({state_of(group)})", PATIENCE)
-        page.wait("document.querySelector('#failovers tbody tr') !== null", PATIENCE)
-        page.wait("document.querySelector('#news').innerText !== ''", PATIENCE)
+        page.wait(f"['down', 'starting'].includes({state_of(group)})", TIMEOUT_S)
+        page.wait("document.querySelector('#failovers tbody tr') !== null", TIMEOUT_S)
+        page.wait("document.querySelector('#news').innerText !== ''", TIMEOUT_S)
         failover = server.wait(lambda s: not s["failovers"][0]["pending"], "end of the failover")["failovers"][0]
         assert failover["redirected"] > 0 and failover["stall_ms"]["max"] >= failover["stall_ms"]["p50"] > 0
         cells = page.js("[...document.querySelector('#failovers tbody tr').cells].map((cell) => cell.innerText)")
@@ -84,7 +84,7 @@ def test_the_dashboard_shows_a_killed_rank(server: Server, page: chromium.Page, 
         page.screenshot(picture)
         assert picture.stat().st_size > 20_000
 
-        page.wait(f"{state_of(group)} === 'ready'", PATIENCE)
+        page.wait(f"{state_of(group)} === 'ready'", TIMEOUT_S)
         shown = page.js(f"document.querySelector('#groups tbody tr[data-key=\"{group}\"]').cells[3].innerText")
         assert int(shown) == server.group(group)["epoch"] > epoch
         page.wait("/after [\\d.]+ s/.test(document.querySelector('#detail').innerText)")

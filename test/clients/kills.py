@@ -43,7 +43,7 @@ class Watched:
     def whole(self) -> bool:
         return all(group["state"] == "ready" for group in self.status()["groups"])
 
-    def wait_whole(self, timeout: float = 120.0) -> None:
+    def wait_all_ready(self, timeout: float = 120.0) -> None:
         deadline = time.monotonic() + timeout
         while not self.whole():
             assert time.monotonic() < deadline, f"a group is not back: {self.status()['groups']}"
@@ -101,14 +101,14 @@ class Kills(threading.Thread):
         self.join()
 
 
-def same_through_a_kill(watched: Watched, program: Callable[[], Any], seed: int) -> None:
+def assert_same_output_after_kill(watched: Watched, program: Callable[[], Any], seed: int) -> None:
     """Run ``program`` without a failure, then with kills until a request has migrated. The outcomes must be equal."""
     chance = random.Random(seed)
     started = time.monotonic()
     expected = program()
     seconds = time.monotonic() - started
     for _ in range(TRIES):
-        watched.wait_whole()
+        watched.wait_all_ready()
         before = watched.redirected()
         killer = Killer(watched, seconds * chance.uniform(0.05, 0.8))
         killer.start()
@@ -117,7 +117,7 @@ def same_through_a_kill(watched: Watched, program: Callable[[], Any], seed: int)
         finally:
             killer.stop()
         assert same(outcome, expected), difference(expected, outcome)
-        watched.wait_whole()
+        watched.wait_all_ready()
         watched.wait_idle()
         if watched.redirected() > before:
             return

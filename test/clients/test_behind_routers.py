@@ -17,7 +17,7 @@ from pathlib import Path
 import httpx
 import openai_programs
 import pytest
-from kills import Watched, same_through_a_kill
+from kills import Watched, assert_same_output_after_kill
 from server import Server, free_port
 
 VENV = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
@@ -90,7 +90,7 @@ def test_a_worker_serves_the_routes_that_routers_use(server: Server) -> None:
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_clients_of_the_router_do_not_notice_a_kill(server: Server, router: str, name: str) -> None:
-    same_through_a_kill(
+    assert_same_output_after_kill(
         Watched.at(server.url), lambda: openai_programs.PROGRAMS[name](router), zlib.crc32(name.encode())
     )
 
@@ -110,7 +110,7 @@ def test_worker_stays_healthy_through_kills_and_still_hits_the_prefix_cache(serv
         return ask()[1]
 
     for attempt in range(3):
-        same_through_a_kill(watched, tokens, attempt)
+        assert_same_output_after_kill(watched, tokens, attempt)
         assert len(_workers(router)) == 1
     cached = httpx.post(router + "/generate", json=body, timeout=60).json()["meta_info"]["cached_tokens"]
     assert cached > 100

@@ -47,17 +47,17 @@ def bench(server: Server, models: Path, file: Path, backend: str) -> dict[str, A
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("backend", ["sglang", "sglang-oai"])
 def test_all_requests_complete_despite_kills(server: Server, models: Path, tmp_path: Path, backend: str) -> None:
-    undisturbed = bench(server, models, tmp_path / "undisturbed", backend)
+    baseline = bench(server, models, tmp_path / "baseline", backend)
     watched = Watched.at(server.url)
-    watched.wait_whole()
+    watched.wait_all_ready()
     before = watched.redirected()
     with Kills(watched, 1.0, seed=4) as kills:
         killed = bench(server, models, tmp_path / "killed", backend)
-    watched.wait_whole()
+    watched.wait_all_ready()
     moved = watched.redirected() - before
     print(f"{backend}: {killed['completed']} of {PROMPTS}, {kills.count} kills, {moved} requests moved")
     assert kills.count > 2 and moved
-    for result in (undisturbed, killed):
+    for result in (baseline, killed):
         assert result["completed"] == PROMPTS and not any(result["errors"])
         assert result["output_lens"] == [TOKENS] * PROMPTS
-    assert killed["generated_texts"] == undisturbed["generated_texts"]
+    assert killed["generated_texts"] == baseline["generated_texts"]

@@ -20,7 +20,7 @@ import anthropic_programs
 import language_programs
 import openai_programs
 import pytest
-from kills import Watched, same_through_a_kill
+from kills import Watched, assert_same_output_after_kill
 from server import Server
 
 FLAGS = ("--served-model-name", "tiny", "--tool-call-parser", "qwen", "--restart-backoff", "0.1")
@@ -56,19 +56,19 @@ def names(programs: dict[str, Any]) -> list[Any]:
 
 @pytest.mark.parametrize("name", names(openai_programs.PROGRAMS))
 def test_openai_sdk_survives_a_kill(server: Server, watched: Watched, name: str) -> None:
-    same_through_a_kill(watched, lambda: openai_programs.PROGRAMS[name](server.url), seed(name))
+    assert_same_output_after_kill(watched, lambda: openai_programs.PROGRAMS[name](server.url), seed(name))
 
 
 @pytest.mark.parametrize("name", names(anthropic_programs.PROGRAMS))
 def test_anthropic_sdk_survives_a_kill(server: Server, watched: Watched, name: str) -> None:
-    same_through_a_kill(watched, lambda: anthropic_programs.PROGRAMS[name](server.url), seed(name))
+    assert_same_output_after_kill(watched, lambda: anthropic_programs.PROGRAMS[name](server.url), seed(name))
 
 
 @pytest.mark.parametrize("name", names(language_programs.PROGRAMS))
 def test_frontend_language_survives_a_kill(server: Server, watched: Watched, name: str) -> None:
     language_programs.sgl.set_default_backend(language_programs.sgl.RuntimeEndpoint(server.url))
     try:
-        same_through_a_kill(watched, language_programs.PROGRAMS[name], seed(name))
+        assert_same_output_after_kill(watched, language_programs.PROGRAMS[name], seed(name))
     finally:
         language_programs.sgl.set_default_backend(None)
 
@@ -92,7 +92,7 @@ def test_curl_survives_a_kill(server: Server, watched: Watched, stream: bool) ->
         answer = json.loads(said)
         return answer["text"], answer["output_ids"], answer["meta_info"]["finish_reason"]
 
-    same_through_a_kill(watched, curl, seed(f"curl {stream}"))
+    assert_same_output_after_kill(watched, curl, seed(f"curl {stream}"))
 
 
 @pytest.mark.slow
@@ -108,4 +108,4 @@ def test_java_client_with_default_settings_survives_a_kill(server: Server, watch
         assert last == b"[DONE]" and json.loads(events[-1])["choices"][0]["finish_reason"] == "length"
         return "".join(json.loads(event)["choices"][0]["delta"].get("content") or "" for event in events)
 
-    same_through_a_kill(watched, java, seed("java"))
+    assert_same_output_after_kill(watched, java, seed("java"))

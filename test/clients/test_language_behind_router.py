@@ -9,7 +9,7 @@ from typing import Any
 
 import language_programs
 import pytest
-from kills import Watched, same_through_a_kill
+from kills import Watched, assert_same_output_after_kill
 from language_programs import sgl
 from server import Server
 from worker_pool import WorkerPool
@@ -26,7 +26,7 @@ class WatchedRouter(Watched):
         self._pool.kill(group["id"])
         return True
 
-    def wait_whole(self, timeout: float = 120.0) -> None:
+    def wait_all_ready(self, timeout: float = 120.0) -> None:
         self._pool.wait_ready()
 
 
@@ -49,4 +49,4 @@ def watched(request: pytest.FixtureRequest, pool: WorkerPool) -> Iterator[Watche
 
 @pytest.mark.parametrize("name", ["select", "fork", "regex", "stream"])
 def test_a_program_survives_the_kill_of_a_worker(watched: Watched, name: str) -> None:
-    same_through_a_kill(watched, language_programs.PROGRAMS[name], zlib.crc32(name.encode()))
+    assert_same_output_after_kill(watched, language_programs.PROGRAMS[name], zlib.crc32(name.encode()))

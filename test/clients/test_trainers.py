@@ -20,7 +20,19 @@ import httpx
 import pytest
 from kills import Kills, Watched
 from server import Server
-from trainers import Areal, Broadcaster, Colocated, Judge, Miles, Part, Publisher, Sample, Slime, Trainer, Verl
+from trainers import (
+    Areal,
+    Broadcaster,
+    Colocated,
+    LogprobVerifier,
+    Miles,
+    Part,
+    Publisher,
+    Sample,
+    Slime,
+    Trainer,
+    Verl,
+)
 
 STEPS = int(os.environ.get("KEVLAR_TRAINER_STEPS", "4"))
 FLAGS = ("--restart-backoff", "0.1", "--restart-backoff-max", "0.5", "--poison-deaths", "5", "--max-redirects", "50")
@@ -48,7 +60,7 @@ def run(kind: type[Trainer], models: list[Path], folder: Path, pause: float = 2.
         trainer, kills, seconds = asyncio.run(train())
         (published / "latest").unlink(missing_ok=True)
         server.wait_ready()
-        tokens = Judge(server.url, models).check(trainer.samples)
+        tokens = LogprobVerifier(server.url, models).check(trainer.samples)
         print(f"{kind.__name__}: {trainer.steps} steps in {seconds:.0f} s, {kills.count} kills, {tokens} tokens of")
         print(f"{len(trainer.samples)} samples; {trainer.aborted} answers aborted, {trainer.repeated} calls sent again")
 
@@ -105,7 +117,7 @@ def test_weight_update_group_survives_rank_and_frontend_crashes(
     killed: list[int] = []
     with server:
         samples = asyncio.run(train())
-        assert Judge(server.url, checkpoints).check(samples)
+        assert LogprobVerifier(server.url, checkpoints).check(samples)
 
 
 @pytest.mark.slow
@@ -158,7 +170,7 @@ def test_samples_of_an_embedded_engine_survive_kills(models: Path, other_weights
     samples = [Sample(**{**each, "parts": [Part(**part) for part in each["parts"]]}) for each in said["samples"]]
     assert said["kills"] and not any(sample.missing for sample in samples)
     with Server(checkpoints[0], tmp_path / "log", groups=1) as server:
-        print(f"{said['kills']} kills, {Judge(server.url, checkpoints).check(samples)} tokens")
+        print(f"{said['kills']} kills, {LogprobVerifier(server.url, checkpoints).check(samples)} tokens")
     assert _processes_with(f"KEVLAR_TEST_TRAINER={tmp_path}") == []
 
 

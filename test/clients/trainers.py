@@ -1,7 +1,8 @@
 """Mock trainers that make the same calls to the server as slime, miles, AReaL and verl, in the same order.
 
 They replace the frameworks' own code, which needs Ray and GPUs. Weights alternate between two checkpoints, so each
-token can be verified: `Judge` recomputes its log-probability after the same prefix, with the weights of its version.
+token can be verified: `LogprobVerifier` recomputes its log-probability after the same prefix, with the weights of its
+version.
 """
 
 from __future__ import annotations
@@ -388,7 +389,7 @@ class Publisher(Trainer):
         self.samples += samples
 
 
-class Judge:
+class LogprobVerifier:
     """Asks a failure-free server for the probability of each sampled token, under the weights of that token's
     version."""
 

@@ -176,7 +176,7 @@ class Suite:
         groups = list(rounds(listed, self._together, self._mixed))
         expected: dict[str, Expected] = {}
         for group in groups:
-            expected |= self._undisturbed(group)
+            expected |= self._baseline(group)
         for group in groups:
             served = [f for f in group if unusable(expected[f.id].answer) is None]
             yield from (unsupported(f, expected[f.id].answer) for f in group if f not in served)
@@ -186,7 +186,7 @@ class Suite:
             for feature in alone:
                 yield self._alone(feature, expected)
 
-    def _undisturbed(self, group: list[Feature]) -> dict[str, Expected]:
+    def _baseline(self, group: list[Feature]) -> dict[str, Expected]:
         asked = [] if self._once else group
         alone = [ask(self._url, feature.endpoint, feature.body, self._hang) for feature in asked]
         together = self._ask_together(group, [self._hang] * len(group), [lambda events: None] * len(group))

@@ -38,7 +38,7 @@ from results_table import Column
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 sys.path[:0] = [str(ROOT / "test" / "e2e"), str(ROOT / "test")]
-from plain_server import PlainServer  # noqa: E402
+from sglang_worker import SglangWorker  # noqa: E402
 
 #: Package name to module. Both packages install a command named `smg`, and the later installation wins.
 ROUTERS = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
@@ -210,7 +210,7 @@ def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: 
 def start_worker(models: Path, logs: Path, name: str, port: int) -> int:
     """Start an unmodified SGLang server. It is forked, because most of a run would otherwise be SGLang's imports."""
     flags = [*EXACT, *ANSWERS, *PARSERS, *adapter(models)]
-    return PlainServer(models / "llama-f32", port, logs / f"{name}.log", *flags, usual=()).process.pid
+    return SglangWorker(models / "llama-f32", port, logs / f"{name}.log", *flags, usual=()).process.pid
 
 
 def router_command(name: str, port: int, workers: list[str], routers: Path | None) -> list[str]:

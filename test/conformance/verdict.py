@@ -55,7 +55,7 @@ def judge(undisturbed: Answer, disturbed: Answer, exact: bool) -> Judgement:
         return Judgement(Verdict.DIFFERENT, f"taken back: {disturbed.retracted}")
     if disturbed.after_end:
         return Judgement(Verdict.DIFFERENT, f"after the end: {disturbed.after_end}")
-    return _judge_exact(undisturbed, disturbed) if exact else _judge_kept(undisturbed, disturbed)
+    return _judge_exact(undisturbed, disturbed) if exact else _judge_inexact(undisturbed, disturbed)
 
 
 def unusable(undisturbed: Answer) -> str | None:
@@ -79,7 +79,7 @@ def _aborted(answer: Answer) -> str:
 def _judge_exact(undisturbed: Answer, disturbed: Answer) -> Judgement:
     if (difference := first_difference(undisturbed, disturbed)) is None:
         return Judgement(Verdict.EXACT)
-    if disturbed.approximate and _judge_kept(undisturbed, disturbed).verdict == Verdict.KEPT:
+    if disturbed.approximate and _judge_inexact(undisturbed, disturbed).verdict == Verdict.KEPT:
         return Judgement(Verdict.APPROXIMATE, f"{disturbed.approximate}: {difference}")
     if _is_shortened(undisturbed, disturbed):
         return Judgement(Verdict.SILENT, difference)
@@ -96,7 +96,7 @@ def _is_shortened(undisturbed: Answer, disturbed: Answer) -> bool:
     return kept and length < sum(len(_said(choice)) for choice in undisturbed.choices)
 
 
-def _judge_kept(undisturbed: Answer, disturbed: Answer) -> Judgement:
+def _judge_inexact(undisturbed: Answer, disturbed: Answer) -> Judgement:
     """For a feature that generates up to its token limit, so that the number of tokens is known."""
     expected, got = _tokens(undisturbed), _tokens(disturbed)
     if len(disturbed.choices) != len(undisturbed.choices):

@@ -57,12 +57,12 @@ def blank_shadow() -> None:
     sender.pack = blank  # type: ignore[attr-defined]
 
 
-def lively_dummies() -> None:
+def context_sensitive_dummy_weights() -> None:
     """Not broken: ``--load-format dummy`` gives weights with which responses depend on the whole context."""
-    import lively_weights
+    import random_weights
     from sglang.srt.model_loader import loader
 
-    loader.initialize_dummy_weights = lively_weights.fill
+    loader.initialize_dummy_weights = random_weights.fill
 
 
 def knows_no_qwen_tools() -> None:

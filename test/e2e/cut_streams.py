@@ -16,8 +16,8 @@ from typing import Any
 
 import httpx
 import pytest
-from plain_server import USUAL, PlainServer
 from server import free_port
+from sglang_worker import USUAL, SglangWorker
 
 from sglang_kevlar.router.external.server_info import facts_of
 from sglang_kevlar.router.resume import routes
@@ -149,7 +149,7 @@ def started_worker(models: Path, log: Path, *flags: str, env: Mapping[str, str] 
     """An unmodified SGLang server with the tiny Llama, a reasoning parser and a tool call parser."""
     # With deterministic inference every request has a seed, so none would need the router's, or resume approximately.
     usual = [flag for flag in USUAL if flag != "--enable-deterministic-inference"]
-    server = PlainServer(models / "llama-f32", free_port(), log, *FLAGS, *flags, env=env, usual=usual)
+    server = SglangWorker(models / "llama-f32", free_port(), log, *FLAGS, *flags, env=env, usual=usual)
     try:
         server.wait_ready()
         yield LiveWorker(server.url)

@@ -46,7 +46,7 @@ def check_answers(engine: ResumeEngine, expected: dict[int, list[int]]) -> None:
     assert alone[0]["output_ids"] == together[-1]["output_ids"]
 
 
-def check_goes_on(engine: ResumeEngine) -> None:
+def check_resumes_exactly(engine: ResumeEngine) -> None:
     """Requests that were cut off anywhere get the rest of their response, with an empty cache and with a full one."""
     tested = [
         Case(f"prompt of {length}", greedy(prompt(length + 1, length), return_logprob=True)) for length in LENGTHS

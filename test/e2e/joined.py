@@ -42,14 +42,14 @@ class Cluster:
         frontends: str | None = None,
         host: Host | None = None,
         log: str | None = None,
-        apart: bool = False,
+        private_shm: bool = False,
         env: dict[str, str] | None = None,
     ) -> Joined:
-        """``apart``: use a private /dev/shm, as on another host."""
+        """``private_shm``: use a private /dev/shm, as on another host."""
         command = ["--join", frontends or self.address, "--name", name, *self._key, *flags]
         if host is not None:
             command += ["--host-label", host.name, "--advertise", host.address]
-        return Joined(name, command, self.directory / f"{log or name}.log", host, apart, env)
+        return Joined(name, command, self.directory / f"{log or name}.log", host, private_shm, env)
 
 
 class Joined:
@@ -61,14 +61,14 @@ class Joined:
         flags: list[str],
         log: Path,
         host: Host | None = None,
-        apart: bool = False,
+        private_shm: bool = False,
         env: dict[str, str] | None = None,
     ) -> None:
         self.name = name
         self.log = log
         self._output = log.open("ab")
         # With ``env``, PYTHONPATH may select other modules, so a new interpreter imports everything again.
-        start = functools.partial(warm.popen, apart=apart) if env is None else subprocess.Popen
+        start = functools.partial(warm.popen, private_shm=private_shm) if env is None else subprocess.Popen
         self.process = (start if host is None else functools.partial(host.popen, start=start))(
             [sys.executable, "-m", "sglang_kevlar.launch_worker_group", *flags],
             stdout=self._output,

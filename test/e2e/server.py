@@ -75,10 +75,10 @@ class Server:
         behind: Sequence[str] = (),
         env: dict[str, str] | None = None,
         host: Host | None = None,
-        apart: bool = False,
+        private_shm: bool = False,
         cold: bool = False,
     ) -> None:
-        """``apart``: use a private /dev/shm, as on another host. ``cold``: not forked from `warm`."""
+        """``private_shm``: use a private /dev/shm, as on another host. ``cold``: not forked from `warm`."""
         self.port = free_port()
         #: enters the network namespace from which the server is reachable
         self.network = contextlib.nullcontext if host is None else host.network
@@ -100,7 +100,7 @@ class Server:
             # A warm standby would take a third of the machine from tests in which requests migrate to another group.
             command += ("--next-epoch", "off")
         self._output = log.open("wb")
-        start = subprocess.Popen if cold else functools.partial(warm.popen, apart=apart)
+        start = subprocess.Popen if cold else functools.partial(warm.popen, private_shm=private_shm)
         self.process = (start if host is None else functools.partial(host.popen, start=start))(
             command,
             stdout=self._output,

@@ -21,7 +21,7 @@ STREAMS = 4
 #: clients in addition to the streams; each sends the catalogue's requests one after another
 CLIENTS = 3
 #: timeout in seconds for conditions that must eventually hold
-PATIENCE = 90.0
+TIMEOUT_S = 90.0
 
 
 @dataclass
@@ -32,7 +32,7 @@ class Expected:
     cases: list[tuple[Case, Answer]]
 
 
-def undisturbed(server: Server) -> Expected:
+def baseline(server: Server) -> Expected:
     prompts = [f"class Node{i}:\n    def __init__(self, value={i * 37}):" for i in range(STREAMS)]
     endless = [native(f"stream {i}", prompt=p, sampling={"max_new_tokens": ENDLESS}) for i, p in enumerate(prompts)]
     known = [native("whole", stream=False, prompt=p, sampling={"max_new_tokens": KNOWN}) for p in prompts]
@@ -59,16 +59,16 @@ class SteadyLoad(Repeated):
     def __enter__(self) -> Self:
         super().__enter__()
         try:
-            self._server.wait(lambda s: all(g["running"] for g in s["groups"]), "requests on every group", PATIENCE)
+            self._server.wait(lambda s: all(g["running"] for g in s["groups"]), "requests on every group", TIMEOUT_S)
         except BaseException as error:
             self.__exit__(type(error))
             raise
         return self
 
-    def goes_on(self, tokens: int = 20) -> None:
+    def wait_for_progress(self, tokens: int = 20) -> None:
         """Wait until every stream has received ``tokens`` more tokens."""
         wanted = [count + tokens for count in self._tokens]
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT_S
         while any(count < enough for count, enough in zip(self._tokens, wanted, strict=True)):
             self.check()
             assert time.monotonic() < deadline, f"streams stand still: {self._tokens}, not {wanted}"
@@ -83,7 +83,7 @@ class SteadyLoad(Repeated):
     def _stream(self, number: int) -> None:
         """Read one stream up to the last baseline token, or until the load ends; then disconnect."""
         case, known = self._expected.streams[number]
-        with httpx.stream("POST", self._server.url + case.path, json=case.body, timeout=PATIENCE) as response:
+        with httpx.stream("POST", self._server.url + case.path, json=case.body, timeout=TIMEOUT_S) as response:
             seen = 0
             for event in _events(response):
                 tokens = event["output_ids"][:KNOWN]

@@ -16,7 +16,7 @@ from server import Server
 
 #: tokens that each stream has when its group is killed
 BEFORE = 20
-PATIENCE = 120.0
+TIMEOUT_S = 120.0
 
 
 class Repeated:
@@ -79,7 +79,7 @@ class Streams:
                 self._streams.append((answer, events))
         pool.shutdown(wait=False)
 
-    def wait(self, tokens: int = BEFORE, patience: float = PATIENCE) -> None:
+    def wait(self, tokens: int = BEFORE, patience: float = TIMEOUT_S) -> None:
         """Wait until each stream has ``tokens`` tokens, or has finished."""
         deadline = time.monotonic() + patience
         while counts := [

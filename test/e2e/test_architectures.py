@@ -24,7 +24,9 @@ CONFIG = Path(__file__).with_name("programs") / "remote_code_config.py"
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-def check_goes_on(model: Path, *flags: str, recomputed: int = 1, env: dict[str, str] | None = None) -> list[Answer]:
+def check_resumes_exactly(
+    model: Path, *flags: str, recomputed: int = 1, env: dict[str, str] | None = None
+) -> list[Answer]:
     """Returns the responses."""
     with Server(model, model.with_name("log"), "--max-total-tokens", "8000", *flags, env=env) as server:
         cases = [request(prompt(length, length), 80) for length in LENGTHS]
@@ -44,7 +46,7 @@ def test_outputs_match_transformers_and_survive_a_kill(model_type: str, tmp_path
     fields: dict[str, Any] = {"num_hidden_layers": 2, **KNOWN[model_type]}
     model = tmp_path / "model"
     make_model(model, CONFIG_MAPPING[model_type](**(COMMON | fields)), fields, "float32", 0)
-    answers = check_goes_on(model, recomputed=RECOMPUTED.get(model_type, 1))
+    answers = check_resumes_exactly(model, recomputed=RECOMPUTED.get(model_type, 1))
     # The faster attention implementations lack the logit soft-capping that Gemma 2 needs.
     expected = reference(model, LENGTHS, attn_implementation="eager")
     assert [answer.token_ids[0][:NEW_TOKENS] for answer in answers] == [expected[length] for length in LENGTHS]
@@ -61,5 +63,5 @@ def test_models_with_a_custom_config_resume_exactly(architecture: str, tmp_path:
     (model / "configuration.py").write_text(CONFIG.read_text().replace("MODEL_TYPE", fields["model_type"]))
     copy_tokenizer(model)
     weights = ("--load-format", "dummy", "--trust-remote-code")
-    answers = check_goes_on(model, *weights, env={"KEVLAR_TEST_BROKEN": "lively_dummies"})
+    answers = check_resumes_exactly(model, *weights, env={"KEVLAR_TEST_BROKEN": "context_sensitive_dummy_weights"})
     assert all(len(set(answer.token_ids[0])) > 20 for answer in answers)

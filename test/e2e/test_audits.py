@@ -26,9 +26,9 @@ from corruption import (
     zero_shared_weights,
 )
 from joined import Cluster
-from plain_server import PlainServer
 from safetensors.torch import load_file, save_file
 from server import Server, free_port
+from sglang_worker import SglangWorker
 from test_chaos import run_chaos
 from test_shadow import tokens, wait_linked
 
@@ -273,7 +273,7 @@ def one_of_three_workers_is_named(model: Path, matrix: str, dtype: str, tmp_path
             link.unlink(missing_ok=True)
             link.symlink_to(files)
             flags = ("--max-total-tokens", "2048")
-            workers.append(PlainServer(link, free_port(), tmp_path / f"worker{number}", *flags, dtype=dtype, usual=()))
+            workers.append(SglangWorker(link, free_port(), tmp_path / f"worker{number}", *flags, dtype=dtype, usual=()))
             stack.callback(workers[-1].kill)
             workers[-1].wait_ready()
         for mode in modes:

@@ -16,7 +16,7 @@ from pathlib import Path
 import httpx
 import pytest
 from cases import Answer, Case, native
-from control_orders import LEFT_OUT, Call, afterwards, every_call, sequences
+from control_calls import LEFT_OUT, Call, afterwards, every_call, sequences
 from field_values import GOOD
 from server import Server
 from streams import Repeated

@@ -37,7 +37,7 @@ def test_demo_model_responds_correctly_through_a_group_crash(tmp_path: Path) -> 
     flag, folder, *flags = demo.flags()
     assert flag == "--model-path"
     with Server(Path(folder), tmp_path / "log", *flags) as server:
-        undisturbed = ask(server, kill=False)
-        assert "Paris" in undisturbed, undisturbed
-        assert ask(server, kill=True) == undisturbed
+        baseline = ask(server, kill=False)
+        assert "Paris" in baseline, baseline
+        assert ask(server, kill=True) == baseline
         assert Watched.at(server.url).redirected() == 1

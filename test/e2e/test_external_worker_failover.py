@@ -11,8 +11,8 @@ import httpx
 import psutil
 import pytest
 from cases import Answer, Case, answered, catalogue, native
-from plain_server import PlainServer
 from server import Server, free_port
+from sglang_worker import SglangWorker
 from streams import Streams
 
 from release_lines import IS_0_5
@@ -26,7 +26,7 @@ def servers(models: Path, tmp_path_factory: pytest.TempPathFactory):
     logs = tmp_path_factory.mktemp("plain")
     lora = ("--lora-paths", f"adapter={models / 'lora'}")
     key = () if IS_0_5 else ("--admin-api-key", "k")  # without which SGLang 1.0 changes no weights
-    started = [PlainServer(models / "llama-f32", free_port(), logs / f"{i}", *FLAGS, *lora, *key) for i in range(2)]
+    started = [SglangWorker(models / "llama-f32", free_port(), logs / f"{i}", *FLAGS, *lora, *key) for i in range(2)]
     try:
         for server in started:
             server.wait_ready()
@@ -37,7 +37,7 @@ def servers(models: Path, tmp_path_factory: pytest.TempPathFactory):
 
 
 @pytest.fixture(scope="module")
-def router(servers: list[PlainServer], tmp_path_factory: pytest.TempPathFactory):
+def router(servers: list[SglangWorker], tmp_path_factory: pytest.TempPathFactory):
     with Server(None, tmp_path_factory.mktemp("router") / "log", behind=[server.url for server in servers]) as router:
         yield router
 
@@ -51,19 +51,17 @@ def difference(case: Case, expected: Answer, answer: Answer) -> str | None:
 
 
 @pytest.mark.timeout(600)
-def test_every_feature_survives_the_crash_of_its_worker(servers: list[PlainServer], router: Server) -> None:
-    undisturbed = answered(router.url, catalogue(router.url, seeded=True, lora="adapter"))
-    with ThreadPoolExecutor(len(undisturbed)) as pool:
-        answers = [pool.submit(case.run, router.url) for case, _ in undisturbed]
-        router.wait(
-            lambda status: sum(group["running"] for group in status["groups"]) > len(undisturbed) // 2, "requests"
-        )
+def test_every_feature_survives_the_crash_of_its_worker(servers: list[SglangWorker], router: Server) -> None:
+    baseline = answered(router.url, catalogue(router.url, seeded=True, lora="adapter"))
+    with ThreadPoolExecutor(len(baseline)) as pool:
+        answers = [pool.submit(case.run, router.url) for case, _ in baseline]
+        router.wait(lambda status: sum(group["running"] for group in status["groups"]) > len(baseline) // 2, "requests")
         time.sleep(1.0)
         servers[router.serving_group()].kill()
         got = [answer.result() for answer in answers]
     differences = [
         f"{case.name} ({answer.redirects} redirects): {differs}"
-        for (case, expected), answer in zip(undisturbed, got, strict=True)
+        for (case, expected), answer in zip(baseline, got, strict=True)
         if (differs := difference(case, expected, answer)) is not None
     ]
     assert not differences, "\n".join(differences)
@@ -72,11 +70,11 @@ def test_every_feature_survives_the_crash_of_its_worker(servers: list[PlainServe
 
 @pytest.mark.timeout(300)
 def test_an_unseeded_request_with_a_penalty_resumes_and_is_marked_approximate(
-    servers: list[PlainServer], router: Server
+    servers: list[SglangWorker], router: Server
 ) -> None:
     """Sampled without a seed, with a penalty that model cards recommend."""
     for server in servers:
-        if not server.lives():
+        if not server.is_alive():
             server.start()
     router.wait(lambda status: all(group["state"] == "ready" for group in status["groups"]), "both servers")
     drawn = {"temperature": 0.7, "presence_penalty": 1.5, "max_new_tokens": 200}
@@ -91,10 +89,10 @@ def test_an_unseeded_request_with_a_penalty_resumes_and_is_marked_approximate(
 
 
 @pytest.mark.timeout(300)
-def test_a_worker_shuts_down_gracefully_under_load(servers: list[PlainServer], router: Server) -> None:
+def test_a_worker_shuts_down_gracefully_under_load(servers: list[SglangWorker], router: Server) -> None:
     """SGLang exits once it has no requests. Until then, responses report the workers' current weight version."""
     for server in servers:
-        if not server.lives():
+        if not server.is_alive():
             server.start()
     router.wait(lambda status: all(group["state"] == "ready" for group in status["groups"]), "both servers")
     for server in servers:
@@ -102,7 +100,7 @@ def test_a_worker_shuts_down_gracefully_under_load(servers: list[PlainServer], r
 
     def ask(number: int) -> set[str]:
         versions = set()
-        while servers[0].lives():
+        while servers[0].is_alive():
             body = {"input_ids": [number, 5], "sampling_params": {"max_new_tokens": 30, "ignore_eos": True}}
             answer = httpx.post(f"{router.url}/generate", json=body, timeout=60).raise_for_status().json()
             assert answer["meta_info"]["completion_tokens"] == 30
@@ -113,6 +111,6 @@ def test_a_worker_shuts_down_gracefully_under_load(servers: list[PlainServer], r
         answers = [pool.submit(ask, number) for number in range(1, 5)]
         servers[0].process.send_signal(signal.SIGTERM)
         psutil.wait_procs([servers[0].process], 120)
-        ended = not servers[0].lives()
+        ended = not servers[0].is_alive()
         servers[0].stop()
         assert ended and {version for each in answers for version in each.result()} == {"7"}

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from cases import PROMPT, Case, native
-from plain_server import USUAL, PlainServer
-from restless_clients import RestlessClients
+from closed_loop_clients import ClosedLoopClients
 from server import Server, free_port
+from sglang_worker import USUAL, SglangWorker
 
 from tiers import short_and_soak
 
@@ -61,22 +61,22 @@ def test_responses_survive_repeated_worker_crashes_under_load(
     kills: int,
 ) -> None:
     logs = [tmp_path / f"server-{i}" for i in range(3)]
-    servers = [PlainServer(models / model, free_port(), log, dtype=dtype, usual=flags) for log in logs]
+    servers = [SglangWorker(models / model, free_port(), log, dtype=dtype, usual=flags) for log in logs]
     # Two kills before a request's next token would make it a poison request.
     router = Server(None, tmp_path / "log", "--poison-deaths", "5", behind=[server.url for server in servers])
     chance = random.Random(1)
     try:
         router.wait_ready()
-        clients = RestlessClients(router.url, *asked())
+        clients = ClosedLoopClients(router.url, *asked())
         for _ in range(kills):
             time.sleep(chance.uniform(*PAUSES))
             # One worker must survive: when all are down, clients only wait.
             router.wait(lambda status: sum(group["state"] == "ready" for group in status["groups"]) > 1, "a survivor")
-            serving = [server for server in servers if server.lives()]
+            serving = [server for server in servers if server.is_alive()]
             killed = chance.choice(serving)
             killed.kill()
             for server in servers:
-                if not server.lives():
+                if not server.is_alive():
                     server.start()
         clients.end()
     finally:

@@ -46,7 +46,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory, leftovers: Le
 
 
 @pytest.fixture(scope="module")
-def undisturbed(server: Server) -> list[tuple[Case, Answer]]:
+def baseline(server: Server) -> list[tuple[Case, Answer]]:
     """The catalogue with its responses."""
     return answered(server.url, catalogue(server.url, seeded=True, lora="adapter"))
 
@@ -56,12 +56,12 @@ def undisturbed(server: Server) -> list[tuple[Case, Answer]]:
     [0, 1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, len(FAULTS)))],
 )
 @pytest.mark.timeout(600)
-def test_every_feature_survives_the_loss_of_its_group(server, undisturbed, round_number) -> None:
+def test_every_feature_survives_the_loss_of_its_group(server, baseline, round_number) -> None:
     """All features at once, one group hit at a random moment: each round is over 40 requests."""
     kind, fault = FAULTS[round_number]
     chance = random.Random(round_number)
     server.wait_ready()
-    expected = list(undisturbed)
+    expected = list(baseline)
     chance.shuffle(expected)
     failovers = len(server.status()["failovers"])
 

@@ -30,7 +30,7 @@ VOCABULARY, CONTEXT = 2048, 32768
 #: The share of some 17,000 requests that the default tier sends.
 SHARE = 0.015
 #: seconds after which the client disconnects: many values ask for a very long response
-PATIENCE = 1.0
+TIMEOUT_S = 1.0
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def epochs(server: Server) -> list[int]:
 
 def send(server: Server, request: FieldValue) -> None:
     # A new connection for each request, because the server closes the connection after some errors.
-    with httpx.Client(base_url=server.url, timeout=PATIENCE) as client:
+    with httpx.Client(base_url=server.url, timeout=TIMEOUT_S) as client:
         try:
             request.send(client)
         except httpx.TimeoutException:

@@ -28,7 +28,7 @@ LEASE = 1.5
 #: seconds of silence after which a client switches to the other frontend
 SILENCE = 2.5
 #: timeout in seconds for conditions that must eventually hold
-PATIENCE = 60.0
+TIMEOUT_S = 60.0
 STREAMS, TOKENS = 4, 600
 
 
@@ -50,7 +50,7 @@ class World:
         group = Joined(WORKER, [*join, *key[:2]], directory / "w.log", hosts[WORKER])
         stack.callback(group.stop)
 
-    def wait_whole(self) -> None:
+    def wait_all_ready(self) -> None:
         """Wait until both frontends serve, and each is in sync with its peer."""
         for server in self.frontends.values():
             server.wait(
@@ -61,18 +61,18 @@ class World:
                 "the group and the other frontend",
                 120,
             )
-            server.wait(lambda _, server=server: server.get("/ready").status_code == 200, "ready", PATIENCE)
+            server.wait(lambda _, server=server: server.get("/ready").status_code == 200, "ready", TIMEOUT_S)
 
     def wait_lost(self, *names: str) -> None:
         """Wait until these frontends have declared their peer lost."""
         for name in names:
-            self.frontends[name].wait(lambda s: not s["frontends"], "loss of the other frontend", PATIENCE)
+            self.frontends[name].wait(lambda s: not s["frontends"], "loss of the other frontend", TIMEOUT_S)
 
     def ask(self, number: int, home: str, on_token: Callable[[], None] = lambda: None) -> list[int]:
         """All tokens of a stream that begins at ``home``; each arrived once, and in order."""
         away = next(name for name in NAMES if name != home)
         urls = [self.frontends[name].url for name in (home, away)]
-        transport = ResumingTransport(base_urls=urls, attempts=60, patience=PATIENCE)
+        transport = ResumingTransport(base_urls=urls, attempts=60, patience=TIMEOUT_S)
         timeout = httpx.Timeout(SILENCE, connect=1.0)
         with self.hosts[CLIENTS].network(), httpx.Client(transport=transport, timeout=timeout) as client:
             return outputs(client, urls[0], greedy(number, TOKENS), lambda _: on_token())["output_ids"]
@@ -95,7 +95,7 @@ class Running:
 
     def wait_tokens(self, more: int = 20) -> None:
         wanted = [min(count + more, TOKENS) for count in self._counts]
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT_S
         while any(count < enough for count, enough in zip(self._counts, wanted, strict=True)):
             for answer in self._answers:
                 if answer.done():
@@ -104,7 +104,7 @@ class Running:
             time.sleep(0.02)
 
     def check(self) -> None:
-        assert [answer.result(PATIENCE) for answer in self._answers] == self._expected
+        assert [answer.result(TIMEOUT_S) for answer in self._answers] == self._expected
 
 
 @pytest.fixture(scope="module")
@@ -116,14 +116,14 @@ def world(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wo
 
 @pytest.fixture(scope="module")
 def expected(world: World) -> list[list[int]]:
-    world.wait_whole()
+    world.wait_all_ready()
     with ThreadPoolExecutor(STREAMS) as pool:
         return list(pool.map(lambda number: world.ask(number, NAMES[number % 2]), range(STREAMS)))
 
 
 @pytest.fixture
 def running(world: World, expected: list[list[int]]) -> Iterator[Running]:
-    world.wait_whole()
+    world.wait_all_ready()
     yield Running(world, expected)
     world.hosts.heal()
 
@@ -150,7 +150,7 @@ def test_frontends_partitioned_from_each_other_keep_their_clients(
     world.wait_lost(*NAMES)
     running.wait_tokens()
     world.hosts.heal()
-    world.wait_whole()
+    world.wait_all_ready()
     running.check()
 
 
@@ -162,7 +162,7 @@ def test_clients_of_an_isolated_frontend_resume_on_the_other(world: World, runni
     running.wait_tokens()
     running.check()
     world.hosts["a"].up()
-    world.wait_whole()
+    world.wait_all_ready()
     assert world.ask(0, "a") == running._expected[0]
 
 
@@ -175,5 +175,5 @@ def test_streams_stay_consistent_through_repeated_partitions(world: World, runni
         part(world.hosts)
         world.wait_lost(*NAMES)
         world.hosts.heal()
-        world.wait_whole()
+        world.wait_all_ready()
     running.check()

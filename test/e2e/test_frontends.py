@@ -50,12 +50,12 @@ class Cluster:
             for number in range(groups):
                 command = ["--join", ",".join(addresses.values()), "--name", f"g{number}", *key]
                 self.groups.append(Joined(f"g{number}", command, directory / f"g{number}.log"))
-            self.wait_whole()
+            self.wait_all_ready()
         except BaseException:
             self.stop()
             raise
 
-    def wait_whole(self) -> None:
+    def wait_all_ready(self) -> None:
         """Restart frontends that have exited. Wait until each serves with every group and is in sync with its peer."""
         for name in [name for name, server in self.frontends.items() if server.process.poll() is not None]:
             self._start(name)
@@ -98,7 +98,7 @@ def cluster(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 @pytest.fixture
 def whole(cluster: Cluster) -> Cluster:
-    cluster.wait_whole()
+    cluster.wait_all_ready()
     return cluster
 
 
@@ -219,7 +219,7 @@ def die(
         reference = list(pool.map(lambda body: outputs(plain, url, body)["output_ids"], bodies))
     chance = random.Random(seed)
     for number in range(rounds):
-        whole.wait_whole()
+        whole.wait_all_ready()
         balancer.wait({"a": "UP", "b": "UP"})
         frontend, group = NAMES[number % 2], f"g{chance.randrange(2)}"
 

@@ -38,7 +38,7 @@ class TwoFrontends(Server):
         name = "frontend" if number == 0 else f"frontend{number}"
         return int((self.run_dir / "processes" / name).read_text().split()[0])
 
-    def wait_whole(self) -> None:
+    def wait_all_ready(self) -> None:
         """Wait until both frontends serve with both groups."""
         self.wait_ready()
         self.wait(lambda status: [one["state"] for one in status["frontends"]] == ["current"] * 2, "both frontends")
@@ -48,7 +48,7 @@ class TwoFrontends(Server):
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoFrontends]:
     server = TwoFrontends(models / "llama-f32", tmp_path_factory.mktemp("port"))
     try:
-        server.wait_whole()
+        server.wait_all_ready()
         yield server
     finally:
         server.stop()
@@ -99,7 +99,7 @@ def change_group_by_group(server: TwoFrontends, client: httpx.Client, model: Pat
 
 @pytest.mark.timeout(600)
 def test_updates_sent_to_either_frontend_apply_to_both(server: TwoFrontends, models: Path, other_weights: Path) -> None:
-    server.wait_whole()
+    server.wait_all_ready()
     with server.at(0) as first, server.at(1) as second:
         old = [CASES[0].run("", client=client).token_ids for client in (first, second)]
         body = {"model_path": str(other_weights), "weight_version": "two"}
@@ -108,7 +108,7 @@ def test_updates_sent_to_either_frontend_apply_to_both(server: TwoFrontends, mod
         assert old[0] == old[1] != new[0] == new[1]
         server.kill(1)
         server.wait(lambda status: status["groups"][1]["state"] != "ready", "loss")
-        server.wait_whole()
+        server.wait_all_ready()
         assert {json.dumps(answer.token_ids) for answer in run_at_both(server)[:2]} == {json.dumps(new[0])}
         assert change_group_by_group(server, second, models / "llama-f32") == [new[0]] * 2
         assert [CASES[0].run("", client=client).token_ids for client in (first, second)] == old
@@ -122,7 +122,7 @@ def run_resuming(server: TwoFrontends, case: Case) -> Answer:
 @pytest.mark.timeout(600)
 def test_resumable_streams_survive_the_crash_of_one_frontend(server: TwoFrontends) -> None:
     """Resumable streams of both frontends continue, the port stays open, and the frontend is restarted."""
-    server.wait_whole()
+    server.wait_all_ready()
     expected = [case.run(server.url) for case in CASES]
 
     with ThreadPoolExecutor(len(CASES)) as pool:
@@ -132,14 +132,14 @@ def test_resumable_streams_survive_the_crash_of_one_frontend(server: TwoFrontend
         answers = [one.result() for one in running]
         assert server.get("/ready").status_code == 200
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
-    server.wait_whole()
+    server.wait_all_ready()
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_hung_frontend_is_replaced_and_its_streams_resume(server: TwoFrontends, models: Path) -> None:
     """Its resumable streams resume on the other frontend, and a weight update waits until it has exited."""
-    server.wait_whole()
+    server.wait_all_ready()
     expected = [case.run(server.url) for case in CASES]
 
     with ThreadPoolExecutor(len(CASES) + 1) as pool, server.at(0) as other:
@@ -152,7 +152,7 @@ def test_a_hung_frontend_is_replaced_and_its_streams_resume(server: TwoFrontends
         answers = [one.result() for one in running]
         assert update.result().json()["success"]
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
-    server.wait_whole()
+    server.wait_all_ready()
     assert server.frontend(1) != hung
 
 
@@ -162,7 +162,7 @@ def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
     server: TwoFrontends, models: Path, other_weights: Path
 ) -> None:
     """The first frontend runs the update. The other's requests use one weight version, or fail with the reason."""
-    server.wait_whole()
+    server.wait_all_ready()
     weights = {"old": models / "llama-f32", "new": other_weights}
     expected = {}
 
@@ -199,7 +199,7 @@ def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
             same = [version for version in weights if expected[version][number].difference(answer) is None]
             ends.append(same[0] if same else answer.error)
             assert same or "weights" in answer.error, f"{answer.status} {answer.error} {answer.token_ids}"
-        server.wait_whole()
+        server.wait_all_ready()
         # The status has None for a group that is not up to date yet.
         agreed = server.wait(lambda status: versions(status) in ({"old"}, {"new"}), "one version")
         (version,) = versions(agreed)
@@ -220,7 +220,7 @@ def test_adapters_and_pauses_apply_to_both_frontends(models: Path, tmp_path: Pat
         server.wait(lambda status: sum(group["running"] for group in status["groups"]) == groups, "load", 60)
 
     try:
-        server.wait_whole()
+        server.wait_all_ready()
         with server.at(0) as first, server.at(1) as second, ThreadPoolExecutor(2) as pool:
             load = {"lora_name": "late", "lora_path": str(models / "lora")}
             assert second.post("/load_lora_adapter", json=load).json()["success"]

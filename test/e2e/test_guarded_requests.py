@@ -124,8 +124,8 @@ class Session:
 
 
 def test_a_refused_turn_changes_nothing_in_a_streaming_session(server: Server) -> None:
-    undisturbed = Session(server, streaming=True)
-    expected = [undisturbed.turn(sampling={"max_new_tokens": count}).json()["output_ids"] for count in (6, 300, 6, 6)]
+    baseline = Session(server, streaming=True)
+    expected = [baseline.turn(sampling={"max_new_tokens": count}).json()["output_ids"] for count in (6, 300, 6, 6)]
     session = Session(server, streaming=True)
     answers = [session.turn().json()["output_ids"]]
     long: list[Any] = []

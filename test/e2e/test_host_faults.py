@@ -19,7 +19,7 @@ import pytest
 from cases import FLAGS, LONG_PROMPT, native
 from joined import Cluster
 from server import Server
-from steady_load import PATIENCE, Expected, SteadyLoad, undisturbed
+from steady_load import TIMEOUT_S, Expected, SteadyLoad, baseline
 from test_shadow import assert_same, flush, run_all
 
 from net.hosts import Hosts, unavailable
@@ -70,7 +70,7 @@ class World:
         return statuses
 
     def wait_nothing_left(self) -> None:
-        gone(lambda: [pid for host in self.hosts for pid in host.pids()], PATIENCE)
+        gone(lambda: [pid for host in self.hosts for pid in host.pids()], TIMEOUT_S)
         assert not [name for name in self.groups if Path(self._run_dir(name)).exists()]
 
     # ---- state
@@ -108,7 +108,7 @@ class World:
 
     def wait_given_up(self, names: set[str], before: int) -> list[dict[str, Any]]:
         """Wait until exactly these groups have failed over, once each, after the first ``before`` failovers."""
-        status = self.server.wait(lambda s: len(s["failovers"]) >= before + len(names), f"loss of {names}", PATIENCE)
+        status = self.server.wait(lambda s: len(s["failovers"]) >= before + len(names), f"loss of {names}", TIMEOUT_S)
         records = status["failovers"][before:]
         by_id = {group["id"]: group["name"] for group in status["groups"]}
         assert sorted(by_id[record["group"]] for record in records) == sorted(names), records
@@ -116,7 +116,7 @@ class World:
         return records
 
     def wait_nothing_runs(self, name: str) -> None:
-        eventually(lambda: not self.rank_works(name), PATIENCE, self.groups[name].log_end)
+        eventually(lambda: not self.rank_works(name), TIMEOUT_S, self.groups[name].log_end)
 
     def wait_back(self, known: dict[str, Any]) -> None:
         """Wait until the group serves again, with the same processes and a new epoch."""
@@ -148,7 +148,7 @@ def world(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wo
 
 @pytest.fixture(scope="module")
 def expected(world: World) -> Expected:
-    return undisturbed(world.server)
+    return baseline(world.server)
 
 
 @pytest.fixture(autouse=True)
@@ -181,16 +181,16 @@ def cut_off_and_take_back(world: World, expected: Expected, cut: Cut) -> None:
         cut(world.hosts, victim)
         [record] = world.wait_given_up({victim}, before)
         assert record["redirected"] > 0
-        load.goes_on()
+        load.wait_for_progress()
         # Its own host aborts its requests, because no frontend can reach it.
         world.wait_nothing_runs(victim)
-        load.goes_on()
+        load.wait_for_progress()
     assert world.failovers() == before + 1
     assert load.answered > 0
     world.hosts.heal()
     world.wait_back(known)
     with world.load(expected) as load:  # begins once both groups run part of the load
-        load.goes_on()
+        load.wait_for_progress()
     assert world.failovers() == before + 1
 
 
@@ -222,7 +222,7 @@ def test_faults_shorter_than_the_lease_cause_no_failover(
         world.hosts.fault(fault, source=FRONT, target=victim)
         time.sleep(seconds)
         world.hosts.heal()
-        load.goes_on()
+        load.wait_for_progress()
     assert world.failovers() == before
     assert world.status(victim)["epoch"] == known["epoch"]
 
@@ -236,7 +236,7 @@ def test_a_group_rejoins_under_load_after_an_outage_longer_than_the_lease(world:
         world.wait_given_up({known["name"]}, before)
         world.hosts[known["name"]].up()
         world.wait_back(known)
-        load.goes_on()
+        load.wait_for_progress()
     assert world.failovers() == before + 1
 
 
@@ -253,7 +253,7 @@ def test_a_partitioned_frontend_holds_its_requests_until_groups_rejoin(world: Wo
         world.hosts[FRONT].up()
         for group in known:
             world.wait_back(group)
-        load.goes_on()
+        load.wait_for_progress()
     assert world.failovers() == before + len(WORKERS)
 
 
@@ -272,7 +272,7 @@ def test_groups_rejoin_after_a_frontend_stall(world: World, expected: Expected) 
         world.wait_given_up(set(WORKERS), before)
         for group in known:
             world.wait_back(group)
-        load.goes_on()
+        load.wait_for_progress()
     assert world.failovers() == before + len(WORKERS)
 
 
@@ -285,13 +285,13 @@ def test_a_stalled_gateway_rejoins_without_stale_state(world: World, expected: E
         os.kill(gateway, signal.SIGSTOP)
         try:
             world.wait_given_up({known["name"]}, before)
-            load.goes_on()
+            load.wait_for_progress()
             # Its ranks are unaware of the fault, and have outputs for the session that has ended.
             assert world.rank_works(known["name"])
         finally:
             os.kill(gateway, signal.SIGCONT)
         world.wait_back(known)
-        load.goes_on()
+        load.wait_for_progress()
     assert world.failovers() == before + 1
     # The requests of the old session never finish by themselves, so the ranks go idle only if these are aborted.
     world.wait_nothing_runs(known["name"])
@@ -306,21 +306,21 @@ def test_a_partition_between_groups_interrupts_only_kv_replication(world: World,
     one, other = WORKERS
     with world.load(expected) as load:
         before = world.failovers()
-        world.server.wait(lambda s: all(linked(s)), "shadow links", PATIENCE)
+        world.server.wait(lambda s: all(linked(s)), "shadow links", TIMEOUT_S)
         world.hosts.fault(Faults(blocked=True), source=one, target=other)
         world.hosts.fault(Faults(blocked=True), source=other, target=one)
-        world.server.wait(lambda s: not any(linked(s)), "loss of the shadow links", PATIENCE)
-        load.goes_on()
+        world.server.wait(lambda s: not any(linked(s)), "loss of the shadow links", TIMEOUT_S)
+        load.wait_for_progress()
         assert world.failovers() == before
         # Without a shadow, the whole context is recomputed.
         known = world.busiest()
         world.hosts[known["name"]].down()
         world.wait_given_up({known["name"]}, before)
-        load.goes_on()
+        load.wait_for_progress()
         world.hosts.heal()
         world.wait_back(known)
-        world.server.wait(lambda s: all(linked(s)), "shadow links", PATIENCE)
-        load.goes_on()
+        world.server.wait(lambda s: all(linked(s)), "shadow links", TIMEOUT_S)
+        load.wait_for_progress()
     assert world.failovers() == before + 1
 
 
@@ -328,7 +328,7 @@ def test_a_partition_between_groups_interrupts_only_kv_replication(world: World,
 @pytest.mark.timeout(900)
 def test_multi_rank_groups_survive_host_faults(models: Path, tmp_path: Path) -> None:
     with world_of(models, tmp_path, "--tp-size", "2") as world:
-        cut_off_and_take_back(world, undisturbed(world.server), pull_cable)
+        cut_off_and_take_back(world, baseline(world.server), pull_cable)
 
 
 @pytest.mark.slow
@@ -346,10 +346,10 @@ def test_host_loss_recomputes_little(world: World) -> None:
     before = world.failovers()
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(run_all, world.server, cases)
-        world.server.wait(lambda s: all(g["running"] for g in s["groups"]), "requests on every group", PATIENCE)
+        world.server.wait(lambda s: all(g["running"] for g in s["groups"]), "requests on every group", TIMEOUT_S)
         for _ in range(2):
             time.sleep(1)  # counters are written twice a second
-            world.server.wait(lambda s: max(lag(s)) <= 32, "shadows of all", PATIENCE)
+            world.server.wait(lambda s: max(lag(s)) <= 32, "shadows of all", TIMEOUT_S)
         known = world.busiest()
         world.hosts[known["name"]].down()
         world.wait_given_up({known["name"]}, before)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from family import check_answers, check_goes_on, engine_of, reference
+from family import check_answers, check_resumes_exactly, engine_of, reference
 from resume_engine import ResumeEngine
 from server import Server
 from test_peer_kv_copy import check as check_moved
@@ -56,7 +56,7 @@ def test_greedy_output_matches_transformers(started: tuple[ResumeEngine, Path]) 
 
 @pytest.mark.slow
 def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path]) -> None:
-    check_goes_on(started[0])
+    check_resumes_exactly(started[0])
 
 
 @pytest.mark.timeout(600)

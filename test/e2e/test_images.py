@@ -67,7 +67,7 @@ def kept(server: Server) -> list[str]:
     return [name for name in os.listdir("/dev/shm") if ours in name]
 
 
-def wait_for_nothing_kept(server: Server) -> None:
+def wait_media_released(server: Server) -> None:
     gone(lambda: kept(server))
 
 
@@ -101,7 +101,7 @@ def test_a_response_survives_a_kill(server: Server, images: int) -> None:
     moved = through_kill(server, case)
     assert moved.redirects == 1 and moved.recomputed <= 2, moved.recomputed
     assert expected.difference(moved) is None
-    wait_for_nothing_kept(server)
+    wait_media_released(server)
 
 
 @pytest.mark.slow
@@ -114,7 +114,7 @@ def test_a_response_survives_a_kill_during_image_prefill(server: Server) -> None
     # Chunks that were replicated before the kill are not recomputed. After the prefill, two tokens at most would be.
     assert moved.redirects == 1 and 2 < moved.recomputed <= prompt, "the kill came after the prefill"
     assert expected.difference(moved) is None
-    wait_for_nothing_kept(server)
+    wait_media_released(server)
 
 
 def test_images_that_differ_only_in_shape_are_distinguished(server: Server) -> None:
@@ -128,7 +128,7 @@ def test_images_that_differ_only_in_shape_are_distinguished(server: Server) -> N
 
 def test_image_memory_limit_is_enforced(server: Server) -> None:
     """One large image fits exactly."""
-    wait_for_nothing_kept(server)
+    wait_media_released(server)
     for seed in range(3):
         answer = about(png(*LARGE, seed), tokens=2, stream=seed == 1).run(server.url)
         assert answer.status == 200, answer
@@ -145,7 +145,7 @@ def test_image_memory_limit_is_enforced(server: Server) -> None:
     one = about(png(*LARGE, 5), tokens=2000, stream=False).body
     batch = {**one, "text": [one["text"]] * 2, "image_data": [one["image_data"], [url_of(png(*LARGE, 6))]]}
     assert httpx.post(server.url + "/generate", json=batch, timeout=60).status_code == 400
-    wait_for_nothing_kept(server)
+    wait_media_released(server)
     too_large = httpx.post(server.url + "/generate", json=about(png(1120, 1120, 1)).body, timeout=60)
     assert too_large.status_code == 400 and "--media-memory" in too_large.text
 
@@ -156,13 +156,13 @@ def test_nothing_leaks_when_a_client_disconnects(server: Server) -> None:
         lines = response.iter_lines()  # if not referenced, the iterator would close and abort the request
         next(lines)
         assert kept(server)
-    wait_for_nothing_kept(server)
+    wait_media_released(server)
     with httpx.stream("POST", server.url + "/generate", json={**case.body, "rid": "one"}, timeout=60) as response:
         lines = response.iter_lines()
         next(lines)
         assert httpx.post(server.url + "/abort_request", json={"rid": "one"}).status_code == 200
         assert "abort" in "".join(lines)
-    wait_for_nothing_kept(server)
+    wait_media_released(server)
 
 
 @pytest.mark.slow
@@ -177,7 +177,7 @@ def test_nothing_leaks_when_the_frontend_is_killed(server: Server) -> None:
         with pytest.raises(httpx.HTTPError):
             list(lines)
     server.wait_ready()
-    wait_for_nothing_kept(server)
+    wait_media_released(server)
     assert about(png(112, 112, 1)).run(server.url).status == 200
 
 
@@ -262,7 +262,7 @@ def test_a_remote_group_receives_images(models: Path, tmp_path: Path) -> None:
     """Features go by value, as that host has its own shared memory. They are larger than one network frame."""
     cluster = Cluster(tmp_path)
     server = Server(models / "vision-f32", tmp_path / "log", *FLAGS[2:], *cluster.listen, groups=1)
-    other = cluster.join("other", apart=True)
+    other = cluster.join("other", private_shm=True)
     try:
         other.wait_ready(server)
         server.wait_ready(2)
@@ -280,7 +280,7 @@ def test_a_remote_group_receives_images(models: Path, tmp_path: Path) -> None:
             moved = running.result()
         print(moved.redirects, moved.recomputed)
         assert moved.redirects == 1 and expected.difference(moved) is None
-        wait_for_nothing_kept(server)
+        wait_media_released(server)
     finally:
         other.stop()
         server.stop()
@@ -305,7 +305,7 @@ def test_failover_and_shutdown_leak_nothing_with_other_flags(models: Path, tmp_p
         assert expected.status == 200, expected
         moved = through_kill(server, case)
         assert moved.redirects == 1 and expected.difference(moved) is None
-        wait_for_nothing_kept(server)
+        wait_media_released(server)
         if "limit" in flags:
             assert (
                 httpx.post(server.url + "/generate", json=about(*[png(56, 56)] * 3, stream=False).body).status_code
@@ -358,4 +358,4 @@ def test_audio_and_video_requests_resume_exactly_after_a_kill(
         assert expected.status == 200, expected
         moved = through_kill(server, case)
         assert moved.redirects == 1 and expected.difference(moved) is None
-        wait_for_nothing_kept(server)
+        wait_media_released(server)

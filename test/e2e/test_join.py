@@ -56,17 +56,17 @@ def world(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wo
 
 
 @pytest.fixture(scope="module")
-def undisturbed(world: World) -> list[tuple[Case, Answer]]:
+def baseline(world: World) -> list[tuple[Case, Answer]]:
     """The catalogue with its baseline responses, which are the same on every group."""
     return answered(world.server.url, catalogue(world.server.url, seeded=True))
 
 
 def run_all(
-    world: World, undisturbed: list[tuple[Case, Answer]], group: Callable[[], int], fault: Callable[[], None], seed: int
+    world: World, baseline: list[tuple[Case, Answer]], group: Callable[[], int], fault: Callable[[], None], seed: int
 ) -> list[dict[str, Any]]:
     """All features at once, and ``fault`` while some of them run on ``group``. Returns the failovers."""
     chance = random.Random(seed)
-    expected = list(undisturbed)
+    expected = list(baseline)
     chance.shuffle(expected)
     before = len(world.server.status()["failovers"])
 
@@ -106,11 +106,11 @@ def run_all(
     ],
 )
 @pytest.mark.timeout(300)
-def test_requests_of_a_remote_group_resume_exactly(world, undisturbed, process, sig, kind) -> None:
+def test_requests_of_a_remote_group_resume_exactly(world, baseline, process, sig, kind) -> None:
     other = world.up()
     known = other.group(world.server)
     pid = other.pid(world.server, process)
-    records = run_all(world, undisturbed, lambda: known["id"], lambda: os.kill(pid, sig), seed=len(process) + sig)
+    records = run_all(world, baseline, lambda: known["id"], lambda: os.kill(pid, sig), seed=len(process) + sig)
     if sig == signal.SIGSTOP:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
@@ -125,9 +125,9 @@ def test_requests_of_a_remote_group_resume_exactly(world, undisturbed, process, 
 
 
 @pytest.mark.timeout(300)
-def test_requests_of_a_local_group_resume_exactly_on_the_remote_group(world, undisturbed) -> None:
+def test_requests_of_a_local_group_resume_exactly_on_the_remote_group(world, baseline) -> None:
     world.up()
-    run_all(world, undisturbed, lambda: 0, lambda: world.server.kill(0), seed=1)
+    run_all(world, baseline, lambda: 0, lambda: world.server.kill(0), seed=1)
 
 
 @pytest.mark.timeout(300)
@@ -168,9 +168,9 @@ def test_local_and_remote_groups_replicate_kv_to_each_other(world) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_a_remote_group_is_drained_and_restarted_by_the_operator(world, undisturbed) -> None:
+def test_a_remote_group_is_drained_and_restarted_by_the_operator(world, baseline) -> None:
     known = world.up().group(world.server)
-    case, reference = undisturbed[0]
+    case, reference = baseline[0]
     assert httpx.post(f"{world.server.url}/kevlar/groups/0/drain").status_code == 202
     assert reference.difference(case.run(world.server.url)) is None, "made by the joined group alone"
     assert httpx.post(f"{world.server.url}/kevlar/groups/0/restart").status_code == 202
@@ -179,7 +179,7 @@ def test_a_remote_group_is_drained_and_restarted_by_the_operator(world, undistur
     def restart() -> None:
         assert httpx.post(f"{world.server.url}/kevlar/groups/{known['id']}/restart").status_code == 202
 
-    run_all(world, undisturbed, lambda: known["id"], restart, seed=2)
+    run_all(world, baseline, lambda: known["id"], restart, seed=2)
     back = world.up().group(world.server)
     assert back["pids"]["gateway"] == known["pids"]["gateway"] and back["pids"]["ranks"] != known["pids"]["ranks"]
 

@@ -58,26 +58,26 @@ def world(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wo
 
 
 @pytest.fixture(scope="module")
-def undisturbed(world: World) -> list[tuple[Case, Answer]]:
+def baseline(world: World) -> list[tuple[Case, Answer]]:
     return answered(world.servers[0].url, CASES)
 
 
-def run(server: Server, undisturbed: list[tuple[Case, Answer]]) -> None:
-    with ThreadPoolExecutor(len(undisturbed)) as pool:
-        check(undisturbed, pool.map(lambda pair: pair[0].run(server.url), undisturbed))
+def run(server: Server, baseline: list[tuple[Case, Answer]]) -> None:
+    with ThreadPoolExecutor(len(baseline)) as pool:
+        check(baseline, pool.map(lambda pair: pair[0].run(server.url), baseline))
 
 
 @pytest.mark.timeout(300)
-def test_each_server_receives_only_its_own_responses(world, undisturbed) -> None:
+def test_each_server_receives_only_its_own_responses(world, baseline) -> None:
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda server: run(server, undisturbed), world.servers))
+        list(pool.map(lambda server: run(server, baseline), world.servers))
     for server in world.servers:
         assert httpx.get(f"{server.url}/get_server_info", timeout=30).json()["internal_states"]
         assert httpx.get(f"{server.url}/v1/loads", timeout=30).json()["loads"]
 
 
 @pytest.mark.timeout(300)
-def test_requests_of_both_servers_survive_a_rank_crash(world, undisturbed) -> None:
+def test_requests_of_both_servers_survive_a_rank_crash(world, baseline) -> None:
     pid = world.group.pid(world.servers[1], "rank")
 
     def hit() -> None:
@@ -89,7 +89,7 @@ def test_requests_of_both_servers_survive_a_rank_crash(world, undisturbed) -> No
     thread = threading.Thread(target=hit)
     thread.start()
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda server: run(server, undisturbed), world.servers))
+        list(pool.map(lambda server: run(server, baseline), world.servers))
     thread.join()
     for server in world.servers:
         assert server.status()["failovers"][-1]["redirected"] > 0
@@ -114,9 +114,9 @@ def test_only_the_first_server_may_update_the_group(world) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_when_the_first_server_crashes_the_second_gets_the_group_without_its_updates(world, undisturbed) -> None:
+def test_when_the_first_server_crashes_the_second_gets_the_group_without_its_updates(world, baseline) -> None:
     first, second = world.servers
     first.stop(signal.SIGKILL)
     second.wait_ready(1)
-    run(second, undisturbed)
+    run(second, baseline)
     assert httpx.post(f"{second.url}/flush_cache", timeout=30).status_code == 200, "it is the first now"

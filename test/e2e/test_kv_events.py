@@ -8,8 +8,8 @@ from pathlib import Path
 
 import httpx
 import pytest
-from plain_server import PlainServer
 from server import Server, free_port
+from sglang_worker import SglangWorker
 
 
 def cached(url: str, prompt: list[int], **fields: int) -> int:
@@ -23,7 +23,7 @@ def cached(url: str, prompt: list[int], **fields: int) -> int:
 def test_requests_are_routed_to_prefixes_cached_by_other_clients(models: Path, tmp_path: Path) -> None:
     events = json.dumps({"publisher": "zmq", "endpoint": f"tcp://*:{free_port()}"})
     flags = ("--dp-size", "2", "--page-size", "16", "--kv-events-config", events)
-    server = PlainServer(models / "llama-f32", free_port(), tmp_path / "server", *flags)
+    server = SglangWorker(models / "llama-f32", free_port(), tmp_path / "server", *flags)
     router = None
     try:
         server.wait_ready()

@@ -11,8 +11,8 @@ from pathlib import Path
 import httpx
 import pytest
 from cases import PROMPT, native
-from plain_server import PlainServer
 from server import Server, free_port
+from sglang_worker import SglangWorker
 from streams import Streams
 from warm import BROKEN
 
@@ -32,13 +32,13 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def servers(models: Path, template: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PlainServer]]:
+def servers(models: Path, template: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[SglangWorker]]:
     """Two servers with a tool call parser. The second also has the chat template."""
     logs = tmp_path_factory.mktemp("plain")
     flags = ("--tool-call-parser", "qwen")
     started = [
-        PlainServer(models / "llama-f32", free_port(), logs / "0", *flags),
-        PlainServer(models / "llama-f32", free_port(), logs / "1", *flags, "--chat-template", str(template)),
+        SglangWorker(models / "llama-f32", free_port(), logs / "0", *flags),
+        SglangWorker(models / "llama-f32", free_port(), logs / "1", *flags, "--chat-template", str(template)),
     ]
     try:
         for server in started:
@@ -51,7 +51,7 @@ def servers(models: Path, template: Path, tmp_path_factory: pytest.TempPathFacto
 
 
 def test_requests_that_the_router_cannot_handle_are_relayed_to_a_worker(
-    servers: list[PlainServer], tmp_path: Path
+    servers: list[SglangWorker], tmp_path: Path
 ) -> None:
     plain = servers[1]
     two = ("--tokenizer-worker-num", "2")  # both processes serve, and the status aggregates them
@@ -71,7 +71,7 @@ def test_requests_that_the_router_cannot_handle_are_relayed_to_a_worker(
         assert mode["requests"] == {"relay": 3, "token": 1} and "--chat-template" in router.log.read_text()
 
 
-def test_engines_register_with_a_router_that_has_no_workers(servers: list[PlainServer], tmp_path: Path) -> None:
+def test_engines_register_with_a_router_that_has_no_workers(servers: list[SglangWorker], tmp_path: Path) -> None:
     """As slime does: it starts the router, and each engine adds itself when it serves, and removes itself."""
     router = Server(None, tmp_path / "log")
     try:
@@ -101,7 +101,7 @@ def test_engines_register_with_a_router_that_has_no_workers(servers: list[PlainS
         router.stop()
 
 
-def test_responses_resume_when_a_worker_crashes(servers: list[PlainServer], tmp_path: Path) -> None:
+def test_responses_resume_when_a_worker_crashes(servers: list[SglangWorker], tmp_path: Path) -> None:
     """This test kills the second server."""
     with Server(None, tmp_path / "log", behind=[server.url for server in servers]) as router:
         through_a_kill(router, servers[0], servers[1].kill)
@@ -110,7 +110,7 @@ def test_responses_resume_when_a_worker_crashes(servers: list[PlainServer], tmp_
 
 
 def test_responses_migrate_between_a_group_and_an_external_worker(
-    servers: list[PlainServer], models: Path, tmp_path: Path
+    servers: list[SglangWorker], models: Path, tmp_path: Path
 ) -> None:
     """Covers both directions. This test kills the first server."""
     flags = ("--enable-deterministic-inference", "--tool-call-parser", "qwen")
@@ -120,15 +120,15 @@ def test_responses_migrate_between_a_group_and_an_external_worker(
         through_a_kill(server, None, servers[0].kill)
 
 
-def through_a_kill(front: Server, plain: PlainServer | None, kill: Callable[[], object]) -> None:
+def through_a_kill(front: Server, plain: SglangWorker | None, kill: Callable[[], object]) -> None:
     """Greedy responses during ``kill`` equal the baseline from ``plain``, or from ``front`` if ``plain`` is None."""
     cases = [native(f"{i}", prompt=f"{PROMPT} {i}", sampling={"max_new_tokens": 200}) for i in range(6)]
-    undisturbed = [case.run(front.url if plain is None else plain.url) for case in cases]
+    baseline = [case.run(front.url if plain is None else plain.url) for case in cases]
     streams = Streams(front, cases)
     streams.wait()
     kill()
     answers = streams.answers()
     assert [answer.error for answer in answers] == [""] * len(cases)
-    assert [answer.token_ids for answer in answers] == [answer.token_ids for answer in undisturbed]
-    assert [answer.texts for answer in answers] == [answer.texts for answer in undisturbed]
+    assert [answer.token_ids for answer in answers] == [answer.token_ids for answer in baseline]
+    assert [answer.texts for answer in answers] == [answer.texts for answer in baseline]
     assert any(answer.redirects for answer in answers), "nothing moved"

@@ -38,7 +38,7 @@ class World:
     def node(self, rank: int) -> Server:
         flags = ("--tp-size", "2", "--nnodes", "2", "--node-rank", str(rank), "--dist-init-addr", self.meeting)
         log, host = self._directory / f"node{rank}", self.hosts[f"n{rank}"]
-        return Server(self._model, log, *flags, groups=1, env=self.key, host=host, apart=rank > 0)
+        return Server(self._model, log, *flags, groups=1, env=self.key, host=host, private_shm=rank > 0)
 
     def answers(self) -> list[Answer]:
         return run_all(self.first, CASES)
@@ -67,13 +67,13 @@ def a_rank_of(world: World, host: str) -> int:
 
 @pytest.mark.timeout(400)
 def test_requests_resume_when_a_rank_on_the_second_host_is_killed(world: World) -> None:
-    undisturbed = world.answers()
+    baseline = world.answers()
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(world.answers)
         world.first.wait(lambda s: s["groups"][0]["running"] == len(CASES), "all run", 30)
         os.kill(a_rank_of(world, "n1"), signal.SIGKILL)
         again = running.result()
-    assert_same(undisturbed, again)
+    assert_same(baseline, again)
     assert max(answer.redirects for answer in again) == 1
 
 
@@ -83,15 +83,15 @@ def test_a_lost_host_rejoins_and_a_third_host_serves_meanwhile(world: World, mod
     host, port = world.meeting.rsplit(":", 1)
     flags = ["--join", f"{host}:{int(port) + 1}", "--name", "third", "--host-label", "n2"]
     flags += ["--advertise", world.hosts["n2"].address]
-    third = Joined("third", flags, tmp_path / "third", world.hosts["n2"], apart=True, env=world.key)
+    third = Joined("third", flags, tmp_path / "third", world.hosts["n2"], private_shm=True, env=world.key)
     try:
-        undisturbed = world.answers()
+        baseline = world.answers()
         world.first.wait(lambda s: sum(g["state"] == "ready" for g in s["groups"]) == 2, "the third host")
         for pid in world.hosts["n1"].pids():
             os.kill(pid, signal.SIGKILL)
         began = time.monotonic()
         again = world.answers()
-        assert_same(undisturbed, again)
+        assert_same(baseline, again)
         assert time.monotonic() - began < 60
         world.nodes[1].stop()
         world.nodes[1] = world.node(1)

@@ -27,7 +27,7 @@ from waiting import eventually, gone
 pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
 
 FRONT, NODES = "front", ("n0", "n1")
-PATIENCE = 90.0
+TIMEOUT_S = 90.0
 HANG_TIMEOUT = 5
 FLAGS = ("--hold-timeout", "120", "--hang-timeout", str(HANG_TIMEOUT))
 CASES = [
@@ -53,7 +53,7 @@ class World:
         where = ["--nnodes", "2", "--dist-init-addr", self.meeting, "--node-rank", str(rank)]
         where += ["--run-dir", str(self.directory / f"{log}.run")]
         host = self.hosts[NODES[rank]]
-        return self.cluster.join("two", *where, *flags, host=host, log=log, apart=rank > 0)
+        return self.cluster.join("two", *where, *flags, host=host, log=log, private_shm=rank > 0)
 
     def wait_up(self) -> None:
         self.nodes[0].wait_ready(self.server)
@@ -103,20 +103,20 @@ def world(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wo
         finally:
             statuses = world.stop()
         assert statuses == [0, 0, 0]
-        gone(lambda: [pid for host in hosts for pid in host.pids()], PATIENCE)
+        gone(lambda: [pid for host in hosts for pid in host.pids()], TIMEOUT_S)
         assert not list(world.directory.glob("*.run"))
 
 
 @pytest.fixture(scope="module")
-def undisturbed(world: World) -> list[Any]:
+def baseline(world: World) -> list[Any]:
     return world.answers()
 
 
 @pytest.mark.timeout(400)
-def test_requests_resume_when_a_rank_on_the_second_host_is_killed(world: World, undisturbed: list[Any]) -> None:
+def test_requests_resume_when_a_rank_on_the_second_host_is_killed(world: World, baseline: list[Any]) -> None:
     before = world.group()["epoch"]
     assert len(world.group()["pids"]["ranks"]) == 1, "the other rank is on the other host"
-    assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.rank1"), signal.SIGKILL)) == undisturbed
+    assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.rank1"), signal.SIGKILL)) == baseline
     assert world.group()["epoch"] > before
     assert len(world.server.status()["failovers"]) == 1
 
@@ -125,32 +125,32 @@ def test_requests_resume_when_a_rank_on_the_second_host_is_killed(world: World, 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("process", ["rank0", "supervisor"])
 def test_requests_resume_when_processes_of_the_first_host_are_killed(
-    world: World, undisturbed: list[Any], process: str
+    world: World, baseline: list[Any], process: str
 ) -> None:
     before = world.group()["epoch"]
-    assert world.answers_while(lambda: os.kill(world.process_of(0, f"g0.{process}"), signal.SIGKILL)) == undisturbed
+    assert world.answers_while(lambda: os.kill(world.process_of(0, f"g0.{process}"), signal.SIGKILL)) == baseline
     assert world.group()["epoch"] > before
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_requests_resume_when_the_supervisor_of_the_second_host_is_killed(world: World, undisturbed: list[Any]) -> None:
+def test_requests_resume_when_the_supervisor_of_the_second_host_is_killed(world: World, baseline: list[Any]) -> None:
     old = world.process_of(1, "g0.rank1")
-    assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.supervisor"), signal.SIGKILL)) == undisturbed
+    assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.supervisor"), signal.SIGKILL)) == baseline
     assert world.process_of(1, "g0.rank1") != old
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_requests_resume_when_a_rank_on_the_second_host_is_stopped(world: World, undisturbed: list[Any]) -> None:
-    assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.rank1"), signal.SIGSTOP)) == undisturbed
+def test_requests_resume_when_a_rank_on_the_second_host_is_stopped(world: World, baseline: list[Any]) -> None:
+    assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.rank1"), signal.SIGSTOP)) == baseline
     assert "rank1 stopped" in world.server.status()["failovers"][-1]["cause"]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_debugger_on_either_host_gets_no_rank_killed(world: World, undisturbed: list[Any], rank: int) -> None:
+def test_a_debugger_on_either_host_gets_no_rank_killed(world: World, baseline: list[Any], rank: int) -> None:
     """Requests wait, because no other group serves. Neither the stopped rank nor a rank that waits for it is killed."""
     before, count = world.group()["epoch"], len(world.server.status()["failovers"])
 
@@ -158,27 +158,27 @@ def test_a_debugger_on_either_host_gets_no_rank_killed(world: World, undisturbed
         with stopped_by_a_debugger(world.process_of(rank, f"g0.rank{rank}")):
             time.sleep(2 * HANG_TIMEOUT)
 
-    assert world.answers_while(debug) == undisturbed
+    assert world.answers_while(debug) == baseline
     assert world.group()["epoch"] == before and len(world.server.status()["failovers"]) == count
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_group_recovers_after_the_second_host_is_partitioned(world: World, undisturbed: list[Any]) -> None:
+def test_the_group_recovers_after_the_second_host_is_partitioned(world: World, baseline: list[Any]) -> None:
     before, count = world.group()["epoch"], len(world.server.status()["failovers"])
     ranks = [world.process_of(rank, f"g0.rank{rank}") for rank in (0, 1)]
 
     def cut() -> None:
         world.hosts[NODES[1]].down()
-        world.server.wait(lambda s: len(s["failovers"]) > count, "loss of the group", PATIENCE)
+        world.server.wait(lambda s: len(s["failovers"]) > count, "loss of the group", TIMEOUT_S)
         # No orphaned process of the group is left on either host.
-        gone(lambda: [pid for pid in ranks if Path(f"/proc/{pid}").exists()], PATIENCE)
+        gone(lambda: [pid for pid in ranks if Path(f"/proc/{pid}").exists()], TIMEOUT_S)
         world.server.wait(
-            lambda s: any("node 1: " in g["cause"] for g in s["groups"]), "who is waited for, in the status", PATIENCE
+            lambda s: any("node 1: " in g["cause"] for g in s["groups"]), "who is waited for, in the status", TIMEOUT_S
         )
         world.hosts[NODES[1]].up()
 
-    assert world.answers_while(cut) == undisturbed
+    assert world.answers_while(cut) == baseline
     assert world.group()["epoch"] > before
     failover = world.server.status()["failovers"][-1]
     assert "node 1" in failover["cause"], failover
@@ -186,12 +186,12 @@ def test_the_group_recovers_after_the_second_host_is_partitioned(world: World, u
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_group_recovers_from_a_planned_restart_of_the_second_node(world: World, undisturbed: list[Any]) -> None:
+def test_the_group_recovers_from_a_planned_restart_of_the_second_node(world: World, baseline: list[Any]) -> None:
     def restart() -> None:
         assert world.nodes[1].stop() == 0
         world.nodes[1] = world.node(1)
 
-    assert world.answers_while(restart) == undisturbed
+    assert world.answers_while(restart) == baseline
     failover = world.server.status()["failovers"][-1]
     assert "node 1" in failover["cause"], failover
 
@@ -206,7 +206,7 @@ def test_incompatible_nodes_are_refused_with_the_mismatch_named(world: World) ->
         assert other.end() == 78
         assert "max_running_requests" in other.log_end() and "the first node (here)" in other.log_end()
         said = "a node named node1 has already joined from host n1"
-        eventually(lambda: said in second.log_end(), PATIENCE, second.log_end)
+        eventually(lambda: said in second.log_end(), TIMEOUT_S, second.log_end)
     finally:
         for process in (other, second):
             process.stop()
@@ -245,7 +245,7 @@ def test_kv_is_replicated_between_single_node_and_multi_node_groups(
             def linked(status: dict[str, Any]) -> bool:
                 return all((group["shadow"] or {}).get("to") is not None for group in status["groups"])
 
-            world.server.wait(linked, "shadow links", PATIENCE)
+            world.server.wait(linked, "shadow links", TIMEOUT_S)
             run = directory / ("one.run" if lost == "one" else "node1.run")
             (record,) = (run / "processes").glob("g0.rank1.*")
             victim = int(record.read_text().split()[0])

@@ -62,7 +62,7 @@ LONG = native("long", sampling={"max_new_tokens": 200})
 
 
 @pytest.fixture(scope="module")
-def undisturbed(server: Server) -> Answer:
+def baseline(server: Server) -> Answer:
     """The baseline response of `LONG`."""
     server.wait_ready()
     return LONG.run(server.url)
@@ -89,7 +89,7 @@ def test_status_health_and_metrics(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_planned_restart_migrates_live_requests(server: Server, undisturbed: Answer) -> None:
+def test_planned_restart_migrates_live_requests(server: Server, baseline: Answer) -> None:
     server.wait_ready()
     streams = Streams(server, [LONG] * 6)
     streams.wait()
@@ -97,7 +97,7 @@ def test_planned_restart_migrates_live_requests(server: Server, undisturbed: Ans
     epoch = server.group(group)["epoch"]
     assert post(server, f"/kevlar/groups/{group}/restart").status_code == 202
     answers = streams.answers()
-    assert [undisturbed.difference(answer) for answer in answers] == [None] * 6
+    assert [baseline.difference(answer) for answer in answers] == [None] * 6
     assert any(answer.redirects for answer in answers)
     server.wait(lambda s: s["groups"][group]["epoch"] == epoch + 1, "the start of its next epoch")
     assert post(server, f"/kevlar/groups/{group}/restart").status_code == 202, "it may hang in its start"
@@ -118,7 +118,7 @@ def ctl(server: Server, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.timeout(600)
-def test_a_drain_migrates_live_requests_and_can_be_undone(server: Server, undisturbed: Answer) -> None:
+def test_a_drain_migrates_live_requests_and_can_be_undone(server: Server, baseline: Answer) -> None:
     """The command waits until the group is empty. The group's requests resume exactly on the other group."""
     server.wait_ready()
     epochs = [group["epoch"] for group in server.status()["groups"]]
@@ -130,7 +130,7 @@ def test_a_drain_migrates_live_requests_and_can_be_undone(server: Server, undist
     emptied = server.group(group)
     assert emptied["running"] == emptied["grace_left_s"] == emptied["moves_in_s"] == 0  # moves_in_s: older name
     answers = streams.answers()
-    assert [undisturbed.difference(answer) for answer in answers] == [None] * 6
+    assert [baseline.difference(answer) for answer in answers] == [None] * 6
     assert any(answer.redirects for answer in answers)
     status = ctl(server, "status")
     assert "draining" in status.stdout and status.returncode == 0

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 #: This mount is private to the server, so a test can fill it. That is why the run directory is there, too.
 SHARED_MEMORY = Path("/dev/shm")
 LOAD = [native(f"stream {i}", prompt=f"def f{i}(x):", sampling={"max_new_tokens": 120}) for i in range(4)]
-PATIENCE = 60.0
+TIMEOUT_S = 60.0
 
 
 class Terminal:
@@ -63,13 +63,13 @@ class Terminal:
             yield
 
 
-class LookedAfter(Server):
+class OperatedServer(Server):
     """A server that logs to a `Terminal` and has a private /dev/shm."""
 
     def __init__(self, model: Path, directory: Path) -> None:
         self.terminal = Terminal(directory)
         flags = ("--enable-metrics", "--run-dir", f"{SHARED_MEMORY}/run", "--drain-timeout", "400")
-        super().__init__(model, self.terminal.entry, *flags, apart=True)
+        super().__init__(model, self.terminal.entry, *flags, private_shm=True)
         self.log = self.terminal.shown
         self.terminal.start()
 
@@ -78,22 +78,22 @@ class LookedAfter(Server):
         return Path(f"/proc/{self.process.pid}/root{SHARED_MEMORY}")
 
     def says(self, text: str) -> None:
-        eventually(lambda: text in self.log.read_text(errors="replace"), PATIENCE, lambda: f"never: {text}")
+        eventually(lambda: text in self.log.read_text(errors="replace"), TIMEOUT_S, lambda: f"never: {text}")
 
     def identities(self) -> list[object]:
         return [self.frontend_pid(), *(group["pids"] for group in self.status()["groups"])]
 
 
 @pytest.fixture(scope="module")
-def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LookedAfter]:
+def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[OperatedServer]:
     if os.geteuid() != 0:
         pytest.skip("only root can give a server shared memory of its own")
-    with LookedAfter(models / "llama-f32", tmp_path_factory.mktemp("server")) as server:
+    with OperatedServer(models / "llama-f32", tmp_path_factory.mktemp("server")) as server:
         yield server
 
 
 @pytest.fixture(scope="module")
-def load(server: LookedAfter) -> Callable[[], MeasuredLoad]:
+def load(server: OperatedServer) -> Callable[[], MeasuredLoad]:
     version = server.group(0)["weight_version"]
     expected = [(case, {version: case.run(server.url).token_ids}) for case in LOAD]
     return lambda: MeasuredLoad(server, expected)
@@ -122,7 +122,7 @@ def little_cpu(*pids: int) -> Iterator[None]:
 
 @pytest.mark.timeout(600)
 def test_streams_survive_signals_debuggers_limits_and_a_blocked_log(
-    server: LookedAfter, load: Callable[[], MeasuredLoad]
+    server: OperatedServer, load: Callable[[], MeasuredLoad]
 ) -> None:
     processes = server.identities()
     with load() as streams:
@@ -151,7 +151,7 @@ def test_streams_survive_signals_debuggers_limits_and_a_blocked_log(
 
 @pytest.mark.timeout(600)
 def test_a_second_server_on_the_same_port_does_not_disturb_the_first(
-    server: LookedAfter, load: Callable[[], MeasuredLoad], tmp_path: Path, models: Path
+    server: OperatedServer, load: Callable[[], MeasuredLoad], tmp_path: Path, models: Path
 ) -> None:
     command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", str(models / "llama-f32")]
     with load() as streams, (tmp_path / "log").open("wb") as log:
@@ -165,7 +165,7 @@ def test_a_second_server_on_the_same_port_does_not_disturb_the_first(
 
 
 @pytest.mark.timeout(600)
-def test_streams_survive_a_logout_and_a_full_disk(server: LookedAfter, load: Callable[[], MeasuredLoad]) -> None:
+def test_streams_survive_a_logout_and_a_full_disk(server: OperatedServer, load: Callable[[], MeasuredLoad]) -> None:
     """At logout, systemd deletes the user's files in shared memory. Then shared memory and the metrics' disk are
     full."""
 
@@ -187,7 +187,7 @@ def test_streams_survive_a_logout_and_a_full_disk(server: LookedAfter, load: Cal
             while True:
                 file.write(bytes(4096))
         server.says(f"{SHARED_MEMORY} is full: crashed processes may not restart")
-        server.wait(lambda status: str(SHARED_MEMORY) in status["full_disks"], "full disk in the status", PATIENCE)
+        server.wait(lambda status: str(SHARED_MEMORY) in status["full_disks"], "full disk in the status", TIMEOUT_S)
         # None of these requests has been counted in the metrics yet.
         for path, body in {
             "/v1/completions": {"model": "m", "prompt": "a", "max_tokens": 3},

@@ -12,16 +12,16 @@ from typing import Any
 
 import pytest
 from cases import Case
-from plain_server import PlainServer
-from restless_clients import RestlessClients
+from closed_loop_clients import ClosedLoopClients
 from server import Server, free_port
+from sglang_worker import SglangWorker
 from test_shadow import request, tokens
 
 from sglang_kevlar.kv import transport
 from tiers import short_and_soak
 
 #: seconds within which a response must resume or end after a server has crashed
-PATIENCE = 10.0
+TIMEOUT_S = 10.0
 FLAGS = ("--host", "127.0.0.1", "--disaggregation-transfer-backend", "mooncake_tcp", "--max-total-tokens", "50000")
 #: These defaults need CUDA.
 OF_HALF = {"prefill": (), "decode": ("--disaggregation-decode-retraction-backup", "cpu_tensor")}
@@ -44,9 +44,9 @@ def mooncake() -> None:
         pytest.skip(str(error))
 
 
-def half(kind: str, models: Path, log: Path) -> PlainServer:
+def half(kind: str, models: Path, log: Path) -> SglangWorker:
     flags = (*FLAGS, *OF_HALF[kind], "--disaggregation-mode", kind, "--disaggregation-bootstrap-port", str(free_port()))
-    return PlainServer(models / "llama-f32", free_port(), log, *flags, env=ENVIRONMENT)
+    return SglangWorker(models / "llama-f32", free_port(), log, *flags, env=ENVIRONMENT)
 
 
 def cases() -> list[Case]:
@@ -78,7 +78,7 @@ def test_responses_survive_prefill_and_decode_worker_crashes(
             server.wait_ready()
         router.wait_ready(len(servers))
         router.wait(all_serve, "all servers")
-        clients = RestlessClients(router.url, cases(), count=6, salted=True)
+        clients = ClosedLoopClients(router.url, cases(), count=6, salted=True)
         for turn in range(kills):
             router.wait(all_serve, "all servers")
             time.sleep(chance.uniform(0.1, 3.0))
@@ -86,7 +86,7 @@ def test_responses_survive_prefill_and_decode_worker_crashes(
             victim.kill()
             victim.process.wait(30)
             victim.start()
-        time.sleep(PATIENCE)
+        time.sleep(TIMEOUT_S)
         clients.end()
         status = router.status()
     finally:
@@ -101,4 +101,4 @@ def test_responses_survive_prefill_and_decode_worker_crashes(
     assert status["mode"]["requests"][mode] >= clients.results["right"] > 0
     assert not clients.results["wrong"]
     assert clients.results["error"] <= clients.results.total() / 20
-    assert clients.silence < PATIENCE
+    assert clients.silence < TIMEOUT_S

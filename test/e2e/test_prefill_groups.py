@@ -27,7 +27,7 @@ FLAGS = ("--prefill-groups", "1", "--enable-metrics")
 LONG = [request(tokens(length, length), 200) for length in (40, 300, 900, 1500)]
 
 
-def undisturbed(server: Server, cases: list[Case]) -> list[Answer]:
+def baseline(server: Server, cases: list[Case]) -> list[Answer]:
     """Returns the baseline. While the decode group is drained, the prefill group also decodes."""
     server.wait_ready()
     assert httpx.post(f"{server.url}/kevlar/groups/{DECODE}/drain").status_code == 202
@@ -53,10 +53,10 @@ def check_handed_over(server: Server, cases: list[Case], expected: list[Answer],
 def check_killed(server: Server, cases: list[Case], expected: list[Answer], victim: int) -> None:
     server.wait_ready()
     flush(server)
-    kill_after_hand_over(server, cases, expected, victim, DECODE)
+    kill_after_handoff(server, cases, expected, victim, DECODE)
 
 
-def kill_after_hand_over(server: Server, cases: list[Case], expected: list[Answer], victim: int, decode: int) -> None:
+def kill_after_handoff(server: Server, cases: list[Case], expected: list[Answer], victim: int, decode: int) -> None:
     """Kill group ``victim`` while group ``decode`` runs requests that were handed off to it.
 
     After an earlier kill, transfers to the old epoch block the prefill group's queue for some seconds. Requests finish
@@ -79,7 +79,7 @@ def kill_after_hand_over(server: Server, cases: list[Case], expected: list[Answe
 def test_responses_are_handed_off_and_survive_a_crash_of_either_group(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", *FLAGS, env=CHECKS) as server:
         cases = [*LONG, native("whole", stream=False), native("log-probs", return_logprob=True, top_logprobs_num=2)]
-        expected = undisturbed(server, cases)
+        expected = baseline(server, cases)
         assert [group["work"] for group in server.status()["groups"]] == ["prefill", "decode"]
         check_handed_over(server, cases, expected, recomputed=32)
         assert 'hand_overs_total{group="0"' in server.get("/metrics").text
@@ -106,7 +106,7 @@ def test_handoff_works_with_other_kv_cache_types(
     models: Path, tmp_path: Path, model: str, recomputed: int, flags: tuple[str, ...]
 ) -> None:
     with Server(models / model, tmp_path / "log", *FLAGS, *flags, env=CHECKS) as server:
-        expected = undisturbed(server, LONG)
+        expected = baseline(server, LONG)
         check_handed_over(server, LONG, expected, recomputed)
         check_killed(server, LONG, expected, PREFILL)
 
@@ -136,7 +136,7 @@ def test_handoff_works_with_sglangs_kv_transfer(
         "SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT": "3",
     }
     with Server(models / model, tmp_path / "log", *FLAGS, *TRANSFER, *flags, env=env) as server:
-        expected = undisturbed(server, LONG)
+        expected = baseline(server, LONG)
         check_handed_over(server, LONG, expected, recomputed)
         for victim in (DECODE, PREFILL, DECODE):
             check_killed(server, LONG, expected, victim)

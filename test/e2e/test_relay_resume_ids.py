@@ -15,8 +15,8 @@ import httpx
 import pytest
 from cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
 from PIL import Image
-from plain_server import PlainServer
 from server import free_port
+from sglang_worker import SglangWorker
 
 from sglang_kevlar.router.resume.stream import CannotResumeError
 
@@ -242,7 +242,7 @@ def test_a_prompt_with_an_image_resumes_from_token_ids(models, tmp_path):
     Image.new("RGB", (112, 84), (200, 10, 10)).save(file, "PNG")
     image = "data:image/png;base64," + base64.b64encode(file.getvalue()).decode()
     text = "<|im_start|>user\n<|vision_start|><|image_pad|><|vision_end|>What is it?<|im_end|>\n<|im_start|>assistant\n"
-    server = PlainServer(models / "vision-f32", free_port(), tmp_path / "log")
+    server = SglangWorker(models / "vision-f32", free_port(), tmp_path / "log")
     try:
         server.wait_ready()
         worker = LiveWorker(server.url)

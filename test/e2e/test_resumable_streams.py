@@ -82,7 +82,7 @@ def cut_run(case: Case, url: str, seed: int) -> tuple[Answer, int]:
 
 
 @pytest.fixture(scope="module")
-def undisturbed(server: Server) -> list[tuple[Case, Answer]]:
+def baseline(server: Server) -> list[tuple[Case, Answer]]:
     cases = [case for case in catalogue(server.url, seeded=False) if case.path != "/v1/score"]
     return answered(server.url, cases)
 
@@ -95,18 +95,18 @@ def redirected_since(server: Server, failovers: int) -> int:
 @pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.slow), True])
 @pytest.mark.timeout(600)
 def test_every_endpoint_resumes_exactly_after_a_disconnect_at_any_point(
-    server: Server, undisturbed: Any, kill: bool
+    server: Server, baseline: Any, kill: bool
 ) -> None:
     for delay in DELAYS if kill else (0.0,):
         server.wait_ready()
         failovers = len(server.status()["failovers"])
         with ThreadPoolExecutor(16) as pool:
-            runs = [pool.submit(cut_run, case, server.url, number) for number, (case, _) in enumerate(undisturbed)]
+            runs = [pool.submit(cut_run, case, server.url, number) for number, (case, _) in enumerate(baseline)]
             if kill:
                 time.sleep(delay)
                 server.kill(server.serving_group())
             results = [run.result() for run in runs]
-        check(undisturbed, (answer for answer, _ in results))
+        check(baseline, (answer for answer, _ in results))
         assert sum(cuts for _, cuts in results) > len(results) / 2
         if kill and redirected_since(server, failovers):
             return

@@ -13,8 +13,8 @@ import time
 from pathlib import Path
 
 import pytest
+from closed_loop_clients import ClosedLoopClients
 from joined import Cluster
-from restless_clients import RestlessClients
 from server import Server
 from test_prefill_groups import TRANSFER
 from test_shadow import request, tokens
@@ -66,10 +66,10 @@ def test_responses_survive_random_crashes_of_either_role(
         stack.callback(server.stop)
         server.wait_ready()
         if between_hosts:
-            other = cluster.join("other", apart=True)
+            other = cluster.join("other", private_shm=True)
             stack.callback(other.stop)
             other.wait_ready(server)
-        clients = RestlessClients(server.url, CASES, count=12, salted=True)
+        clients = ClosedLoopClients(server.url, CASES, count=12, salted=True)
         stack.callback(clients.end)
         dead = 0
         while dead < kills:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from joined import Cluster
 from server import Server
-from test_prefill_groups import LONG, TRANSFER, check_handed_over, kill_after_hand_over
+from test_prefill_groups import LONG, TRANSFER, check_handed_over, kill_after_handoff
 from test_shadow import flush, run_all
 
 from net.hosts import Hosts, unavailable
@@ -32,13 +32,13 @@ def check(models: Path, directory: Path, prompts: str, *flags: str, recomputed: 
             expected = run_all(server, LONG)
             flush(server)
             joins = ("--prefill",) if prompts == "second" else ()
-            other = cluster.join("other", *joins, host=hosts["second"], apart=True)
+            other = cluster.join("other", *joins, host=hosts["second"], private_shm=True)
             other.wait_ready(server)
             server.wait(lambda s: [group["work"] for group in s["groups"]] == work, "roles", 30)
             check_handed_over(server, LONG, expected, recomputed)
             for victim in (0, 1):
                 server.wait_ready(2)
-                kill_after_hand_over(server, LONG, expected, victim, work.index("decode"))
+                kill_after_handoff(server, LONG, expected, victim, work.index("decode"))
         finally:
             if other is not None:
                 other.stop()

@@ -12,8 +12,8 @@ from pathlib import Path
 import httpx
 import pytest
 from cases import PROMPT
-from plain_server import PlainServer
 from server import START_TIMEOUT, Server, free_port
+from sglang_worker import SglangWorker
 
 from sglang_kevlar.router import RouterArgs, launch_router
 
@@ -24,8 +24,8 @@ TIME, QUEUE = 20, 5
 
 
 @pytest.fixture(scope="module")
-def plain(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlainServer]:
-    server = PlainServer(models / "llama-f32", free_port(), tmp_path_factory.mktemp("plain") / "log")
+def plain(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SglangWorker]:
+    server = SglangWorker(models / "llama-f32", free_port(), tmp_path_factory.mktemp("plain") / "log")
     try:
         server.wait_ready()
         yield server
@@ -44,7 +44,7 @@ def logs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def client(plain: PlainServer, metrics_port: int, logs: Path) -> Iterator[httpx.Client]:
+def client(plain: SglangWorker, metrics_port: int, logs: Path) -> Iterator[httpx.Client]:
     """A client of a router that was started with sglang-router's flags."""
     limits = f"--max-conc 1 --queue-size 1 --queue-timeout-secs {QUEUE} --request-timeout-secs {TIME}"
     sizes = "--max-payload-size 10000 --cors-allowed-origins https://example.com --request-id-headers x-trace-id"
@@ -81,7 +81,7 @@ def test_probes_need_no_key(client: httpx.Client) -> None:
         assert client.get(path, headers={"Authorization": ""}).status_code == status, path
 
 
-def test_sglangs_own_server_reads_the_body_of_a_request_that_offers_http2(plain: PlainServer) -> None:
+def test_sglangs_own_server_reads_the_body_of_a_request_that_offers_http2(plain: SglangWorker) -> None:
     """Our dependency httptools is installed in the same environment."""
     headers = {"Connection": "Upgrade", "Upgrade": "h2c"}
     body = {"text": PROMPT, "sampling_params": {"max_new_tokens": 1}}
@@ -121,7 +121,7 @@ def test_metrics_have_their_own_port(client: httpx.Client, metrics_port: int) ->
     assert httpx.get(f"{url}/kevlar/status", timeout=60).status_code == 404
 
 
-def test_limits_hold_while_a_worker_stalls(client: httpx.Client, plain: PlainServer) -> None:
+def test_limits_hold_while_a_worker_stalls(client: httpx.Client, plain: SglangWorker) -> None:
     plain.kill(signal.SIGSTOP)
     with ThreadPoolExecutor(3) as pool:
         answers = list(pool.map(lambda _: generate(client), range(3)))
@@ -133,7 +133,7 @@ def test_limits_hold_while_a_worker_stalls(client: httpx.Client, plain: PlainSer
         assert time.monotonic() < until
 
 
-def test_a_training_framework_starts_a_router(plain: PlainServer) -> None:
+def test_a_training_framework_starts_a_router(plain: SglangWorker) -> None:
     """The framework spawns the router's process and later terminates it, as slime and miles do."""
     args = RouterArgs(host="127.0.0.1", port=free_port(), worker_urls=[plain.url])
     args.log_level, args.prometheus_port, args.disable_health_check = "warn", free_port(), True

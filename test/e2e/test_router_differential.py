@@ -10,8 +10,8 @@ from pathlib import Path
 
 import httpx
 import pytest
-from plain_server import PlainServer
 from server import Server, free_port
+from sglang_worker import SglangWorker
 
 import differential
 from release_lines import only_on
@@ -33,8 +33,8 @@ PARSERS = ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")
 @contextlib.contextmanager
 def routed(
     models: Path, logs: Path, *flags: str, env: Mapping[str, str] = {}, mode: str = "auto"
-) -> Iterator[tuple[PlainServer, Server]]:
-    worker = PlainServer(models / "llama-f32", free_port(), logs / "worker", *flags, env=env)
+) -> Iterator[tuple[SglangWorker, Server]]:
+    worker = SglangWorker(models / "llama-f32", free_port(), logs / "worker", *flags, env=env)
     try:
         worker.wait_ready()
         with Server(None, logs / "router", "--router-mode", mode, "--hang-timeout", "8", behind=[worker.url]) as router:
@@ -44,12 +44,12 @@ def routed(
 
 
 @pytest.fixture(scope="module")
-def tricky(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[PlainServer, Server]]:
+def tricky(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SglangWorker, Server]]:
     with routed(models, tmp_path_factory.mktemp("tricky"), *TRICKY) as both:
         yield both
 
 
-def assert_same(worker: PlainServer, router: Server, every: int = 1, mode: str = "token") -> None:
+def assert_same(worker: SglangWorker, router: Server, every: int = 1, mode: str = "token") -> None:
     requests = list(differential.catalogue(worker.url))
     for path in ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages"):
         whole = (each for each in requests if each.path == path and not each.body["stream"])
@@ -198,7 +198,7 @@ def test_the_router_takes_the_new_settings_after_a_rollout(models: Path, tmp_pat
     with routed(models, tmp_path, "--chat-template", str(template)) as (old, router):
         old.stop()
         flags = (*TRICKY, *PARSERS, "--incremental-streaming-output", "--served-model-name", "renamed")
-        worker = PlainServer(models / "llama-f32", httpx.URL(old.url).port, tmp_path / "new", *flags)
+        worker = SglangWorker(models / "llama-f32", httpx.URL(old.url).port, tmp_path / "new", *flags)
         try:
             worker.wait_ready()
             router.wait(lambda now: now["groups"][0]["state"] == "ready" and now["groups"][0]["epoch"] > 1, "rejoin")

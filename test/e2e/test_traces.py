@@ -27,7 +27,7 @@ pytestmark = pytest.mark.skipif(
     reason="no OpenTelemetry (pip install 'sglang-kevlar[tracing]')",
 )
 
-PATIENCE = 60.0
+TIMEOUT_S = 60.0
 
 
 @dataclass
@@ -81,7 +81,7 @@ class Collector:
                     self.spans.append(Span(span.name, *ids, *times, values))
 
     def wait(self, condition: Callable[[list[Span]], Any], what: str) -> Any:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT_S
         while not (found := condition(list(self.spans))):
             assert time.monotonic() < deadline, f"no {what} in {sorted({span.name for span in self.spans})}"
             time.sleep(0.1)

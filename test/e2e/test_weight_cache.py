@@ -49,4 +49,4 @@ def test_ranks_map_the_weights_of_a_daemon_and_do_not_change_them(mapped: World)
 
 @pytest.mark.timeout(600)
 def test_serving_survives_a_daemon_crash_and_restart(mapped: World, daemon: weight_cache.Daemon) -> None:
-    weight_cache.check_death_of_the_daemon(mapped, daemon)
+    weight_cache.check_daemon_crash(mapped, daemon)

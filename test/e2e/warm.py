@@ -131,20 +131,20 @@ _network = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
 def popen(
-    command: Sequence[str], *, stdout: Any, env: Mapping[str, str], apart: bool = False, **how: Any
+    command: Sequence[str], *, stdout: Any, env: Mapping[str, str], private_shm: bool = False, **how: Any
 ) -> Process | subprocess.Popen[bytes]:
     """As `subprocess.Popen` of a Python module, with all its output into a file, in the network of this thread.
 
-    ``apart``: use a private /dev/shm, as on another host.
+    ``private_shm``: use a private /dev/shm, as on another host.
     """
     assert list(command[:2]) == _PYTHON
     if any(map(os.path.exists, _GPU_DRIVERS)):
         if BROKEN in env:
             raise unittest.SkipTest("ranks are broken before they are forked, and where a GPU is, nothing is forked")
-        return subprocess.Popen([*(_APART if apart else ()), *command], stdout=stdout, env=env, **how)
+        return subprocess.Popen([*(_APART if private_shm else ()), *command], stdout=stdout, env=env, **how)
     changed = {name: value for name, value in env.items() if os.environ.get(name) != value and name not in _READ_LATER}
     variables = tuple(sorted(changed.items()))
-    return _living_origin(variables, Imported.ALL).start(command, stdout.fileno(), stdout.fileno(), env, apart)
+    return _living_origin(variables, Imported.ALL).start(command, stdout.fileno(), stdout.fileno(), env, private_shm)
 
 
 def python(path: Path, *arguments: str, env: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
@@ -293,7 +293,7 @@ class _Origin:
         theirs.close()
         self._channel.settimeout(_IMPORTS)
 
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         return self._process.poll() is None
 
     def start(
@@ -302,12 +302,12 @@ class _Origin:
         output: int,
         errors: int,
         environment: Mapping[str, str],
-        apart: bool = False,
+        private_shm: bool = False,
         network: int | None = None,
     ) -> Process:
         """``network``: a network namespace other than that of this thread."""
         ended, ending = os.pipe()
-        request = json.dumps([list(command), dict(environment), apart]).encode()
+        request = json.dumps([list(command), dict(environment), private_shm]).encode()
         with self._lock, open("/proc/thread-self/ns/net") as here:
             answer = b""
             with contextlib.suppress(ConnectionError):
@@ -322,7 +322,7 @@ class _Origin:
 
 
 def _living_origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> _Origin:
-    if not _origin(variables, imported).lives():
+    if not _origin(variables, imported).is_alive():
         # An SGLang engine in the test's process kills all descendants at shutdown, including the origins.
         _origin.cache_clear()
     return _origin(variables, imported)
@@ -398,9 +398,9 @@ def _serve(channel: socket.socket) -> None:
             request, descriptors, _, _ = socket.recv_fds(channel, _MESSAGE, 4)
             if not request:
                 return
-            command, environment, apart = json.loads(request)
+            command, environment, private_shm = json.loads(request)
             output, errors, ending, network = descriptors
-            pid = _fork(command, environment, {1: output, 2: errors}, (), network, apart)
+            pid = _fork(command, environment, {1: output, 2: errors}, (), network, private_shm)
             os.close(output)
             os.close(errors)
             os.close(network)
@@ -452,7 +452,7 @@ def _fork(
     standard: Mapping[int, int],
     kept: Sequence[int],
     network: int | None = None,
-    apart: bool = False,
+    private_shm: bool = False,
 ) -> int:
     """Fork a process that runs ``command``, and return its pid. ``standard``: its file descriptors 0 to 2."""
     sys.stdout.flush()
@@ -464,7 +464,7 @@ def _fork(
             os.setsid()
             if network is not None:
                 _enter(network)
-            if apart:
+            if private_shm:
                 _take_own_shared_memory()
             for target, source in standard.items():
                 os.dup2(source, target)

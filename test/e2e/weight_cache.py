@@ -57,12 +57,12 @@ def attach(world: World, daemon: Daemon, spares: int = 0) -> None:
 
     ``spares``: the number of spare ranks of each group."""
     server = world.server
-    _wait_said(server, FROM_DISK, (1 + spares) * server.groups)
+    _wait_for_log(server, FROM_DISK, (1 + spares) * server.groups)
     daemon.start()
     for group in range(server.groups):
         epoch, supervisor = server.group(group)["epoch"], server.kill(group, "supervisor")
         assert world.wait_epoch(group, epoch)["pids"]["supervisor"] != supervisor
-        _wait_said(server, MAPPED, (1 + spares) * (group + 1))
+        _wait_for_log(server, MAPPED, (1 + spares) * (group + 1))
 
 
 def check_who_maps(world: World, spares: int = 0) -> None:
@@ -74,7 +74,7 @@ def check_who_maps(world: World, spares: int = 0) -> None:
         world.spare_takes_over(0)
     else:
         world.lose(0, [0], 0.3)
-    _wait_said(server, MAPPED, mapped + 1)
+    _wait_for_log(server, MAPPED, mapped + 1)
     assert _said(server, FROM_DISK) == (1 + spares) * server.groups  # as before there was a daemon
 
 
@@ -95,7 +95,7 @@ def check_changes(world: World) -> None:
         world.check([one.result() for one in running])
 
 
-def check_death_of_the_daemon(world: World, daemon: Daemon) -> None:
+def check_daemon_crash(world: World, daemon: Daemon) -> None:
     """All ranks exit with the daemon at once. Their requests resume when it is back, however long that takes."""
     server = world.server
     from_disk = _said(server, FROM_DISK)
@@ -106,7 +106,7 @@ def check_death_of_the_daemon(world: World, daemon: Daemon) -> None:
         daemon.kill()
         daemon.forget()
         server.wait(lambda status: all(group["state"] != "ready" for group in status["groups"]), "no group serves", 30)
-        _wait_said(server, "Waiting for the weight cache daemon", server.groups)
+        _wait_for_log(server, "Waiting for the weight cache daemon", server.groups)
         daemon.start()
         world.check([one.result() for one in running])
     server.wait_ready()
@@ -121,6 +121,6 @@ def _said(server: Server, words: str) -> int:
     return server.log.read_text(errors="replace").count(words)
 
 
-def _wait_said(server: Server, words: str, times: int) -> None:
+def _wait_for_log(server: Server, words: str, times: int) -> None:
     """Wait for a log line of any process of the server, because the status does not show what a spare does."""
     server.wait(lambda _: _said(server, words) >= times, f"{times} times {words!r}", 120)

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple, Self
 import httpx
 from client import Answer, ask
 from features import Feature
-from plain_server import PlainServer
 from server import Server, free_port
+from sglang_worker import SglangWorker
 
 from waiting import eventually
 
@@ -40,9 +40,9 @@ class WorkerPool:
     """A context manager. Each of its routers has all its workers, whose indexes are the router's group ids."""
 
     def __init__(self, model: Path, logs: Path, *flags: str, count: int = 2, **options: Any) -> None:
-        """``flags`` and ``options``: see `PlainServer`."""
+        """``flags`` and ``options``: see `SglangWorker`."""
         self._logs = logs
-        self.workers = [PlainServer(model, free_port(), logs / f"worker{i}", *flags, **options) for i in range(count)]
+        self.workers = [SglangWorker(model, free_port(), logs / f"worker{i}", *flags, **options) for i in range(count)]
         self._routers: list[Server] = []
         #: by router and worker: the epoch in which the worker was last killed
         self._killed: dict[tuple[Server, int], int] = {}
@@ -68,7 +68,7 @@ class WorkerPool:
     def restart(self) -> None:
         """Start the workers that have exited, without waiting for them."""
         for worker in self.workers:
-            if not worker.lives():
+            if not worker.is_alive():
                 worker.start()
 
     def wait_ready(self, *indexes: int) -> None:
@@ -90,7 +90,7 @@ class WorkerPool:
             worker.kill(signal.SIGCONT)
         else:
             worker.kill()
-        eventually(lambda: not worker.lives(), TIMEOUT_S)
+        eventually(lambda: not worker.is_alive(), TIMEOUT_S)
 
     @contextlib.contextmanager
     def streams(

@@ -19,7 +19,7 @@ from test_single_group_recovery import check, run_through_a_kill
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(300)
 def test_memory_outlives_a_process_that_is_killed_while_it_writes() -> None:
-    program = Path(__file__).with_name("kept_memory.py")
+    program = Path(__file__).with_name("persistent_gpu_memory.py")
     done = subprocess.run([sys.executable, str(program)], capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr[-3000:]
     assert json.loads(done.stdout) == {"killed by": signal.SIGKILL, "missing": [], "wrong": [], "late": []}

@@ -63,4 +63,4 @@ def test_weights_of_a_daemon_are_not_changed(mapped: World) -> None:
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(1800)
 def test_serving_survives_a_daemon_crash_and_restart(mapped: World, daemon: weight_cache.Daemon) -> None:
-    weight_cache.check_death_of_the_daemon(mapped, daemon)
+    weight_cache.check_daemon_crash(mapped, daemon)

@@ -290,7 +290,7 @@ def run(args: ServerArgs, scheduler_class: type[DrivenScheduler], gpu: int = 0) 
     made: list[DrivenScheduler] = []
     failed: list[str] = []
 
-    class Told(scheduler_class):  # type: ignore[valid-type, misc]
+    class PipedOutputs(scheduler_class):  # type: ignore[valid-type, misc]
         def __init__(self, *arguments: Any, **named: Any) -> None:
             try:
                 super().__init__(*arguments, **named)
@@ -308,7 +308,7 @@ def run(args: ServerArgs, scheduler_class: type[DrivenScheduler], gpu: int = 0) 
     class Nobody:
         def send(self, _: Any) -> None: ...
 
-    upstream.Scheduler = Told
+    upstream.Scheduler = PipedOutputs
     upstream.run_scheduler_process(args, PortArgs.init_new(args), gpu, 0, 0, None, Nobody())
     if failed:
         raise RuntimeError(failed[0])

@@ -33,7 +33,7 @@ def test_cuda_stream_tests_pass_on_the_simulated_gpu() -> None:
 
 
 def test_requests_resume_exactly_from_kv_replicated_between_passes(models: Path) -> None:
-    result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"))
+    result = on_simulated_gpu("migrated_requests", str(models / "llama-bf16"))
     assert result["unordered"] == ""
     assert result["as in the pool"] == result["copies"] > 5
     assert result["exact"] == result["moved"] == 5
@@ -42,7 +42,7 @@ def test_requests_resume_exactly_from_kv_replicated_between_passes(models: Path)
 
 
 def test_requests_resume_exactly_without_the_overlap_schedule(models: Path) -> None:
-    result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "--disable-overlap-schedule")
+    result = on_simulated_gpu("migrated_requests", str(models / "llama-bf16"), "--disable-overlap-schedule")
     # SGLang's first list of free slots belongs to another stream, which is idle by then.
     assert "sglang_kevlar/kv/replication" not in result["unordered"]
     assert result["as in the pool"] == result["copies"] > 5
@@ -55,18 +55,18 @@ WAITS = ("slots_are_not_kept", "rows_are_not_kept", "copies_run_beside_passes", 
 
 @pytest.mark.parametrize("fault", WAITS)
 def test_a_missing_stream_sync_is_reported_with_its_source_file(models: Path, fault: str) -> None:
-    result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), fault)
+    result = on_simulated_gpu("migrated_requests", str(models / "llama-bf16"), fault)
     assert "and nothing orders them" in result["unordered"]
     assert "replication/pool_rows.py" in result["unordered"]
 
 
 def test_a_missing_wait_for_slot_indices_is_found(models: Path) -> None:
-    result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "slots_are_not_waited_for")
+    result = on_simulated_gpu("migrated_requests", str(models / "llama-bf16"), "slots_are_not_waited_for")
     assert "IndexError" in result["error"]
 
 
 def test_copies_that_are_read_too_early_are_wrong(models: Path) -> None:
-    result = on_simulated_gpu("moved_requests", str(models / "llama-bf16"), "copies_are_read_too_early")
+    result = on_simulated_gpu("migrated_requests", str(models / "llama-bf16"), "copies_are_read_too_early")
     assert result["as in the pool"] < result["copies"]
 
 
@@ -81,12 +81,17 @@ def test_a_rank_serves_in_a_new_epoch_and_leaks_no_gpu_memory(models: Path) -> N
 
 
 def test_memory_of_the_device_outlives_a_process_that_is_killed_while_it_writes() -> None:
-    assert on_simulated_gpu("kept_memory") == {"killed by": signal.SIGKILL, "missing": [], "wrong": [], "late": []}
+    assert on_simulated_gpu("persistent_gpu_memory") == {
+        "killed by": signal.SIGKILL,
+        "missing": [],
+        "wrong": [],
+        "late": [],
+    }
 
 
 def test_ranks_restore_the_kv_of_ranks_killed_during_forward_passes(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
-    result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "1000", "9")
+    result = on_simulated_gpu("persistent_pool", str(models / "llama-bf16"), "1000", "9")
     assert result["wrong"] == 0 and result["unordered"] == ""
     assert result["answers"] > 5
     assert len(result["recomputed"]) > 10 and max(result["recomputed"]) == 1, result
@@ -102,7 +107,7 @@ def test_ranks_restore_the_kv_of_ranks_killed_during_forward_passes(models: Path
 )
 def test_overwritten_kv_is_not_restored(models: Path, fault: str | None) -> None:
     pytest.importorskip("cuda.bindings")
-    result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "300", "14", *([fault] if fault else []))
+    result = on_simulated_gpu("persistent_pool", str(models / "llama-bf16"), "300", "14", *([fault] if fault else []))
     assert bool(result["wrong"]) is bool(fault)
     assert result["unordered"] == ""
     assert result["answers"] > 10 and min(result["recomputed"]) == 1, result
@@ -111,18 +116,18 @@ def test_overwritten_kv_is_not_restored(models: Path, fault: str | None) -> None
 @pytest.mark.slow
 def test_ranks_serve_without_persistent_kv_if_descriptors_cannot_be_kept(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
-    result = on_simulated_gpu("kept_pool", str(models / "llama-bf16"), "1000", "4", "nobody_keeps_descriptors")
+    result = on_simulated_gpu("persistent_pool", str(models / "llama-bf16"), "1000", "4", "nobody_keeps_descriptors")
     assert result["wrong"] == 0 and result["answers"] >= 5
     assert min(result["recomputed"]) > 30, result
 
 
-def read_by_others(models: Path, tokens: int, rounds: list[int], *fault: str) -> Any:
+def peer_kv_copy(models: Path, tokens: int, rounds: list[int], *fault: str) -> Any:
     pytest.importorskip("cuda.bindings")
-    return on_simulated_gpu("read_by_others", str(models / "llama-bf16"), str(tokens), json.dumps(rounds), *fault)
+    return on_simulated_gpu("peer_kv_copy", str(models / "llama-bf16"), str(tokens), json.dumps(rounds), *fault)
 
 
 def test_kv_on_another_groups_gpu_is_not_recomputed(models: Path) -> None:
-    result = read_by_others(models, 1000, [0, 0])
+    result = peer_kv_copy(models, 1000, [0, 0])
     assert result["wrong"] == 0 and result["unordered"] == ""
     assert result["recomputed"][1] == [1, 1, 1]
     assert result["copied"][1] > 300
@@ -138,24 +143,24 @@ def test_kv_on_another_groups_gpu_is_not_recomputed(models: Path) -> None:
     ],
 )
 def test_kv_of_another_group_is_not_used_while_that_group_overwrites_it(models: Path, fault: str | None) -> None:
-    result = read_by_others(models, 450, [0, 1, 4], *([fault] if fault else []))
+    result = peer_kv_copy(models, 450, [0, 1, 4], *([fault] if fault else []))
     assert bool(result["wrong"]) is bool(fault)
     assert result["unordered"] == "" and min(result["copied"]) > 50
 
 
 @pytest.mark.slow
 def test_a_group_that_cannot_map_another_groups_pool_recomputes(models: Path) -> None:
-    result = read_by_others(models, 1000, [0], "others_cannot_be_mapped")
+    result = peer_kv_copy(models, 1000, [0], "others_cannot_be_mapped")
     assert result["wrong"] == 0 and result["copied"] == [0]
 
 
-def made_ahead(models: Path, *how: str) -> Any:
+def warm_standby_on_device(models: Path, *how: str) -> Any:
     pytest.importorskip("cuda.bindings")
-    return on_simulated_gpu("made_ahead", str(models / "llama-bf16"), "1000", *how)
+    return on_simulated_gpu("warm_standby_on_device", str(models / "llama-bf16"), "1000", *how)
 
 
 def test_a_warm_standby_takes_over_from_a_rank_killed_during_forward_passes(models: Path) -> None:
-    result = made_ahead(models, "4")
+    result = warm_standby_on_device(models, "4")
     assert result["wrong"] == 0 and result["unordered"] == ""
     assert len(result["recomputed"]) > 5 and set(result["recomputed"]) == {1}, result
     assert result["weights"] == ["shared memory"] * 4 and result["unfit"] == 0
@@ -163,7 +168,7 @@ def test_a_warm_standby_takes_over_from_a_rank_killed_during_forward_passes(mode
 
 def test_a_warm_standby_starts_beside_a_pool_that_is_larger_than_the_mapping_granularity(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
-    result = on_simulated_gpu("made_ahead", str(models / "llama-bf16"), "40000", "2")
+    result = on_simulated_gpu("warm_standby_on_device", str(models / "llama-bf16"), "40000", "2")
     assert (result["wrong"], result["unfit"], result["weights"]) == (0, 0, ["shared memory"] * 2)
 
 
@@ -176,19 +181,19 @@ def test_a_warm_standby_starts_beside_a_pool_that_is_larger_than_the_mapping_gra
     ],
 )
 def test_a_warm_standby_cannot_overwrite_the_serving_ranks_kv(models: Path, fault: str | None) -> None:
-    result = made_ahead(models, "2", "first_passes_use_any_slot", *([fault] if fault else []))
+    result = warm_standby_on_device(models, "2", "first_passes_use_any_slot", *([fault] if fault else []))
     assert bool(result["wrong"]) is bool(fault)
 
 
 def test_a_warm_standby_is_not_promoted_if_the_weights_have_changed(models: Path) -> None:
-    result = made_ahead(models, "3", "weights_change_at_last")
+    result = warm_standby_on_device(models, "3", "weights_change_at_last")
     assert result["weights"] == ["shared memory", "files"] and result["unfit"] == 1
     assert result["wrong"] == 0
 
 
 def test_weights_outlive_their_rank_and_corrupted_weights_are_reloaded(models: Path) -> None:
     pytest.importorskip("cuda.bindings")
-    ranks = on_simulated_gpu("kept_weights", str(models / "llama-bf16"))
+    ranks = on_simulated_gpu("persistent_weights", str(models / "llama-bf16"))
     # The third rank changes a value, and the fourth rank swaps two rows.
     assert [rank["origin"] for rank in ranks] == ["files", "shared memory", "shared memory", "files", "files"]
     assert all(rank["tokens"] == ranks[0]["tokens"] != [] for rank in ranks)

@@ -79,7 +79,7 @@ def install_wheel(environment: Environment, wheel: Path) -> None:
     install_alone(environment, "--no-index", str(wheel))
 
 
-def lend_everything(environment: Environment) -> None:
+def share_all_packages(environment: Environment) -> None:
     """Make all packages of the test environment importable. Packages installed in ``environment`` take precedence.
 
     Call this after all installations, because pip would also see the shared packages.
@@ -87,7 +87,7 @@ def lend_everything(environment: Environment) -> None:
     (environment.packages / "lent.pth").write_text(f"{Path(str(distribution('torch').locate_file('')))}\n")
 
 
-def lend_declared(environment: Environment) -> None:
+def link_declared_dependencies(environment: Environment) -> None:
     """Link only the wheel's declared dependencies, direct and transitive, from the test environment."""
     wanted, done = ["sglang-kevlar"], set()
     while wanted:

@@ -20,7 +20,7 @@ START_TIMEOUT = 300.0
 
 
 def answer_of(environment: Environment, command: list[str], log: Path) -> str:
-    """Like `answer_of_process`, for an installed command. The argument PORT is replaced with the port."""
+    """Like `generate_from_process`, for an installed command. The argument PORT is replaced with the port."""
 
     def start(port: str, output: IO[bytes]) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
@@ -34,10 +34,10 @@ def answer_of(environment: Environment, command: list[str], log: Path) -> str:
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
 
-    return answer_of_process(start, log)
+    return generate_from_process(start, log)
 
 
-def answer_of_process(start: Callable[[str, IO[bytes]], Any], log: Path, awaited: str = "") -> str:
+def generate_from_process(start: Callable[[str, IO[bytes]], Any], log: Path, awaited: str = "") -> str:
     """Return the server's completion of a prompt. ``start`` is called with the port and the log file.
 
     Fail if the server does not serve, prints no example request, or does not exit cleanly on Ctrl-C. ``awaited`` is

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from install.environments import REPOSITORY, Environment, install_alone, install_wheel, lend_everything
+from install.environments import REPOSITORY, Environment, install_alone, install_wheel, share_all_packages
 from sglang_kevlar.install_engine import pins
 from sglang_kevlar.upstream.releases import tested_version
 
@@ -27,7 +27,7 @@ def environment(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: p
     install_wheel(environment, wheel)
     # Install only the packages whose pins differ. The rest come from the test environment.
     install_alone(environment, *{*other.with_dependencies, *other.alone} - {*there.with_dependencies, *there.alone})
-    lend_everything(environment)
+    share_all_packages(environment)
     assert environment.run("python", str(VERSION)).stdout == f"{version}\n"
     return environment
 

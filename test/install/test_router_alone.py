@@ -10,10 +10,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from plain_server import PlainServer
 from relay_world import count_to, counting, worker
 from router_process import client, events_of, router_process, token_ids
 from server import free_port
+from sglang_worker import SglangWorker
 
 from install.environments import REPOSITORY, Environment, install_with_dependencies
 
@@ -48,9 +48,9 @@ def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathF
 
 
 @pytest.fixture
-def workers(models: Path, tmp_path: Path) -> Iterator[list[PlainServer]]:
+def workers(models: Path, tmp_path: Path) -> Iterator[list[SglangWorker]]:
     with ExitStack() as stack:
-        started = [PlainServer(models / "llama-f32", free_port(), tmp_path / f"worker-{n}.log") for n in range(2)]
+        started = [SglangWorker(models / "llama-f32", free_port(), tmp_path / f"worker-{n}.log") for n in range(2)]
         for server in started:
             stack.callback(server.stop)
         for server in started:
@@ -66,7 +66,7 @@ def test_the_environment_is_small_and_has_no_engine(installed: Environment) -> N
 
 
 def test_a_stream_survives_a_kill_through_a_small_router(
-    installed: Environment, workers: list[PlainServer], tmp_path: Path
+    installed: Environment, workers: list[SglangWorker], tmp_path: Path
 ) -> None:
     async def main() -> None:
         command = [installed.bin / "sglang-kevlar", "router", "--port", "0", "--worker-urls"]

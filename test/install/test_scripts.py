@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from fake_gpu import install_fake_gpu
 from install.environments import REPOSITORY
-from made_up_gpu import put_gpu
 
 
 def serve(folder: Path, *flags: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -30,7 +30,7 @@ def serve(folder: Path, *flags: str, **variables: str) -> subprocess.CompletedPr
 
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")
 def test_an_outdated_gpu_driver_causes_no_silent_fallback_to_cpu(tmp_path: Path) -> None:
-    put_gpu(tmp_path, cuda=12040)
+    install_fake_gpu(tmp_path, cuda=12040)
     done = serve(tmp_path)
     assert done.returncode == 78 and "runs CUDA up to 12.4, and CUDA 13.2 is needed" in done.stderr, done.stderr
     # The script installs for a CPU if a flag or a variable asks for that.

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import warm
 
-from install.environments import REPOSITORY, Environment, install_wheel, lend_everything
-from install.served import answer_of, answer_of_process
+from install.environments import REPOSITORY, Environment, install_wheel, share_all_packages
+from install.served import answer_of, generate_from_process
 
 PROGRAMS = Path(__file__).with_name("programs")
 FLAGS = ["--dtype", "float32", "--worker-groups", "1", "--port", "PORT"]
@@ -20,7 +20,7 @@ PROGRAM = PROGRAMS / "serve_from_python.py"
 def installed(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Environment:
     environment = Environment(tmp_path_factory.mktemp("installed") / "venv", "--without-pip")
     install_wheel(environment, wheel)
-    lend_everything(environment)
+    share_all_packages(environment)
     # Add the .pth file that install-engine writes.
     line = environment.run("python", str(PROGRAMS / "print_torchvision_hook.py")).stdout
     (environment.packages / "sglang_kevlar_torchvision.pth").write_text(line)
@@ -39,7 +39,7 @@ def test_the_command_serves_the_built_in_model_without_a_network(installed: Envi
 @pytest.mark.slow
 def test_a_python_program_starts_a_server(models: Path, tmp_path: Path) -> None:
     env = {**os.environ, "OMP_NUM_THREADS": "1"}
-    assert answer_of_process(
+    assert generate_from_process(
         lambda port, output: warm.start_python(
             PROGRAM,
             str(models / "llama-f32"),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from install.environments import Environment, install_wheel, lend_declared
+from install.environments import Environment, install_wheel, link_declared_dependencies
 from sglang_kevlar import __version__
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -18,7 +18,7 @@ INSTALL = "-m sglang_kevlar install-engine"
 def bare(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Environment:
     environment = Environment(tmp_path_factory.mktemp("bare") / "venv", "--without-pip")
     install_wheel(environment, wheel)
-    lend_declared(environment)
+    link_declared_dependencies(environment)
     assert environment.run("python", "-c", "import torch").returncode != 0
     return environment
 

@@ -23,7 +23,7 @@ from typing import IO
 
 Start = Callable[..., subprocess.Popen]
 #: Timeout in seconds for a start, an exit or a state change.
-_PATIENCE = 20.0
+_TIMEOUT_S = 20.0
 
 _DOCUMENTED = Path(__file__).parents[2] / "docker/balancers"
 _FILES = {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}
@@ -123,7 +123,7 @@ class Balancer:
     def states(self) -> dict[str, str]:
         """Return HAProxy's state of each server: ``UP``, ``DOWN``, or a transition such as ``UP 1/2``."""
         with socket.socket(socket.AF_UNIX) as stats:
-            stats.settimeout(_PATIENCE)
+            stats.settimeout(_TIMEOUT_S)
             stats.connect(str(self._directory / "stats"))
             stats.sendall(b"show stat\n")
             answer = b"".join(iter(lambda: stats.recv(65_536), b"")).decode()
@@ -134,9 +134,9 @@ class Balancer:
 
     def wait(self, wanted: Mapping[str, str]) -> None:
         """Wait until HAProxy reports the ``wanted`` states."""
-        deadline = time.monotonic() + _PATIENCE
+        deadline = time.monotonic() + _TIMEOUT_S
         while (states := self.states()) != dict(wanted):
-            assert time.monotonic() < deadline, f"{states}, not {wanted}, for {_PATIENCE:g} s"
+            assert time.monotonic() < deadline, f"{states}, not {wanted}, for {_TIMEOUT_S:g} s"
             time.sleep(0.02)
 
     def _command(self) -> list[str]:
@@ -152,7 +152,7 @@ class Balancer:
         return ["haproxy", "-db", "-f", str(configuration)]
 
     def _wait_listening(self) -> None:
-        deadline = time.monotonic() + _PATIENCE
+        deadline = time.monotonic() + _TIMEOUT_S
         while True:
             with contextlib.suppress(OSError), self._network():
                 socket.create_connection((self._address, self.port), timeout=1).close()
@@ -163,4 +163,4 @@ class Balancer:
 
     def _end(self) -> None:
         self._process.send_signal(signal.SIGKILL)
-        self._process.wait(_PATIENCE)
+        self._process.wait(_TIMEOUT_S)

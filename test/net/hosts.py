@@ -44,10 +44,10 @@ _NAME = re.compile(r"kv-(\d+)-(\d+)-\d+-\w+")
 _SWITCH = "switch"
 _serial = itertools.count()
 #: seconds to wait for a command, a reply from wire.py, or the exit of a killed process
-_PATIENCE = 20.0
+_TIMEOUT_S = 20.0
 
 
-class HostsProblem(Exception):
+class HostsError(Exception):
     """An `ip` command or the wire.py process failed."""
 
 
@@ -63,14 +63,14 @@ def unavailable(wire: bool = False) -> str | None:
     try:
         with Hosts("probe", wire=wire):
             return None
-    except HostsProblem as problem:
+    except HostsError as problem:
         return str(problem)
 
 
 def _run(*command: str, lines: Iterable[str] = ()) -> None:
-    done = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, timeout=_PATIENCE)
+    done = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, timeout=_TIMEOUT_S)
     if done.returncode:
-        raise HostsProblem(f"{' '.join(command)} failed: {done.stderr.strip() or done.stdout.strip()}")
+        raise HostsError(f"{' '.join(command)} failed: {done.stderr.strip() or done.stdout.strip()}")
 
 
 def _started(pid: int) -> int | None:
@@ -100,14 +100,14 @@ def _inside(namespaces: Sequence[str]) -> list[int]:
 
 def _remove(namespaces: Sequence[str]) -> None:
     """Kill the processes in the namespaces, then remove them. Another process may remove them concurrently."""
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _TIMEOUT_S
     while (pids := _inside(namespaces)) and time.monotonic() < deadline:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(0.01)
     for namespace in namespaces:
-        subprocess.run(["ip", "netns", "del", namespace], capture_output=True, timeout=_PATIENCE)
+        subprocess.run(["ip", "netns", "del", namespace], capture_output=True, timeout=_TIMEOUT_S)
 
 
 def sweep() -> list[str]:
@@ -224,10 +224,10 @@ class Hosts:
         _remove(self._names())
         for child in self.children:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                child.wait(timeout=_PATIENCE)
+                child.wait(timeout=_TIMEOUT_S)
         if self._wire is not None:
             self._wire.kill()
-            self._wire.wait(_PATIENCE)
+            self._wire.wait(_TIMEOUT_S)
             for pipe in (self._wire.stdin, self._wire.stdout, self._wire.stderr):
                 with contextlib.suppress(BrokenPipeError):
                     pipe.close()  # type: ignore[union-attr]
@@ -278,11 +278,11 @@ class Hosts:
 
     def _answer(self) -> Any:
         assert self._wire is not None and self._wire.stdout is not None and self._wire.stderr is not None
-        if not select.select([self._wire.stdout], [], [], _PATIENCE)[0]:
-            raise HostsProblem(f"the wire says nothing for {_PATIENCE:g} s")
+        if not select.select([self._wire.stdout], [], [], _TIMEOUT_S)[0]:
+            raise HostsError(f"the wire says nothing for {_TIMEOUT_S:g} s")
         line = self._wire.stdout.readline()
         if not line:
-            raise HostsProblem(f"the wire ended ({self._wire.wait(_PATIENCE)}): {self._wire.stderr.read()[-500:]}")
+            raise HostsError(f"the wire ended ({self._wire.wait(_TIMEOUT_S)}): {self._wire.stderr.read()[-500:]}")
         return json.loads(line)
 
     # ---- setup
@@ -301,7 +301,7 @@ class Hosts:
             start_new_session=True,  # Ctrl-C must reach only the test, which then stops wire.py
         )
         if self._answer() != "ready":
-            raise HostsProblem("the wire does not start")
+            raise HostsError("the wire does not start")
 
     def _make_bridge(self) -> None:
         cables = [

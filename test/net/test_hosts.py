@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=s
 
 ECHO = str(Path(__file__).with_name("echo.py"))
 #: Timeout in seconds for events that must happen eventually.
-PATIENCE = 20.0
+TIMEOUT_S = 20.0
 
 
 def namespaces() -> set[str]:
@@ -38,12 +38,12 @@ def start(host: Host) -> tuple[str, int]:
     return host.address, int(process.stdout.readline())
 
 
-def connect(host: Host, address: tuple[str, int], timeout: float = PATIENCE) -> socket.socket:
+def connect(host: Host, address: tuple[str, int], timeout: float = TIMEOUT_S) -> socket.socket:
     with host.network():
         return socket.create_connection(address, timeout=timeout)
 
 
-def datagrams(host: Host, timeout: float = PATIENCE) -> socket.socket:
+def datagrams(host: Host, timeout: float = TIMEOUT_S) -> socket.socket:
     with host.network():
         udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     udp.settimeout(timeout)
@@ -232,7 +232,7 @@ def test_a_failed_or_interrupted_test_leaks_nothing(then: str) -> None:
     process, prefix, wire = other_test(then)
     if then == "sleep":
         process.send_signal(signal.SIGINT)
-    process.wait(PATIENCE)
+    process.wait(TIMEOUT_S)
     assert not left_of(prefix)
     eventually(lambda: not alive(wire))
 

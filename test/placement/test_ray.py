@@ -25,7 +25,7 @@ pytestmark = [
 
 REPOSITORY = Path(__file__).parents[2]
 CHILD = Path(__file__).with_name("ray_child.py")
-PATIENCE = 60.0
+TIMEOUT_S = 60.0
 DRIVER = PROGRAMS / "ray_driver.py"
 
 
@@ -41,7 +41,7 @@ class Children:
         return {flag(c, "--name"): c for c in self.all() if Path(f"/proc/{c['pid']}").exists()}
 
     def wait(self, condition: Callable[[dict[str, dict[str, Any]]], bool], what: str) -> dict[str, dict[str, Any]]:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT_S
         while not condition(alive := self.alive()):
             assert time.monotonic() < deadline, f"no {what}: {self.all()}"
             time.sleep(0.1)
@@ -115,7 +115,7 @@ def test_each_node_runs_a_group_that_restarts_and_exits_with_its_actor(cluster: 
         assert children.left(orphan)
 
         driver.send_signal(signal.SIGTERM)
-        assert driver.wait(PATIENCE) == 0
+        assert driver.wait(TIMEOUT_S) == 0
         children.wait(lambda alive: not alive, "end of the groups")
         assert all(children.left(child["pid"]) for child in last.values())
     finally:
@@ -137,7 +137,7 @@ def test_groups_survive_a_killed_driver_and_a_new_driver_takes_over(cluster: str
         now = children.wait(lambda alive: len(alive) == 2 and alive["ray-0"]["pid"] != killed, "group started again")
         assert now["ray-1"]["pid"] == both["ray-1"]["pid"]
         second.send_signal(signal.SIGTERM)
-        assert second.wait(PATIENCE) == 0
+        assert second.wait(TIMEOUT_S) == 0
         children.wait(lambda alive: not alive, "end of the groups")
         assert all(children.left(child["pid"]) for child in now.values())
     finally:
@@ -148,7 +148,7 @@ def test_groups_survive_a_killed_driver_and_a_new_driver_takes_over(cluster: str
 def test_a_refused_group_stops_the_driver(cluster: str, children: Children) -> None:
     driver = start(cluster, children, status=78)
     try:
-        assert driver.wait(PATIENCE) == 78
+        assert driver.wait(TIMEOUT_S) == 78
     finally:
         driver.kill()
         driver.communicate()

@@ -20,7 +20,6 @@ from pathlib import Path
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE), str(HERE.parent), str(HERE.parents[1] / "python")]
 
-import ahead_world  # noqa: E402
 import copy_world  # noqa: E402
 import device_pool_world  # noqa: E402
 import failover_world  # noqa: E402
@@ -29,6 +28,7 @@ import pool_world  # noqa: E402
 import reform_world  # noqa: E402
 import session_sim  # noqa: E402
 import shadow_sim  # noqa: E402
+import warm_standby_world  # noqa: E402
 from shrink import Failure, Simulate, attempt, shrink  # noqa: E402
 
 #: by name: the world's `simulate`, its number of steps, and its share of the CPU time
@@ -36,7 +36,7 @@ WORLDS: dict[str, tuple[Simulate, int, float]] = {
     "failover": (failover_world.simulate, failover_world.STEPS, 0.2),
     "shadow": (shadow_sim.simulate, shadow_sim.STEPS, 0.2),
     "reform": (reform_world.simulate, reform_world.STEPS, 0.1),
-    "ahead": (ahead_world.simulate, ahead_world.STEPS, 0.1),
+    "ahead": (warm_standby_world.simulate, warm_standby_world.STEPS, 0.1),
     "copy": (copy_world.simulate, copy_world.STEPS, 0.1),
     "pool": (pool_world.simulate, pool_world.STEPS, 0.05),
     "device pool": (device_pool_world.simulate, pool_world.STEPS, 0.05),

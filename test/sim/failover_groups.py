@@ -130,7 +130,7 @@ class SimGroup:
         self.sim.dispatch(self.sim.membership.on_report(report, self.sim.loop.now))
 
     def step(self) -> None:
-        chance, strike = self.sim.faults.chance, self.sim.faults.strike
+        chance, should_inject = self.sim.faults.chance, self.sim.faults.should_inject
         if self.phase != "ready":
             self.wait -= 1
             if self.wait <= 0 and self.phase == "down":
@@ -138,7 +138,7 @@ class SimGroup:
                 self.epoch += 1
                 self.phase, self.wait = "starting", self.sim.random.randrange(1, 8)
                 self.report("starting")
-            elif self.phase == "starting" and strike("crash while starting", 0.02):
+            elif self.phase == "starting" and should_inject("crash while starting", 0.02):
                 self.sim.die(self)
             elif self.wait <= 0:
                 self.phase = "ready"
@@ -161,7 +161,7 @@ class SimGroup:
         else:
             self.arrive()
         change = self.suspect != bool(self.hung) and chance(0.5)
-        if self.phase == "ready" and (change or strike("false suspicion", 0.01)):
+        if self.phase == "ready" and (change or should_inject("false suspicion", 0.01)):
             self.suspect = not self.suspect
             self.sim.membership.groups[self.id].lifecycle.watch.suspicions = ("sim",) if self.suspect else ()
             event = GroupSuspect(self.id, self.epoch, "sim") if self.suspect else GroupTrusted(self.id, self.epoch)
@@ -176,13 +176,13 @@ class SimGroup:
                     del self.runs[run.wire]
                     self.send(AbortReq(rid=run.wire))
             elif isinstance(message, CopyKvEarlyReq):
-                lacks = self.sim.faults.strike("KV cannot be copied", 0.1)
+                lacks = self.sim.faults.should_inject("KV cannot be copied", 0.1)
                 self.send(CopiedKvOutput(rid=message.rid, missing=1000 * lacks))
             elif isinstance(message, tuple):
                 self.weights = message[1]
             elif isinstance(message, Roll):
                 assert not self.runs, f"group {self.id} gets other weights while it runs {list(self.runs)}"
-                loads = not self.sim.faults.strike("weights cannot be loaded", 0.1)
+                loads = not self.sim.faults.should_inject("weights cannot be loaded", 0.1)
                 self.weights = message.weights if loads else self.weights
                 self.send(Rolled(loads))
             elif isinstance(message, ShadowPlanReq):
@@ -204,7 +204,7 @@ class SimGroup:
             run.position = len(message.resume.output_ids)
         self.readers[run.wire] = Reader(run.position)
         self.send(StartedReqOutput(rid=message.rid, recomputed_tokens=run.position))
-        if client.poison or (run.position and self.sim.faults.strike("crash while resuming", 0.03)):
+        if client.poison or (run.position and self.sim.faults.should_inject("crash while resuming", 0.03)):
             self.sim.die(self)
         else:
             self.runs[run.wire] = run
@@ -225,7 +225,7 @@ class SimGroup:
             made = (self.weights * MAKER + self.maker) * BASE
             tokens = [made + token for token in run.client.answer[first : run.position]]
             reason: dict[str, Any] | None = {"type": "length"} if done else None
-            if reason is None and self.sim.faults.strike("internal error", 0.001):
+            if reason is None and self.sim.faults.should_inject("internal error", 0.001):
                 reason = {"type": "abort", "status_code": 500, "message": "internal"}
             if reason is not None:
                 del self.runs[run.wire]
@@ -235,7 +235,7 @@ class SimGroup:
 
     def send(self, message: Any) -> None:
         late = 0.0
-        if self.sim.faults.strike("output delayed", 0.4):
+        if self.sim.faults.should_inject("output delayed", 0.4):
             late = self.sim.random.choice([0.01, 0.2, 0.2, 1.0])
         self.output.append((self.sim.loop.now + late, message))
 

@@ -125,7 +125,7 @@ class Stream:
                 self._task.cancel()
                 if self.client.end is None:
                     sim.abort(self.client)
-        elif sim.strike("client disconnects", 0.003):
+        elif sim.should_inject("client disconnects", 0.003):
             connection.disconnected = True
             connection.flow.resume_writing()  # as uvicorn does when a connection is lost
             self._unnoticed_steps = sim.random.randrange(1, 5)
@@ -133,7 +133,7 @@ class Stream:
             self._paused_steps -= 1
             if not self._paused_steps:
                 connection.flow.resume_writing()
-        elif sim.strike("client reads slowly", 0.02):
+        elif sim.should_inject("client reads slowly", 0.02):
             self._paused_steps = sim.random.randrange(1, 20)
             connection.flow.pause_writing()
 
@@ -166,7 +166,7 @@ class Stream:
             self._sim.errors.append(error)
 
 
-class ObservedLine(FastPathWriter):
+class ObservedFastPathWriter(FastPathWriter):
     """The real `FastPathWriter`. It reports the tokens that it accepts, since a connection carries only their text."""
 
     def __init__(self, sim: Sim, *args: Any) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 from unittest.mock import patch
 
 from failover_groups import BASE, MAKER, Client, SimGroup, oracle
-from failover_streams import ObservedLine, ResponseState, Stream
+from failover_streams import ObservedFastPathWriter, ResponseState, Stream
 from failover_weights import Rolled, SimWeights
 from faults import Faults, known
 
@@ -35,7 +35,7 @@ from frontend_fakes import (
     tokenized,
     tokens_of,
 )
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import dispatcher as requests_module
 from sglang_kevlar.core.admission import Held, HoldQueue
@@ -58,7 +58,7 @@ STEPS = 500
 #: virtual seconds within which all requests must end once faults stop
 QUIET = 60.0
 #: virtual seconds within which a request migrates while a group serves and all groups respond
-PATIENCE = 5.0
+TIMEOUT_S = 5.0
 
 
 def held_of(hold: HoldQueue, moved: bool) -> dict[str, Held]:
@@ -150,7 +150,7 @@ class Sim(ResponseSink):
 
     async def connected(self, channel: FakeChannel) -> bool:
         await asyncio.sleep(self.random.choice([0, 0.01, 0.1]))
-        return not self.faults.strike("does not connect", 0.02)
+        return not self.faults.should_inject("does not connect", 0.02)
 
     def sent(self, channel: FakeChannel, message: Any) -> None:
         group = self.groups[channel.group]
@@ -173,7 +173,7 @@ class Sim(ResponseSink):
             self.failover.groups.send(channel, ("weights", known))
             await asyncio.sleep(self.random.choice([0, 0, 0.1]))
         channel.lifecycle.weights = str(known)
-        return "sim" if self.faults.strike("cannot be brought up to date", 0.02) else None
+        return "sim" if self.faults.should_inject("cannot be brought up to date", 0.02) else None
 
     async def deliver(self, batch: BatchStrOutput) -> None:  # type: ignore[override]
         for i, rid in enumerate(batch.rids):
@@ -319,16 +319,16 @@ class Sim(ResponseSink):
         self.clients[rid] = self.open[rid] = client
         self.failover.submit(tokenized(rid, prompt, max_new, **hidden), outcome, call=client.call)
 
-    def misfortunes(self) -> None:
+    def inject_faults(self) -> None:
         for group in self.groups:
             self.strike_group(group)
-        strike = self.strike
-        if strike("all groups die", 0.001):
+        should_inject = self.should_inject
+        if should_inject("all groups die", 0.001):
             for other in [group for group in self.groups if group.phase != "down"]:
                 self.die(other)
             for other in self.groups:
                 other.wait = self.random.randrange(100, 200)
-        if self.control.rolling is None and strike("weight update", 0.004):
+        if self.control.rolling is None and should_inject("weight update", 0.004):
             self.weights = self.newest = self.newest + 1
             self.updates += 1
             up_to_date = [c for c in self.failover.groups.channels.values() if c.lifecycle.is_up_to_date]
@@ -337,14 +337,14 @@ class Sim(ResponseSink):
                 self.failover.groups.send(channel, ("weights", self.weights))
             self.failover.journal.weights = str(self.weights)
             self.failover.groups.set_weights(up_to_date, str(self.weights))
-        if self.control.rolling is None and strike("weights group by group", 0.006):
+        if self.control.rolling is None and should_inject("weights group by group", 0.006):
             self.control.start(self.random.choice([0.5, 5.0, 50.0]))
-        if strike("clock jumps", 0.01):
+        if should_inject("clock jumps", 0.01):
             self.loop.now += self.random.choice([0.5, 3.0, 100.0])
             self.well_since = self.tried_at = self.loop.now  # the actor has not polled since
-        if self.open and strike("abort", 0.03):
+        if self.open and should_inject("abort", 0.03):
             self.abort(self.random.choice(list(self.open.values())))
-        if strike("abort of all", 0.002):
+        if should_inject("abort of all", 0.002):
             for client in self.open.values():
                 client.aborted = True
             self.failover.abort(AbortReq(abort_all=True))
@@ -352,27 +352,27 @@ class Sim(ResponseSink):
             self.inject()
 
     def strike_group(self, group: SimGroup) -> None:
-        strike, draw = self.strike, self.random
+        should_inject, draw = self.should_inject, self.random
         ready = group.phase == "ready"
-        if group.phase != "down" and strike("crash", 0.005, group):
+        if group.phase != "down" and should_inject("crash", 0.005, group):
             self.die(group)
-        elif ready and strike("supervisor reports a crash first", 0.002, group):
+        elif ready and should_inject("supervisor reports a crash first", 0.002, group):
             group.end_epoch()
             group.report("down")
-        elif ready and strike("restart by the operator", 0.002, group):
+        elif ready and should_inject("restart by the operator", 0.002, group):
             self.membership.groups[group.id].migrates_at = None
             self.lose(group, "operator")
-        elif ready and strike("hang", 0.004, group):
+        elif ready and should_inject("hang", 0.004, group):
             group.hung = draw.randrange(2, 12)
-        elif ready and strike("slow", 0.03, group):
+        elif ready and should_inject("slow", 0.03, group):
             group.slow = draw.randrange(2, 12)
-        elif ready and strike("partition towards the group", 0.005, group):
+        elif ready and should_inject("partition towards the group", 0.005, group):
             group.deaf = draw.randrange(2, 20)
-        elif ready and strike("partition towards the frontend", 0.005, group):
+        elif ready and should_inject("partition towards the frontend", 0.005, group):
             group.mute = draw.randrange(2, 20)
-        elif group.channel is not None and strike("input full", 0.001, group):
+        elif group.channel is not None and should_inject("input full", 0.001, group):
             group.channel.full = True
-        if self.control.rolling is None and strike("drain", 0.002, group):
+        if self.control.rolling is None and should_inject("drain", 0.002, group):
             self.drain(group, not self.membership.groups[group.id].draining)
             self.failover.route()
 
@@ -382,8 +382,8 @@ class Sim(ResponseSink):
             self.drained_until[group.id] = self.loop.now
         known.migrates_at = self.loop.now + self.random.randrange(10) if draining else None
 
-    def strike(self, kind: str, probability: float, group: SimGroup | None = None) -> bool:
-        struck = self.faults.strike(kind, probability)
+    def should_inject(self, kind: str, probability: float, group: SimGroup | None = None) -> bool:
+        struck = self.faults.should_inject(kind, probability)
         if struck:
             self.trace.append(f"{self.loop.now:10.2f} {kind} {'' if group is None else group.id}")
         return struck
@@ -406,7 +406,7 @@ class Sim(ResponseSink):
             elif not any(client.call is call for client in self.open.values()):
                 self.failover.dispatcher.call_ended(call)
         if not self.faults.over:
-            self.misfortunes()
+            self.inject_faults()
         if any(group.hung or group.deaf or group.mute for group in self.groups):
             self.well_since = self.loop.now
         for stream in self.streams:
@@ -427,7 +427,7 @@ class Sim(ResponseSink):
             if request.entry.attempt
         }
         channels = [channel for channel in self.failover.groups.channels.values() if channel.lifecycle.is_up_to_date]
-        if channels and not live & set(rids) and self.strike("output of a fenced attempt", 0.1):
+        if channels and not live & set(rids) and self.should_inject("output of a fenced attempt", 0.1):
             rows = zip(rids, tokens_of(message), message.output_strs, message.finished_reasons, strict=True)
             self.random.choice(channels).put(str_batch(*[(r, list(ids), s, f) for r, ids, s, f in rows]))
 
@@ -435,7 +435,7 @@ class Sim(ResponseSink):
 
     def check(self) -> None:
         actor = self.failover
-        check_books(actor.journal)
+        check_invariants(actor.journal)
         now = self.loop.now
         per_group: dict[tuple[int, int], int] = {}
         nowhere: dict[str, Any] = {}
@@ -492,7 +492,7 @@ class Sim(ResponseSink):
         elif actor.groups.router.groups:
             since = max(self.well_since, self.served_since)
             for client in self.open.values():
-                assert now - max(since, client.moved_at) < PATIENCE, f"{client.rid}: nothing happens"
+                assert now - max(since, client.moved_at) < TIMEOUT_S, f"{client.rid}: nothing happens"
         else:
             self.served_since = now
 
@@ -573,7 +573,7 @@ def simulate(
     with (
         patch.object(rolling_module, "time", sim.loop),
         patch.object(direct_stream_module, "time", sim.loop),
-        patch.object(outputs_module, "FastPathWriter", partial(ObservedLine, sim)),
+        patch.object(outputs_module, "FastPathWriter", partial(ObservedFastPathWriter, sim)),
         patch.object(requests_module, "DISPATCH_TOKENS_PER_ITERATION", requests_module.REQUEST_COST * (1 + seed % 3)),
         known(sim),
     ):

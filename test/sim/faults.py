@@ -16,9 +16,9 @@ from typing import Any
 
 #: Factors on the rate of a fault kind, sampled per kind and seed. A world in which everything fails all the time never
 #: reaches the states that only some kinds of faults lead to.
-WEATHER = (0.0, 0.2, 1.0, 1.0, 1.0, 3.0)
-#: rate factors by fault kind, which a test sets in place of `WEATHER` to trigger a planted bug sooner
-OFTEN: dict[str, float] = {}
+RATE_FACTORS = (0.0, 0.2, 1.0, 1.0, 1.0, 3.0)
+#: rate factors by fault kind, which a test sets in place of `RATE_FACTORS` to trigger a planted bug sooner
+RATE_OVERRIDES: dict[str, float] = {}
 #: The range of each random number. It is a prime, so that all bits of a hash count.
 DRAWS = (1 << 30) - 35
 
@@ -31,15 +31,15 @@ class Codes(dict[str, int]):
         return code
 
 
-class Weather(dict[str, float]):
+class FaultRates(dict[str, float]):
     """The rate factor of each fault kind, sampled at first use."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
 
     def __missing__(self, kind: str) -> float:
-        drawn = random.Random(f"{self._seed} {kind}").choice(WEATHER)
-        factor = self[kind] = OFTEN.get(kind, drawn)
+        drawn = random.Random(f"{self._seed} {kind}").choice(RATE_FACTORS)
+        factor = self[kind] = RATE_OVERRIDES.get(kind, drawn)
         return factor
 
 
@@ -55,7 +55,7 @@ class Faults:
         self.counts: Counter[str] = Counter()
         #: names of everything that happened, faults and other events
         self.happened: list[str] = []
-        self.weather = Weather(seed)
+        self.rates = FaultRates(seed)
         self._codes = Codes()
         #: how often each kind was sampled in this step
         self._asked: dict[str, int] = {}
@@ -71,9 +71,9 @@ class Faults:
         """A random choice that is not a fault."""
         return self.random.random() < probability
 
-    def strike(self, kind: str, probability: float) -> bool:
+    def should_inject(self, kind: str, probability: float) -> bool:
         """Whether to inject a fault. Call this only where the fault takes effect, because the fault is counted."""
-        if self.over or not self._happens(kind, probability * self.weather[kind]):
+        if self.over or not self._happens(kind, probability * self.rates[kind]):
             return False
         self.counts[kind] += 1
         return True

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from faults import Faults
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.streams.peers.directory import Adopt, Directory, Local, NotContinuable, NotFound, Remote, Unknown
 from sglang_kevlar.streams.peers.protocol import (
     CompleteMessage,
@@ -36,12 +36,12 @@ CLIENTS = 6
 #: steps of silence after which a session is over
 LEASE = 12
 #: steps for which a lost frontend is expected to come back
-PATIENCE = 120
+TIMEOUT_S = 120
 #: a frontend's reply to another one if a third frontend, which is unreachable, may have the request
 UNSURE = "unsure"
 REQUEST = HttpRequest(method="POST", path="/generate", query=b"", headers=[], body=b"{}")
 #: steps between two checks of all records: a wrong record stays wrong until it is dropped
-LOOK = 10
+CHECK_INTERVAL_STEPS = 10
 
 
 @dataclass
@@ -91,7 +91,7 @@ class SimFrontend:
         self.alive = True
         self.paused = 0
         expected = [other for other in NAMES[: world.size] if other != name]
-        self.directory = Directory(name, self.tag, expected, world.faults.step, PATIENCE)
+        self.directory = Directory(name, self.tag, expected, world.faults.step, TIMEOUT_S)
         self.replication = world.replication()
         self.runs: dict[str, SimRun] = {}
 
@@ -206,7 +206,7 @@ class SimFrontend:
             elif len(run.tokens) >= run.wanted:
                 run.pending.append((self.publish(EndedMessage(rid=run.rid, principal=run.identity[0])), -1))
             elif random.random() < 0.5:
-                if run.alone is None and not self.world.gentle and self.world.faults.strike("alone", 0.005):
+                if run.alone is None and not self.world.gentle and self.world.faults.should_inject("alone", 0.005):
                     run.alone = self.publish(
                         UnrecordedMessage(rid=run.rid, principal=run.identity[0], why="it is a batch")
                     )
@@ -260,7 +260,7 @@ class SimClient:
             return
         assert self.run is not None
         gone = not self.at.alive or self.at.runs.get(self.run.rid) is not self.run
-        if gone or self.world.faults.strike("reconnect", 0.03) or (self.at.paused and random.random() < 0.2):
+        if gone or self.world.faults.should_inject("reconnect", 0.03) or (self.at.paused and random.random() < 0.2):
             self.at = None
         elif self.at.runs_now:
             self.read(random.randint(0, 4))
@@ -314,7 +314,7 @@ class World:
     @property
     def troubled(self) -> bool:
         if self.cut or any(frontend.paused for frontend in self.frontends.values()):
-            self.trouble = LEASE + PATIENCE
+            self.trouble = LEASE + TIMEOUT_S
         return self.trouble > 0
 
     def reaches(self, a: str, b: str) -> bool:
@@ -322,7 +322,7 @@ class World:
 
     def step(self) -> None:
         self.faults.next_step()
-        self.strike()
+        self.should_inject()
         self.trouble -= self.troubled
         for frontend in self.frontends.values():
             if frontend.paused:
@@ -345,16 +345,16 @@ class World:
                 self.clients.remove(client)
                 if not self.faults.over:
                     self.clients.append(SimClient(self, next(self.numbers)))
-        if self.faults.step % LOOK == 0:
+        if self.faults.step % CHECK_INTERVAL_STEPS == 0:
             self.look()
 
     def look(self) -> None:
         for frontend in self.frontends.values():
             if frontend.alive:
-                check_books(frontend.directory)
-                check_books(frontend.replication)
+                check_invariants(frontend.directory)
+                check_invariants(frontend.replication)
 
-    def strike(self) -> None:
+    def should_inject(self) -> None:
         random = self.faults.random
         for name, frontend in list(self.frontends.items()):
             others = [other for other in self.frontends.values() if other is not frontend]
@@ -372,18 +372,18 @@ class World:
             # surviving frontend does not resume the other's response.
             mine = frontend.directory._by_identity.keys()
             whole = whole and all(mine.isdisjoint(other.directory._by_identity) for other in others)
-            if (whole or not self.gentle) and self.faults.strike("kill", 0.01):
+            if (whole or not self.gentle) and self.faults.should_inject("kill", 0.01):
                 frontend.alive = False
                 self.say(f"{frontend.tag} is killed")
-            elif not self.gentle and not frontend.paused and self.faults.strike("pause", 0.003):
+            elif not self.gentle and not frontend.paused and self.faults.should_inject("pause", 0.003):
                 frontend.paused = random.choice((3, 30, 80))
         if self.gentle:
             return
         if self.cut and (self.faults.over or random.random() < 0.05):
             self.cut.pop()
-        elif self.faults.strike("partition", 0.004):
+        elif self.faults.should_inject("partition", 0.004):
             self.cut.add(frozenset(random.sample(sorted(self.frontends), 2)))
-        if self.links and self.faults.strike("connection", 0.004):
+        if self.links and self.faults.should_inject("connection", 0.004):
             random.choice(self.links).silent = LEASE
 
     def connect(self) -> None:

@@ -1,5 +1,5 @@
-"""The common base of `ahead_world` and `reform_world`: one worker group under its real life cycle and a frontend's real
-failure detection.
+"""The common base of `warm_standby_world` and `reform_world`: one worker group under its real life cycle and a
+frontend's real failure detection.
 
 Processes crash, hang and are stopped, the clock jumps, SIGQUIT is sent, and commands arrive late.
 """
@@ -91,7 +91,7 @@ class GroupProcess:
         getattr(self, f"on_{self.state}")()
 
 
-class Warmth:
+class FakeForkServer:
     """The simulated fork server. No process is started while it imports."""
 
     suspect = warm = False
@@ -111,7 +111,7 @@ class Warmth:
 class Supervisor:
     """What a simulated supervisor adds to a `runtime.supervisor.controller.EpochController`."""
 
-    def __init__(self, world: Any, warmth: Warmth, **how: Any) -> None:
+    def __init__(self, world: Any, warmth: FakeForkServer, **how: Any) -> None:
         self.world, self.warm = world, warmth
         self.number = 0
         #: the latest time at which the sleeping supervisor wakes up
@@ -232,7 +232,7 @@ class GroupWorld:
         self.pids = 0
         self.overdue = OverdueEnds(self.args.start_timeout, self.step_length)
         self.frontend = Frontend(self, self.args)
-        self.course = group_class(self)
+        self.controller = group_class(self)
 
     def add(self, process_class: type[GroupProcess], *how: Any) -> Any:
         self.pids += 1
@@ -242,7 +242,7 @@ class GroupWorld:
     def step(self) -> None:
         self.faults.next_step()
         passed = self.step_length
-        if self.faults.strike("clock jumps", 0.003):
+        if self.faults.should_inject("clock jumps", 0.003):
             passed = self.faults.random.choice([0.0, 0.5, 5.0])
         if self.calm() and self.faults.event("calm", self.calms[0]):
             self.now += self.faults.random.choice(self.calms[1])
@@ -251,9 +251,9 @@ class GroupWorld:
         if passed > self.step_length:
             self.jumped_at = self.now
             self.paused += passed - self.step_length
-        self.course.warm.left -= passed
-        if self.faults.strike("template dies", 0.001):
-            self.course.warm.left = IMPORTS
+        self.controller.warm.left -= passed
+        if self.faults.should_inject("template dies", 0.001):
+            self.controller.warm.left = IMPORTS
         for process in list(self.processes):
             # A paused process is paused together with the supervisor.
             process.live(min(passed, self.step_length))
@@ -261,67 +261,70 @@ class GroupWorld:
                 self.harm(process)
         self.frontend.look()
         self.orders()
-        self.course.turn()
+        self.controller.turn()
         self.processes = [process for process in self.processes if process.state != "reaped"]
         self.check()
 
     def harm(self, process: Any) -> None:
-        faults, course = self.faults, self.course
+        faults, controller = self.faults, self.controller
         if process.halted and (faults.over or faults.random.random() < 0.02):
             process.halted = False
         if self.crash(process):
-            self.strike(process)
-        elif not process.halted and faults.strike("stopped", 0.0005):
+            self.should_inject(process)
+        elif not process.halted and faults.should_inject("stopped", 0.0005):
             process.halted = True
-            self.strike(process)
-        elif process.in_epoch and faults.strike("SIGQUIT", self.quits):
-            self.strike(process)
-            if not course._ending and not course._terminating:  # otherwise the last epoch may have sent the signal
-                self.overdue.ask(course._epoch, self.now)
-            course._on_quit()
-            course.wakes_at = 0.0
+            self.should_inject(process)
+        elif process.in_epoch and faults.should_inject("SIGQUIT", self.quits):
+            self.should_inject(process)
+            if (
+                not controller._ending and not controller._terminating
+            ):  # otherwise the last epoch may have sent the signal
+                self.overdue.ask(controller._epoch, self.now)
+            controller._on_quit()
+            controller.wakes_at = 0.0
 
-    def strike(self, process: Any) -> None:
+    def should_inject(self, process: Any) -> None:
         """Record that a fault has hit the process."""
         process.struck = True
 
     def ends(self, order: KillGroupMessage) -> None:
         """The frontend fences an epoch, or an operator restarts the group."""
-        self.course._on_kill_order(order.epoch, RESTART if order.planned else FENCE, order.planned)
-        self.course.wakes_at = 0.0
+        self.controller._on_kill_order(order.epoch, RESTART if order.planned else FENCE, order.planned)
+        self.controller.wakes_at = 0.0
 
     def orders(self) -> None:
-        course = self.course
-        if self.frontend.sees_it_serve() and self.faults.strike("operator restarts", self.restarts):
+        controller = self.controller
+        if self.frontend.sees_it_serve() and self.faults.should_inject("operator restarts", self.restarts):
             self.restart()
-            assert course._phase == "down", "an operator's restart is not done"
-        if self.faults.strike("order for another epoch", 0.001):
-            phase = course._phase
-            course._on_kill_order(course._epoch - 1, "late", planned=True)
-            assert course._phase == phase, "an order for an epoch that is over ends another"
+            assert controller._phase == "down", "an operator's restart is not done"
+        if self.faults.should_inject("order for another epoch", 0.001):
+            phase = controller._phase
+            controller._on_kill_order(controller._epoch - 1, "late", planned=True)
+            assert controller._phase == phase, "an order for an epoch that is over ends another"
 
     def restart(self) -> None:
         self.frontend.restart()
 
     def check(self) -> None:
-        course = self.course
-        known = [member.pid for member in course._all()]
+        controller = self.controller
+        known = [member.pid for member in controller._all()]
         assert len(known) == len(set(known)), "a process in two places"
         assert {p.pid for p in self.processes if p.alive} <= set(known), "a process that nobody knows"
-        self.overdue.look(course._members.values(), course._phase, course._epoch, self.now)
+        self.overdue.look(controller._members.values(), controller._phase, controller._epoch, self.now)
 
     def serves(self) -> bool:
-        return self.course._phase == "ready" and all(
-            m.state == "serving" and not m.hung and not m.halted and not m.alone for m in self.course._members.values()
+        return self.controller._phase == "ready" and all(
+            m.state == "serving" and not m.hung and not m.halted and not m.alone
+            for m in self.controller._members.values()
         )
 
     def calm(self) -> bool:
         """Whether the group serves, and no transition is in progress."""
-        waits = self.course._pending_failures or self.overdue.asked
-        return self.serves() and not waits and not any(member.outbox for member in self.course._members.values())
+        waits = self.controller._pending_failures or self.overdue.asked
+        return self.serves() and not waits and not any(member.outbox for member in self.controller._members.values())
 
     def ends_when_told(self) -> None:
-        self.course.shut_down()
+        self.controller.shut_down()
         for _ in range(int(10 / self.step_length)):
             self.step()
-        assert self.course._finished(), "it does not end"
+        assert self.controller._finished(), "it does not end"

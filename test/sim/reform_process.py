@@ -57,13 +57,13 @@ class Process(GroupProcess):
     def ask_to_leave(self) -> None:
         # A signal, which is lost if no handler is installed.
         if self.state == "serving" and not self.asked:
-            self.asked = not self.world.faults.strike("request not heard", 0.1)
+            self.asked = not self.world.faults.should_inject("request not heard", 0.1)
             self.unheard += not self.asked
 
     def die(self, by_itself: bool) -> None:
         super().die(by_itself)
         # The main thread has exited, but the rest of the process may exit slowly.
-        slow = self.world.faults.strike("ends slowly", 0.2)
+        slow = self.world.faults.should_inject("ends slowly", 0.2)
         self.seen_at = self.world.now + (self.world.faults.random.uniform(0.2, 2.0) if slow else 0.0)
         for peer in self.world.processes:
             if peer is not self and peer.in_epoch and peer.epoch == self.epoch and self.is_rank and peer.is_rank:
@@ -77,7 +77,7 @@ class Process(GroupProcess):
     def on_loading(self) -> None:
         if self.left > 0:
             return
-        if self.world.faults.strike("load fails", 0.05) or (
+        if self.world.faults.should_inject("load fails", 0.05) or (
             self.is_rank and not self.in_place and not self.world.loads_first_works
         ):
             self.fail("cannot load")
@@ -109,11 +109,11 @@ class Process(GroupProcess):
         ranks = [p for p in self.world.processes if p.is_rank and p.in_epoch and p.epoch == self.epoch]
         if self.left > 0 or (self.is_rank and len(ranks) < len(SPARES)):
             return
-        if self.world.faults.strike("binding fails", 0.03) or (
-            self.is_rank and self.world.course.reformed and not self.world.reforms_work
+        if self.world.faults.should_inject("binding fails", 0.03) or (
+            self.is_rank and self.world.controller.reformed and not self.world.reforms_work
         ):
             self.fail("cannot bind")
-        elif self.world.faults.strike("binding hangs", 0.02):
+        elif self.world.faults.should_inject("binding hangs", 0.02):
             self.hung = self.struck = True
         else:
             self.state = "serving"
@@ -125,7 +125,7 @@ class Process(GroupProcess):
             self.error = "" if self.asked else "connection closed by peer"
             self.asked = False
             self.state, self.left = "leaving", self.world.faults.random.uniform(0.0, LEAVES)
-        elif self.is_rank and self.world.faults.strike("loop fails", 0.0005):
+        elif self.is_rank and self.world.faults.should_inject("loop fails", 0.0005):
             self.struck = self.broke = True
             self.error = "an error in its loop"
             self.state, self.left = "leaving", 0.0
@@ -133,7 +133,7 @@ class Process(GroupProcess):
     def on_leaving(self) -> None:
         if self.left > 0:
             return
-        if self.world.faults.strike("does not leave", 0.1):
+        if self.world.faults.should_inject("does not leave", 0.1):
             self.hung = self.struck = True
         elif not self.loaded or self.in_place:
             self.fail("its scheduler is over")
@@ -142,7 +142,7 @@ class Process(GroupProcess):
             self.say("left", error=self.error)
 
 
-class Warmth(group_world.Warmth):
+class FakeForkServer(group_world.FakeForkServer):
     def __init__(self, world: World) -> None:
         self.world = world
         #: whether the current start is cold, without forks
@@ -152,4 +152,4 @@ class Warmth(group_world.Warmth):
         self.cold = cold
 
     def failed(self) -> None:
-        assert not self.world.course.reformed, "forks are blamed for a re-form"
+        assert not self.world.controller.reformed, "forks are blamed for a re-form"

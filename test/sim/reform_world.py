@@ -9,7 +9,7 @@ from __future__ import annotations
 from faults import Faults, play
 from group_world import FENCE, RESTART, SEATS, GroupWorld, Supervisor
 from reform_judge import LONGEST_REST, Judge
-from reform_process import BINDS, LOADS, SPARES, Process, Warmth
+from reform_process import BINDS, LOADS, SPARES, FakeForkServer, Process
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.reform.controller import ReformingGroup
@@ -35,7 +35,7 @@ HAS_SPARES_WITHIN = 2 * (LOADS + 1.0) + 6.0
 
 class Group(Supervisor, ReformingGroup[Process]):
     def __init__(self, world: World) -> None:
-        super().__init__(world, Warmth(world), makes_next=False)
+        super().__init__(world, FakeForkServer(world), makes_next=False)
 
     @property
     def reformed(self) -> bool:
@@ -109,28 +109,28 @@ class World(GroupWorld):
     def on_begin(self) -> None:
         assert not [p.pid for p in self.processes if p.alive and p.in_epoch], "a process is still in an epoch"
         lost = [p.pid for p in self.processes if p.pid in self.expected and p.alive and not p.struck]
-        kept = {p.pid for p in self.course._all()}
+        kept = {p.pid for p in self.controller._all()}
         assert set(lost) <= kept, "a rank that left was not kept"
         self.expected &= kept
 
     def on_end(self, served: bool, planned: bool, well: set[int]) -> None:
         """The next epoch must reuse the ranks that have left or were asked to leave, and the healthy ranks ``well``."""
-        course = self.course
-        self.expected = {p.pid for p in course._all() if p.leaving} | {p.pid for p in course._left.values()}
+        controller = self.controller
+        self.expected = {p.pid for p in controller._all() if p.leaving} | {p.pid for p in controller._left.values()}
         assert (served and not planned) or not self.expected, "ranks are used again that must not be"
         if served and not planned and not self.judge.reforms_rest(self.now):
             assert well <= self.expected, "one died, and another is not kept"
 
     def on_ready(self) -> None:
-        course = self.course
+        controller = self.controller
         self.readies += 1
         self.judge.is_ready(self.now)
-        members = course._members
+        members = controller._members
         assert set(members) == set(SEATS)
         for member in members.values():
-            assert member.told == course._epoch and member.name in SEATS
-            assert not member.alive or member.epoch == course._epoch, "a member serves in another epoch"
-        if course.reformed:
+            assert member.told == controller._epoch and member.name in SEATS
+            assert not member.alive or member.epoch == controller._epoch, "a member serves in another epoch"
+        if controller.reformed:
             self.reforms += 1
             self.kept += len(self.expected & {member.pid for member in members.values()})
 
@@ -143,10 +143,10 @@ class World(GroupWorld):
     def crash(self, process: Process) -> bool:
         faults = self.faults
         where = process.state if process.told or not process.loaded else "being a spare"
-        if not faults.strike(f"crash while {where}", 0.05 if process.state == "leaving" else 0.001):
+        if not faults.should_inject(f"crash while {where}", 0.05 if process.state == "leaving" else 0.001):
             return False
         process.die(by_itself=faults.random.random() < 0.5)
-        if faults.strike("two at once", 0.2):
+        if faults.should_inject("two at once", 0.2):
             for other in self.processes:
                 if other.alive and other.is_rank:
                     other.struck = True
@@ -163,14 +163,14 @@ class World(GroupWorld):
         return self.judge.reforms_rest(self.now) or self.now < self.judge.loads_in_place_until
 
     def check(self) -> None:
-        course = self.course
+        controller = self.controller
         super().check()
-        assert len(course._all()) <= len(SEATS) + len(SPARES), "too many processes"
+        assert len(controller._all()) <= len(SEATS) + len(SPARES), "too many processes"
         for process in self.processes:
             if process.alive and process.in_epoch:
-                assert process.epoch == course._epoch, "a process of an epoch that is over"
-        assert course._exit_status == 0
-        self.judge.look(course._members.values(), course._phase)
+                assert process.epoch == controller._epoch, "a process of an epoch that is over"
+        assert controller._exit_status == 0
+        self.judge.look(controller._members.values(), controller._phase)
 
     def quiet(self) -> None:
         """With no more faults, the group serves in time, and exits on request."""
@@ -199,11 +199,11 @@ class World(GroupWorld):
         for _ in range(2):
             self.now += LONGEST_REST
             self.step()
-            self.course._members["rank0"].die(by_itself=False)
+            self.controller._members["rank0"].die(by_itself=False)
             self.serves_again()
-        assert self.course.reformed, "not re-formed again"
+        assert self.controller.reformed, "not re-formed again"
         self.stays()
-        assert set(self.course._spares) == set(SPARES), "a spare is missing"
+        assert set(self.controller._spares) == set(SPARES), "a spare is missing"
 
 
 def simulate(

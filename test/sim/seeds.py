@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from faults import OFTEN
+from faults import RATE_OVERRIDES
 
 from tiers import SEED
 
@@ -26,12 +26,12 @@ def simulate_from_run_seed(simulate: Callable[[int], Any], seeds: int) -> None:
         simulate(seed)
 
 
-def find_out(
+def assert_bug_is_detected(
     simulate: Callable[[int], Any], match: str, first: int = 0, often: Mapping[str, float] | None = None
 ) -> None:
     """Fail unless some seed detects the planted bug, with an error like ``match``. Seed ``first`` did when the test was
     written; the other seeds are tried if the code has changed since. ``often``: factors for kinds of faults."""
-    with patch.dict(OFTEN, often or {}):
+    with patch.dict(RATE_OVERRIDES, often or {}):
         for seed in (first, *range(SEARCHED)):
             try:
                 simulate(seed)

@@ -17,7 +17,7 @@ from sglang_kevlar.cluster.protocol import FromGroup, ToGroup, encode
 LONGEST_DELAY = 1.4
 
 
-class Way:
+class Direction:
     """One direction of a connection. ``None`` in the data means that the sender has closed the connection."""
 
     def __init__(self, faults: Faults, connection: Connection, kind: str) -> None:
@@ -33,17 +33,17 @@ class Way:
         at = max(now, self._moving[-1][0] if self._moving else 0.0)
         if data is None:
             self.ended = True
-        elif faults.strike(f"{self.kind} lost", 0.002):
+        elif faults.should_inject(f"{self.kind} lost", 0.002):
             connection.harmed = connection.hindered = True
             return
-        elif faults.strike(f"{self.kind} doubled", 0.002):
+        elif faults.should_inject(f"{self.kind} doubled", 0.002):
             connection.harmed = True
             self._moving.append((at, data))
-        elif faults.strike(f"{self.kind} overtaken", 0.002) and self._moving and self._moving[-1][1] is not None:
+        elif faults.should_inject(f"{self.kind} overtaken", 0.002) and self._moving and self._moving[-1][1] is not None:
             connection.harmed = True
             self._moving.insert(len(self._moving) - 1, (self._moving[-1][0], data))
             return
-        if faults.strike(f"{self.kind} delayed", 0.05):
+        if faults.should_inject(f"{self.kind} delayed", 0.05):
             connection.hindered = True
             # Data that trickles in for longer than a lease would keep alive a session that ended long ago.
             at = max(at, min(at + faults.random.choice([0.05, 0.2, 1.0]), now + LONGEST_DELAY))
@@ -60,8 +60,8 @@ class Way:
 class Connection:
     def __init__(self, faults: Faults, sender: bytes, group: str, frontend: int, at: float) -> None:
         self.sender, self.group, self.frontend = sender, group, frontend
-        self.up = Way(faults, self, "from group")
-        self.down = Way(faults, self, "to group")
+        self.up = Direction(faults, self, "from group")
+        self.down = Direction(faults, self, "to group")
         #: when the connection is established at both ends
         self.at: float | None = at
         self._told = False
@@ -106,7 +106,7 @@ class Connection:
     def die_up(self, now: float) -> None:
         """The group's process crashes. Its kernel closes the connection, unless the host fails as well."""
         self.hindered = True
-        if self.up.faults.strike("host dies", 0.3):
+        if self.up.faults.should_inject("host dies", 0.3):
             self.gone = True
         else:
             self.close_up(now)
@@ -118,8 +118,6 @@ class Network:
         self.connections: list[Connection] = []
         self._new: list[Connection] = []
         self._count = 0
-        #: frontends whose process is absent
-        self._absent: set[str] = set()
         self._cuts: dict[tuple[str, int, str], int] = {}
 
     def dial(self, group: str, frontend: int, now: float) -> Connection:
@@ -139,7 +137,7 @@ class Network:
 
     def die(self, frontend: str, now: float) -> None:
         """A frontend's process crashes. To groups that connect meanwhile, its successor appears to start at once."""
-        host = self.faults.strike("frontend's host dies", 0.3)
+        host = self.faults.should_inject("frontend's host dies", 0.3)
         self._new = [c for c in self._new if f"frontend{c.frontend}" != frontend]
         for connection in self.connections:
             if f"frontend{connection.frontend}" == frontend:
@@ -163,7 +161,7 @@ class Network:
         if len(self.connections) > 100:
             self.connections = [c for c in self.connections if not (c.gone or (c.up.ended and c.down.ended))]
 
-    def strike(self, now: float, groups: list[str]) -> None:
+    def should_inject(self, now: float, groups: list[str]) -> None:
         faults = self.faults
         for key in list(self._cuts):
             self._cuts[key] -= 1
@@ -172,18 +170,18 @@ class Network:
         for group in groups:
             for frontend in (0, 1):
                 for way in ("up", "down"):
-                    if faults.strike(f"cut {way}", 0.002):
+                    if faults.should_inject(f"cut {way}", 0.002):
                         self._cuts[group, frontend, way] = faults.random.choice([4, 20, 60, 150])
         for connection in self.connections:
             self._apply(connection)
             if connection.closed or connection.gone:
                 continue
-            if faults.strike("connection dropped", 0.002):
+            if faults.should_inject("connection dropped", 0.002):
                 # Each endpoint sees the close at a different time.
                 connection.closed = True
                 connection.up.send(None, now)
                 connection.down.send(None, now)
-            elif faults.strike("connection lost unseen", 0.001):
+            elif faults.should_inject("connection lost unseen", 0.001):
                 connection.hindered = connection.gone = True
 
     def _apply(self, connection: Connection) -> None:

@@ -250,11 +250,11 @@ class SessionWorld:
     def step(self) -> None:
         self.faults.next_step()
         passed = TICK_INTERVAL_S
-        if self.faults.strike("clock jumps", 0.01):
+        if self.faults.should_inject("clock jumps", 0.01):
             passed = self.faults.random.choice([0.0, 0.4, 20.0])
             self.network.hinder_all()
         self.now += passed
-        self.strike()
+        self.should_inject()
         self.network.move(self.now)
         for frontend in self.frontends:
             if frontend.runs:
@@ -314,18 +314,18 @@ class SessionWorld:
                 account.silent = 0.0
             self.of_gateway(gateway, number, end.on_message(message, self.now))
 
-    def strike(self) -> None:
+    def should_inject(self) -> None:
         faults = self.faults
         for process in [*self.frontends, *self.gateways]:
             if process.paused:
                 process.paused -= 1
-            elif process.alive and faults.strike("pause", 0.004):
+            elif process.alive and faults.should_inject("pause", 0.004):
                 process.paused = faults.random.choice([4, 20, 70, 200])
                 self.network.hinder(process.name)
             if faults.over:
                 process.paused = 0
         for frontend in list(self.frontends):
-            if frontend.alive and faults.strike("frontend dies", 0.002):
+            if frontend.alive and faults.should_inject("frontend dies", 0.002):
                 self.network.die(frontend.name, self.now)
                 frontend.alive, frontend.down_for = False, faults.random.randrange(1, 60)
                 self.say(f"{frontend.name} dies")
@@ -335,9 +335,9 @@ class SessionWorld:
                     self.frontends[frontend.number] = Frontend(frontend.number, self.born())
         for index, gateway in enumerate(list(self.gateways)):
             self.fate(index, gateway)
-        if len(self.gateways) == GROUPS and faults.strike("namesake", 0.004):
+        if len(self.gateways) == GROUPS and faults.should_inject("namesake", 0.004):
             self.gateways.append(Gateway("group0", self.born(), self.now, lives=faults.random.randrange(20, 200)))
-        self.network.strike(self.now, [each.name for each in self.gateways[:GROUPS]])
+        self.network.should_inject(self.now, [each.name for each in self.gateways[:GROUPS]])
 
     def fate(self, index: int, gateway: Gateway) -> None:
         faults = self.faults
@@ -346,10 +346,10 @@ class SessionWorld:
             if gateway.lives <= 0 or faults.over:
                 self.kill(gateway)
                 self.gateways.remove(gateway)
-        elif gateway.alive and faults.strike("gateway dies", 0.002):
+        elif gateway.alive and faults.should_inject("gateway dies", 0.002):
             self.kill(gateway)
             gateway.down_for = faults.random.randrange(1, 60)
-        elif gateway.runs and faults.strike("gateway leaves", 0.001):
+        elif gateway.runs and faults.should_inject("gateway leaves", 0.001):
             self.say(f"{gateway.identity.instance} {gateway.name} leaves")
             for number, end in enumerate(gateway.ends):
                 self.of_gateway(gateway, number, end.leave("sim", self.now))

@@ -51,21 +51,21 @@ class Network:
         if way in self.cut:
             return
         faults, late = self.faults, 0.0
-        if faults.strike(f"{kind} lost", 0.015):
+        if faults.should_inject(f"{kind} lost", 0.015):
             return
         part = faults.random.randrange(len(parts))
         data = parts[part]
-        if faults.strike(f"{kind} cut short", 0.004):
+        if faults.should_inject(f"{kind} cut short", 0.004):
             data = data[: faults.random.randrange(len(data))]
-        if part and data and faults.strike(f"{kind} damaged", 0.004):  # KV beside the message
+        if part and data and faults.should_inject(f"{kind} damaged", 0.004):  # KV beside the message
             at = faults.random.randrange(len(data))
             data = data[:at] + bytes([data[at] ^ (1 << faults.random.randrange(8))]) + data[at + 1 :]
         parts = [*parts[:part], data, *parts[part + 1 :]]
-        if faults.strike(f"{kind} delayed", 0.3):
+        if faults.should_inject(f"{kind} delayed", 0.3):
             late = faults.random.choice([0.06, 0.06, 0.2, 1.0])
-        if faults.strike(f"{kind} doubled", 0.015):
+        if faults.should_inject(f"{kind} doubled", 0.015):
             self.later(late + faults.random.choice([0.0, 0.3, 12.0]), lambda: arrive(parts))
-        if faults.strike(f"{kind} overtaken", 0.015):
+        if faults.should_inject(f"{kind} overtaken", 0.015):
             late += 0.3
             self.later(late, lambda: arrive(parts))
         else:
@@ -147,11 +147,11 @@ class SourceSocket:
 
         faults, name = self.network.faults, self.name
         if is_network(self.endpoint):
-            if faults.strike("connection broken", 0.006):
+            if faults.should_inject("connection broken", 0.006):
                 # The connection breaks during this message. All messages in flight in either direction are lost too.
                 self.name = self._new_name()
                 return
-            if len(message) > 1 and self._along and faults.strike("bytes of an older parcel", 0.006):
+            if len(message) > 1 and self._along and faults.should_inject("bytes of an older parcel", 0.006):
                 message[1:] = self._along
             self._along = message[1:] or self._along
 
@@ -209,7 +209,7 @@ class Windows:
         self._spare: list[np.ndarray] = []
 
     def offer(self, name: str, size: int) -> OutgoingWindow:
-        if self._network.faults.strike("no window", 0.01):
+        if self._network.faults.should_inject("no window", 0.01):
             raise TransportError("simulated")
         return OutgoingWindow(self, name, size)
 
@@ -226,18 +226,18 @@ class Windows:
         def write() -> None:
             there[offset : offset + size] = data
 
-        if faults.strike("write failed", 0.003):
+        if faults.should_inject("write failed", 0.003):
             raise TransportError("simulated")
-        if faults.strike("write lost", 0.004):
+        if faults.should_inject("write lost", 0.004):
             return
-        if faults.strike("write damaged", 0.01):
+        if faults.should_inject("write damaged", 0.01):
             data[faults.random.randrange(size)] ^= 1 << faults.random.randrange(8)
-        if faults.strike("write forged", 0.01):
+        if faults.should_inject("write forged", 0.01):
             forged = with_the_same_crc(
                 data[: LAYOUT.block_bytes].tobytes(), faults.random.randrange(LAYOUT.block_bytes - BYTES)
             )
             data[: LAYOUT.block_bytes] = np.frombuffer(forged, np.uint8)
-        if faults.strike("write late", 0.01):
+        if faults.should_inject("write late", 0.01):
             self._network.later(faults.random.choice([0.1, 1.0, 15.0]), write)
             return
         write()

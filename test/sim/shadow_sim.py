@@ -21,7 +21,7 @@ from shadow_pool import BLOCK, LAYOUT, as_block
 from shadow_rank import LONGEST, ROWS, Request, SimRank
 
 from frontend_fakes import plan, tokenized
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv import transport
@@ -38,7 +38,7 @@ STEPS = 300
 #: delay after a refusal
 QUIET = 3 * (sender.ACK_TIMEOUT_S + sender.RECONNECT_DELAY_S)
 #: steps between two checks of all stored KV
-LOOK = 8
+CHECK_INTERVAL_STEPS = 8
 
 
 class Stepped(sender.ShadowSender):
@@ -186,38 +186,38 @@ class ShadowWorld:
             if self.faults.event("request behind an update", 0.7):
                 self.new_request(rank)
 
-    def misfortunes(self) -> None:
-        strike, draw = self.faults.strike, self.faults.random
-        if strike("clock jumps", 0.01):
+    def inject_faults(self) -> None:
+        should_inject, draw = self.faults.should_inject, self.faults.random
+        if should_inject("clock jumps", 0.01):
             self.clock.now += draw.choice([1.0, 11.0, 70.0, 700.0])
         for group, rank in list(self.ranks.items()):
-            if strike("crash", 0.006):
+            if should_inject("crash", 0.006):
                 self.crash(group)
                 continue
-            if strike("hang", 0.01):
+            if should_inject("hang", 0.01):
                 rank.hung = draw.randrange(1, 40)
-            if strike("sender is slow", 0.06):
+            if should_inject("sender is slow", 0.06):
                 rank.sender_hung = draw.randrange(1, 8)
-            if strike("store is slow", 0.06):
+            if should_inject("store is slow", 0.06):
                 rank.store_hung = draw.randrange(1, 8)
-            if len(rank.store) and strike("memory damaged", 0.04):
+            if len(rank.store) and should_inject("memory damaged", 0.04):
                 index = rank.store._index
                 slot = index.get(draw.choice(list(index._blocks))).slot
                 rank.store.memory[slot][draw.randrange(LAYOUT.block_bytes)] ^= 1 << draw.randrange(8)
-            if rank.tree.nodes and strike("cache evicted", 0.05):
+            if rank.tree.nodes and should_inject("cache evicted", 0.05):
                 rank.tree.evict(rank.pool.capacity_tokens // 2)
-            if rank.running and strike("request vanishes", 0.03):
+            if rank.running and should_inject("request vanishes", 0.03):
                 rank.abort(draw.choice(rank.running))
-            if strike("flush", 0.004):
+            if should_inject("flush", 0.004):
                 rank.inbox.append(("flush", 0))
-        if strike("one-way partition", 0.01):
+        if should_inject("one-way partition", 0.01):
             self.network.cut.add((draw.randrange(GROUPS), draw.randrange(GROUPS)))
         elif self.network.cut and self.faults.chance(0.05):
             self.network.cut.clear()
-        if strike("drain", 0.006):
+        if should_inject("drain", 0.006):
             self.draining ^= {draw.randrange(GROUPS)}
             self.tell()
-        if not self.updating and strike("weight update", 0.004):
+        if not self.updating and should_inject("weight update", 0.004):
             self.begin_update()
 
     def step(self) -> None:
@@ -225,7 +225,7 @@ class ShadowWorld:
         faults.next_step()
         self.clock.now += 0.05
         if not faults.over:
-            self.misfortunes()
+            self.inject_faults()
         if self.updating:
             self.updating -= 1
             if not self.updating:
@@ -271,13 +271,13 @@ class ShadowWorld:
                 assert 0 <= link.in_flight_tokens * LAYOUT.token_bytes <= outgoing.window_bytes
             assert len(rank.shadow._server._sessions) < GROUPS, "sessions of what is gone"
             assert len(rank.store) <= self.capacity
-        if self.faults.step % LOOK == 0:
+        if self.faults.step % CHECK_INTERVAL_STEPS == 0:
             self.look()
 
     def look(self) -> None:
         """Check every block that a lookup could find."""
         for rank in self.ranks.values():
-            check_books(rank.store)
+            check_invariants(rank.store)
             for key, block in rank.store._index._blocks.items():
                 data = rank.store.memory[block.slot].tobytes()
                 if transport.checksum(data) == block.checksum:  # otherwise it is not found

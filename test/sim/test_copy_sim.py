@@ -9,7 +9,7 @@ import sys
 
 import pytest
 from copy_world import simulate, simulate_request_copies
-from seeds import find_out, simulate_from_run_seed
+from seeds import assert_bug_is_detected, simulate_from_run_seed
 
 from sglang_kevlar.kv.persistent import reader
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable
@@ -54,12 +54,12 @@ def test_skipping_the_hash_recheck_is_noticed(monkeypatch):
         return known.pop()
 
     monkeypatch.setattr(PageHashTable, "proof", told_twice)
-    find_out(simulate, "is not the KV")
+    assert_bug_is_detected(simulate, "is not the KV")
 
 
 def test_a_reused_page_with_the_same_hash_is_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "proof", lambda table, pages: table._hashes[pages])
-    find_out(simulate, "is not the KV", first=73)
+    assert_bug_is_detected(simulate, "is not the KV", first=73)
 
 
 def test_unverified_hashes_are_noticed(monkeypatch):
@@ -72,7 +72,7 @@ def test_unverified_hashes_are_noticed(monkeypatch):
         return before, caller.f_locals["tokens"] if caller.f_code.co_name == "hashes_along" else tokens
 
     monkeypatch.setattr(PageHashTable, "written", as_wanted)
-    find_out(simulate, "not the hashes", first=0)
+    assert_bug_is_detected(simulate, "not the hashes", first=0)
 
 
 def test_checking_the_pages_of_a_request_only_once_is_noticed(monkeypatch):
@@ -87,9 +87,9 @@ def test_checking_the_pages_of_a_request_only_once_is_noticed(monkeypatch):
         return known["proof"]
 
     monkeypatch.setattr(PageHashTable, "proof", told_twice)
-    find_out(simulate_request_copies, "is not the KV")
+    assert_bug_is_detected(simulate_request_copies, "is not the KV")
 
 
 def test_trusting_the_request_table_is_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "hashes_along", lambda table, before, pages, tokens: table._hashes[pages])
-    find_out(simulate_request_copies, "is not the KV", first=9)
+    assert_bug_is_detected(simulate_request_copies, "is not the KV", first=9)

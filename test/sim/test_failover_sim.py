@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from failover_world import STEPS, simulate
-from seeds import find_out, simulate_from_run_seed
+from seeds import assert_bug_is_detected, simulate_from_run_seed
 
 from frontend_fakes import (
     FakeChannel,
@@ -80,7 +80,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
 
 
 def caught(match: str, actor: type[SglangFailover] = SglangFailover, **search: Any) -> None:
-    find_out(partial(simulate, actor=actor), match, **search)
+    assert_bug_is_detected(partial(simulate, actor=actor), match, **search)
 
 
 def test_a_missing_fence_is_noticed(monkeypatch):
@@ -220,7 +220,7 @@ def test_a_hold_queue_without_a_bound_is_noticed(monkeypatch):
 
 
 def test_a_weight_update_before_the_group_is_drained_is_noticed(monkeypatch):
-    async def emptied(self: RollingUpdater, course: Any, channel: Any, last: bool) -> bool:
+    async def emptied(self: RollingUpdater, controller: Any, channel: Any, last: bool) -> bool:
         return not channel.closed
 
     monkeypatch.setattr(RollingUpdater, "_drain", emptied)

@@ -11,7 +11,7 @@ from collections import Counter
 import frontends_world
 import pytest
 from frontends_world import World, simulate
-from seeds import find_out, simulate_from_run_seed
+from seeds import assert_bug_is_detected, simulate_from_run_seed
 
 from sglang_kevlar.streams.peers.directory import Directory
 from sglang_kevlar.streams.resumable.lineage import Lineage
@@ -46,7 +46,7 @@ def test_invariants_hold_for_the_seeds_of_this_run() -> None:
 
 
 def caught(first: int = 0) -> None:
-    find_out(
+    assert_bug_is_detected(
         simulate,
         "continued behind|unknown|resumed the request from an earlier event|had sent more|without an end",
         first,

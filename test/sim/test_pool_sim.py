@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from device_pool_world import DeviceRank
 from pool_world import Rank, agree, simulate
-from seeds import find_out, simulate_from_run_seed
+from seeds import assert_bug_is_detected, simulate_from_run_seed
 
 from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable, Written, hashes_behind, words_of
 
@@ -44,13 +44,13 @@ def test_hashes_that_outlive_an_allocation_are_noticed(monkeypatch):
         table._hashes[:] = before
 
     monkeypatch.setattr(PageHashTable, "allocate", keep_hashes)
-    find_out(simulate, "has not the KV")
+    assert_bug_is_detected(simulate, "has not the KV")
 
 
 def test_a_hash_for_a_page_that_a_later_pass_writes_is_noticed(monkeypatch):
     keep = PageHashTable.keep
     monkeypatch.setattr(PageHashTable, "keep", lambda table, written, _: keep(table, written, 2**62))
-    find_out(simulate, "has not the KV", first=12)
+    assert_bug_is_detected(simulate, "has not the KV", first=12)
 
 
 def test_a_hash_before_the_end_of_the_pass_is_noticed(monkeypatch):
@@ -69,7 +69,7 @@ def test_a_hash_before_the_end_of_the_pass_is_noticed(monkeypatch):
         return end_with_hashes
 
     monkeypatch.setattr(Rank, "_begin_pass", hash_first)
-    find_out(simulate, "has not the KV")
+    assert_bug_is_detected(simulate, "has not the KV")
 
 
 def test_a_hash_before_its_tokens_is_noticed(monkeypatch):
@@ -82,17 +82,17 @@ def test_a_hash_before_its_tokens_is_noticed(monkeypatch):
         keep(table, written, allocations)
 
     monkeypatch.setattr(PageHashTable, "keep", hashes_first)
-    find_out(simulate, "has not the KV|trees differ")
+    assert_bug_is_detected(simulate, "has not the KV|trees differ")
 
 
 def test_ranks_that_do_not_compare_their_pages_are_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "agree", lambda table, least: None)
-    find_out(simulate, "trees differ")
+    assert_bug_is_detected(simulate, "trees differ")
 
 
 def test_unchecked_page_numbers_are_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "compare", lambda *_: None)
-    find_out(device_pool_world.simulate, "has not the KV|trees differ")
+    assert_bug_is_detected(device_pool_world.simulate, "has not the KV|trees differ")
 
 
 def test_a_page_number_written_after_the_kv_is_noticed(monkeypatch):
@@ -111,18 +111,18 @@ def test_a_page_number_written_after_the_kv_is_noticed(monkeypatch):
 
     monkeypatch.setattr(DeviceRank, "_put", put_later)
     monkeypatch.setattr(DeviceRank, "_launch", launch_before)
-    find_out(device_pool_world.simulate, "has not the KV")
+    assert_bug_is_detected(device_pool_world.simulate, "has not the KV")
 
 
 def test_a_hash_with_a_stale_page_number_is_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "begin", lambda table, pages, numbers: table.forget(pages))
     monkeypatch.setattr(PageHashTable, "compare", lambda table, numbers: None)
-    find_out(device_pool_world.simulate, "has not the KV|trees differ")
+    assert_bug_is_detected(device_pool_world.simulate, "has not the KV|trees differ")
 
 
 def test_a_hash_for_a_pass_that_has_not_ended_is_noticed(monkeypatch):
     monkeypatch.setattr(DeviceRank, "_run_device", lambda rank, until: None)
-    find_out(device_pool_world.simulate, "has not the KV")
+    assert_bug_is_detected(device_pool_world.simulate, "has not the KV")
 
 
 def test_ranks_agree_on_the_parent_of_each_page():

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from reform_process import Process
 from reform_world import Group, simulate
-from seeds import find_out, simulate_from_run_seed
+from seeds import assert_bug_is_detected, simulate_from_run_seed
 
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.reform.controller import BlamedEnd
@@ -56,7 +56,7 @@ def test_invariants_hold_for_the_seeds_of_this_run():
 
 
 def caught(match: str, group_class: type[Group] = Group, **search: Any) -> None:
-    find_out(partial(simulate, group_class=group_class), match, **search)
+    assert_bug_is_detected(partial(simulate, group_class=group_class), match, **search)
 
 
 def test_a_rank_that_never_leaves_is_noticed():

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from seeds import find_out, simulate_from_run_seed
+from seeds import assert_bug_is_detected, simulate_from_run_seed
 from session_sim import GROUPS, STEPS, simulate
 
 from sglang_kevlar.cluster.protocol import RequestsMessage, ToGroup
@@ -48,7 +48,7 @@ def test_a_run_replays_from_its_seed_and_from_its_fault_schedule() -> None:
 
 
 def caught(match: str, **search: Any) -> None:
-    find_out(simulate, match, **search)
+    assert_bug_is_detected(simulate, match, **search)
 
 
 def test_unchecked_sequence_numbers_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ import logging
 from typing import Any
 
 import pytest
-from seeds import find_out, simulate_from_run_seed
+from seeds import assert_bug_is_detected, simulate_from_run_seed
 from shadow_pool import Copied
 from shadow_sim import ShadowWorld, simulate
 
@@ -54,7 +54,7 @@ def test_a_run_replays_from_its_seed_and_from_its_fault_schedule():
 
 
 def caught(match: str, **search: Any) -> None:
-    find_out(simulate, match, **search)
+    assert_bug_is_detected(simulate, match, **search)
 
 
 class Whatever(int):

@@ -50,9 +50,9 @@ class Work:
         if self.limited_for:
             self.limited_for -= 1
             ran *= 0.1
-        elif faults.strike("debugger", 0.0005):
+        elif faults.should_inject("debugger", 0.0005):
             self.traced_for = faults.random.choice(HELD_UP_LOOKS)
-        elif faults.strike("CPU limiter", 0.0005):
+        elif faults.should_inject("CPU limiter", 0.0005):
             self.limited_for = faults.random.choice(HELD_UP_LOOKS)
         process.struck |= self.held_up
         self._left -= ran * (0.3 if self._starved else 1.0)
@@ -63,13 +63,13 @@ class Work:
             )
             tokens = faults.random.randrange(1000) if phase in (Phase.FORWARD, Phase.CONTROL) else 0
             limit = self._process.world.args.hang_timeout + tokens / 1000
-            self._starved = faults.strike("slow", 0.2)
+            self._starved = faults.should_inject("slow", 0.2)
             # Starved ones take 3.3 times as long and are given 4 times, less what they are stopped or not yet sampled.
             longest = limit * (0.4 if self._starved else 0.6)
             self._left = faults.random.uniform(0, longest if faults.chance(0.3) else 0.2)
             ns = int(now * 1e9)
             self.beat = Heartbeat(phase, tokens, ns, ns, self.beat.steps + 1)
-            if phase in (Phase.FORWARD, Phase.LISTENING) and faults.strike("hang", 0.002):
+            if phase in (Phase.FORWARD, Phase.LISTENING) and faults.should_inject("hang", 0.002):
                 process.hung = process.struck = True
                 self.traced_for = self.limited_for = 0
 
@@ -91,20 +91,20 @@ class Frontend:
 
     def report(self) -> None:
         """The supervisor reports."""
-        course = self._world.course
-        members = {} if course._phase in ("down", "stopped") else dict(course._members)
+        controller = self._world.controller
+        members = {} if controller._phase in ("down", "stopped") else dict(controller._members)
         refs = [ProcessRef(name, member.pid, 1) for name, member in members.items()]
         supervisor = ProcessRef("supervisor", 1, 1)
         said = GroupReportMessage(
-            group=0, epoch=course._epoch, phase=course._phase, supervisor=supervisor, members=refs
+            group=0, epoch=controller._epoch, phase=controller._phase, supervisor=supervisor, members=refs
         )
         self._reports.append((said, members))
 
     def look(self) -> None:
-        while self._reports and not self._faults.strike("report delayed", 0.1):
+        while self._reports and not self._faults.should_inject("report delayed", 0.1):
             said, members = self._reports.popleft()
             self._watched = members
-            for _ in range(1 + self._faults.strike("report doubled", 0.02)):
+            for _ in range(1 + self._faults.should_inject("report doubled", 0.02)):
                 self._act(self.membership.on_report(said, self._world.now))
         lifecycle = self.membership.groups[0].lifecycle
         for name, process in list(self._watched.items()):
@@ -120,7 +120,7 @@ class Frontend:
         alive = {name: process for name, process in self._watched.items() if process.alive}
         old = {name: p for name, p in alive.items() if self._world.now - p.work.beat.phase_start_ns / 1e9 > 0.5}
         return Observation(
-            {name: p.work.beat for name, p in alive.items() if not self._faults.strike("beat not read", 0.01)},
+            {name: p.work.beat for name, p in alive.items() if not self._faults.should_inject("beat not read", 0.01)},
             frozenset(name for name, p in alive.items() if p.halted or p.work.limited_for),
             {name: CpuTime(p.work.cpu, 0.0) for name, p in old.items()},
             frozenset(name for name, p in alive.items() if p.work.traced_for),
@@ -128,12 +128,12 @@ class Frontend:
         )
 
     def sees_it_serve(self) -> bool:
-        course, lifecycle = self._world.course, self.membership.groups[0].lifecycle
-        return course._phase == "ready" and lifecycle.epoch == course._epoch and lifecycle.is_ready
+        controller, lifecycle = self._world.controller, self.membership.groups[0].lifecycle
+        return controller._phase == "ready" and lifecycle.epoch == controller._epoch and lifecycle.is_ready
 
     def restart(self) -> None:
         """An operator asks for another epoch."""
-        epoch = self._world.course._epoch
+        epoch = self._world.controller._epoch
         self._act(self.membership.declare_lost(0, epoch, "restart", self._world.now, planned=True))
 
     # ---- what it decides -----------------------------------------------------------------------------------------
@@ -154,13 +154,13 @@ class Frontend:
 
     def _judge(self, event: GroupLost) -> None:
         """Was it right?"""
-        course, processes = self._world.course, self._watched.values()
+        controller, processes = self._world.controller, self._watched.values()
         if event.kind == "stopped":
             assert any(p.work.stopped_looks >= self._least_stop for p in processes), f"a false alarm: {event.cause}"
         elif event.kind == "hang":
             broken = any(p.hung or p.halted or p.alone or p.state != "serving" for p in processes)
             assert broken, f"a false alarm: {event.cause}"
         elif event.kind == "report":
-            assert course._epoch > event.epoch or course._phase != "ready", "the group serves"
+            assert controller._epoch > event.epoch or controller._phase != "ready", "the group serves"
         else:
             assert event.kind in ("exit", "operator"), event.kind

@@ -19,8 +19,8 @@ from frontend_fakes import (
     str_batch,
     tokenized,
 )
-from invariants import check_books
-from lives import begin
+from invariants import check_invariants
+from lifecycles import begin
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import COPIES_KV, KV_SOURCE
@@ -188,6 +188,6 @@ def play(script: Callable[[World], Coroutine[Any, Any, None]], args: KevlarArgs 
         await script(world)
         if running.done():
             running.result()
-        check_books(world.actor.journal)
+        check_invariants(world.actor.journal)
 
     run_virtual(loop, main())

@@ -21,7 +21,7 @@ from sglang_kevlar.config.configuration import Configuration
 
 LEASE = 3.0
 #: timeout in seconds for an expected event, long enough for a busy machine
-PATIENCE = 20.0
+TIMEOUT_S = 20.0
 SAME = Configuration(
     version="9.8.7", upstream="0.5.21", model="llama", model_digest="abc", tp=1, pp=1, dtype="float32",
     kv_cache_dtype="auto", page_size=1, context_length=2048, other={"random_seed": "7"},
@@ -36,7 +36,7 @@ def made_key() -> keys.ClusterKey:
     return keys.ClusterKey(secret, zmq.curve_public(secret))
 
 
-class Heard:
+class EventRecorder:
     """Records the session events of one end."""
 
     def __init__(self) -> None:
@@ -54,8 +54,8 @@ def sessions(lease: float = LEASE) -> Sessions:
 
 
 @contextmanager
-def listening(key: keys.ClusterKey | None, lease: float = LEASE) -> Iterator[tuple[Listener, Heard]]:
-    heard = Heard()
+def listening(key: keys.ClusterKey | None, lease: float = LEASE) -> Iterator[tuple[Listener, EventRecorder]]:
+    heard = EventRecorder()
     listener = Listener("127.0.0.1:0", key, sessions(lease), heard)
     try:
         yield listener, heard
@@ -66,9 +66,9 @@ def listening(key: keys.ClusterKey | None, lease: float = LEASE) -> Iterator[tup
 @contextmanager
 def dialling(
     address: str, key: keys.ClusterKey | None, name: str = "group", *, instance: str = "", **changes: Any
-) -> Iterator[tuple[Dialler, Heard]]:
+) -> Iterator[tuple[Dialler, EventRecorder]]:
     """``changes``: overrides of the configuration's fields."""
-    heard = Heard()
+    heard = EventRecorder()
     configuration = SAME.__class__(**{field: getattr(SAME, field) for field in SAME.__struct_fields__} | changes)
     identity = Identity(name=name, host="host", instance=instance or f"i-{name}")
     dialler = Dialler(address, key, GroupSession(identity, configuration, READY, time.monotonic()), heard)
@@ -78,7 +78,7 @@ def dialling(
         dialler.close("the test is over")
 
 
-def turn(*ends: Listener | Dialler, until: Callable[[], object], seconds: float = PATIENCE) -> None:
+def turn(*ends: Listener | Dialler, until: Callable[[], object], seconds: float = TIMEOUT_S) -> None:
     """Step the ends alternately, without an event loop."""
     end = time.monotonic() + seconds
     while not until():
@@ -87,7 +87,7 @@ def turn(*ends: Listener | Dialler, until: Callable[[], object], seconds: float 
             each.poll(0.005)
 
 
-async def eventually(until: Callable[[], object], seconds: float = PATIENCE) -> None:
+async def eventually(until: Callable[[], object], seconds: float = TIMEOUT_S) -> None:
     async with asyncio.timeout(seconds):
         while not until():
             await asyncio.sleep(0.005)

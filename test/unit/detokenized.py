@@ -82,7 +82,7 @@ def detokenizer(kind: type[DetokenizerManager], tokenizer: Any, one_by_one: bool
     return made
 
 
-class Answering:
+class GroupRequest:
     """A group's handling of one request: takes a token, and returns the group's output, if there is any."""
 
     def __init__(
@@ -132,7 +132,7 @@ def _accumulator() -> _GenerationStreamAccumulator:
 
 def stock(tokenizer: Any, prompt: Sequence[int], answer: Sequence[int], **sampling: Any) -> str:
     """The text of SGLang's own non-streaming response."""
-    group = Answering(detokenizer(DetokenizerManager, tokenizer), prompt, sampling, interval=None)
+    group = GroupRequest(detokenizer(DetokenizerManager, tokenizer), prompt, sampling, interval=None)
     for i, token in enumerate(answer):
         sent = group.say(token, i == len(answer) - 1)
         if sent is not None:
@@ -150,9 +150,9 @@ def client_text(
     request = SglangRequest(entry, tokenized("a", list(prompt)), None, interval)
     text, delivered, epoch = "", 0, 0
 
-    def begin() -> Answering:
+    def begin() -> GroupRequest:
         request.for_attempt(journal.begin_attempt(entry, 0, epoch))
-        return Answering(detokenizer(kind, tokenizer, one_by_one), prompt, sampling, interval, answer[:delivered])
+        return GroupRequest(detokenizer(kind, tokenizer, one_by_one), prompt, sampling, interval, answer[:delivered])
 
     group = begin()
     position = 0

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import zmq
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.kv.replication.sockets import Network, listen
 from waiting import eventually
@@ -216,7 +216,7 @@ class Store:
         for block, key in zip(self.store.memory[there], keys, strict=False):
             assert np.array_equal(block, content(key))
         self.store.unpin(keys[: len(there)])
-        check_books(self.store)
+        check_invariants(self.store)
         return len(there)
 
     def live(self, key: bytes) -> int:

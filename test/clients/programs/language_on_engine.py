@@ -7,7 +7,7 @@ sys.path.insert(0, sys.argv[2])
 import sglang_kevlar
 
 # isort: split
-from kills import Watched, same_through_a_kill
+from kills import Watched, assert_same_output_after_kill
 from language_programs import PROGRAMS, sgl
 
 
@@ -25,7 +25,7 @@ def main():
         sgl.set_default_backend(engine)
         for name, program in PROGRAMS.items():
             watched = Watched(engine.tokenizer_manager.kevlar_status)
-            same_through_a_kill(watched, program, zlib.crc32(name.encode()))
+            assert_same_output_after_kill(watched, program, zlib.crc32(name.encode()))
             print(name, flush=True)
         sgl.flush_cache()
         try:

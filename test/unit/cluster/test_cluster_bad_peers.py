@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 import zmq
-from cluster_world import LEASE, PATIENCE, READY, SAME, Heard, dialling, listening, made_key, turn
+from cluster_world import LEASE, READY, SAME, TIMEOUT_S, EventRecorder, dialling, listening, made_key, turn
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -46,10 +46,10 @@ from sglang_kevlar.config.keys import ClusterKey
 class World:
     """A frontend with one healthy peer. Tests connect further peers to the frontend."""
 
-    def __init__(self, listener: Listener, heard: Heard, key: ClusterKey) -> None:
+    def __init__(self, listener: Listener, heard: EventRecorder, key: ClusterKey) -> None:
         self.listener, self.heard, self.key = listener, heard, key
         self.good: Dialler
-        self.at_good: Heard
+        self.at_good: EventRecorder
         self._echoes = 0
 
     @property
@@ -245,18 +245,18 @@ def test_frames_of_other_sessions_and_earlier_connections_are_not_delivered(worl
 
 def connect(world: World) -> tcp.socket:
     host, port = split_address(world.listener.address)
-    return tcp.create_connection((host, port), timeout=PATIENCE)
+    return tcp.create_connection((host, port), timeout=TIMEOUT_S)
 
 
 @pytest.fixture
-def strangers() -> Iterator[contextlib.ExitStack]:
+def foreign_sockets() -> Iterator[contextlib.ExitStack]:
     with contextlib.ExitStack() as stack:
         yield stack
 
 
 @pytest.mark.parametrize("says", ["nothing", "a byte at a time"])
 def test_half_open_connections_are_bounded_and_time_out(
-    monkeypatch: pytest.MonkeyPatch, strangers: contextlib.ExitStack, says: str
+    monkeypatch: pytest.MonkeyPatch, foreign_sockets: contextlib.ExitStack, says: str
 ) -> None:
     monkeypatch.setattr(keys, "_HANDSHAKE_TIMEOUT_MS", 1_500)
     monkeypatch.setattr(server_socket, "MAX_CONNECTIONS", 100)
@@ -268,7 +268,7 @@ def test_half_open_connections_are_bounded_and_time_out(
             before = open_files()
             held: list[tcp.socket] = []
             for number in range(500):
-                stranger = strangers.enter_context(connect(world))
+                stranger = foreign_sockets.enter_context(connect(world))
                 held.append(stranger)
                 if says != "nothing":
                     with contextlib.suppress(OSError):
@@ -282,7 +282,7 @@ def test_half_open_connections_are_bounded_and_time_out(
             assert open_files() - before - len(held) < 150
             with dialling(listener.address, key, "another") as (another, at_another):
                 turn(listener, world.good, another, until=lambda: at_another.of(WelcomeMessage))
-                end = time.monotonic() + PATIENCE
+                end = time.monotonic() + TIMEOUT_S
                 while listener.connections > 2:
                     assert time.monotonic() < end, "they stay"
                     if says != "nothing":

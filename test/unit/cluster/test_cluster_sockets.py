@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_world import LEASE, SAME, Heard, dialling, eventually, listening, made_key, sessions, turn
+from cluster_world import LEASE, SAME, EventRecorder, dialling, eventually, listening, made_key, sessions, turn
 
 from sglang_kevlar.cluster import server_socket as router_module
 from sglang_kevlar.cluster.listener import Listener
@@ -214,7 +214,7 @@ def test_unix_socket_needs_no_key_and_no_port(tmp_path: Path, monkeypatch: pytes
     path = str(tmp_path / "peers")
     with socket.socket(socket.AF_UNIX) as killed:
         killed.bind(path)  # a killed process leaves its socket file behind
-    listener = Listener(f"{UNIX}{path}", None, sessions(), heard := Heard())
+    listener = Listener(f"{UNIX}{path}", None, sessions(), heard := EventRecorder())
     with dialling(listener.address, None) as (dialler, at_group), socket.socket(socket.AF_UNIX) as stranger:
         turn(listener, dialler, until=lambda: heard.of(Joined) and at_group.of(WelcomeMessage))
         stranger.connect(path)

@@ -14,7 +14,7 @@ from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, Mee
 from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
-MEETING = MeetingMessage(host="10.0.0.1", port=1)
+RENDEZVOUS = MeetingMessage(host="10.0.0.1", port=1)
 
 
 def state(epoch: int, phase: str, **more: object) -> GroupState:
@@ -39,7 +39,7 @@ def test_the_first_node_waits_until_all_nodes_have_joined() -> None:
 
 def test_group_is_ready_when_every_node_is_ready_in_its_own_epoch_number() -> None:
     nodes = joined(h1=state(0, "down"), h2=state(7, "down"))
-    assert nodes.begin(MEETING) == [Order("s1", 0, MEETING), Order("s2", 7, MEETING)]
+    assert nodes.begin(RENDEZVOUS) == [Order("s1", 0, RENDEZVOUS), Order("s2", 7, RENDEZVOUS)]
     assert nodes.on_state(1, state(1, "ready")) == []
     assert not nodes.ready
     assert nodes.on_state(2, state(8, "starting")) == []
@@ -50,7 +50,7 @@ def test_group_is_ready_when_every_node_is_ready_in_its_own_epoch_number() -> No
 
 def test_each_node_is_notified_once_of_a_paused_rank_on_another_node() -> None:
     nodes = joined(h1=state(0, "down"), h2=state(0, "down"))
-    nodes.begin(MEETING)
+    nodes.begin(RENDEZVOUS)
     nodes.on_state(1, state(1, "ready", suspicions=["rank1 is held up"]))
     assert nodes.suspicions == ["node 1 (h1): rank1 is held up"]
     assert nodes.held_up(False) == [], "the other one does not serve yet"
@@ -65,7 +65,7 @@ def test_each_node_is_notified_once_of_a_paused_rank_on_another_node() -> None:
 
 def test_an_epoch_that_ends_on_one_node_ends_on_all_with_its_cause() -> None:
     nodes = joined(h1=state(0, "down"), h2=state(0, "down"))
-    nodes.begin(MEETING)
+    nodes.begin(RENDEZVOUS)
     nodes.on_state(1, state(1, "ready"))
     nodes.on_state(2, state(1, "ready"))
     assert nodes.on_state(2, state(1, "down", cause="rank1 stopped", kind="stopped")) == [
@@ -79,7 +79,7 @@ def test_an_epoch_that_ends_on_one_node_ends_on_all_with_its_cause() -> None:
 
 def test_lost_node_ends_the_epoch_as_a_transient_failure_and_is_waited_for() -> None:
     nodes = joined(h1=state(0, "down"))
-    nodes.begin(MEETING)
+    nodes.begin(RENDEZVOUS)
     nodes.on_state(1, state(1, "ready"))
     assert nodes.on_left(1, "nothing heard for 3.0 s", "network") == [
         EpochEnd("node 1 (h1): nothing heard for 3.0 s", by_itself=False, kind="network", passing=True)
@@ -93,7 +93,7 @@ def test_lost_node_ends_the_epoch_as_a_transient_failure_and_is_waited_for() -> 
 
 def test_node_that_shuts_down_ends_the_epoch_and_is_ordered_to_kill_its_ranks() -> None:
     nodes = joined(h1=state(0, "down"))
-    nodes.begin(MEETING)
+    nodes.begin(RENDEZVOUS)
     nodes.on_state(1, state(1, "ready"))
     lost, kill = nodes.on_state(1, state(1, "stopped", cause="this node shuts down"))
     assert isinstance(lost, EpochEnd) and (lost.kind, lost.passing) == ("left", True)
@@ -103,7 +103,7 @@ def test_node_that_shuts_down_ends_the_epoch_and_is_ordered_to_kill_its_ranks() 
 def test_no_second_start_order_before_the_node_has_acted_on_the_first() -> None:
     """Otherwise the node's next epoch could not be matched to its order."""
     nodes = joined(h1=state(0, "down"))
-    nodes.begin(MEETING)
+    nodes.begin(RENDEZVOUS)
     assert nodes.end("rank0 exited") == []
     assert nodes.missing() == ["node 1: it has not started the epoch that it was told to start"]
     assert nodes.on_state(1, state(0, "down")) == []
@@ -115,18 +115,18 @@ def test_no_second_start_order_before_the_node_has_acted_on_the_first() -> None:
 
 def test_follower_accepts_only_an_order_that_matches_its_state() -> None:
     follower = Follower()
-    assert not follower.on_order(1, MEETING, epoch=2, running=False)
-    assert not follower.on_order(2, MEETING, epoch=2, running=True)
-    assert follower.on_order(2, MEETING, epoch=2, running=False)
-    assert not follower.on_order(2, MEETING, epoch=2, running=False)
-    assert follower.take() == MEETING
-    assert follower.on_order(2, MEETING, epoch=2, running=False)
+    assert not follower.on_order(1, RENDEZVOUS, epoch=2, running=False)
+    assert not follower.on_order(2, RENDEZVOUS, epoch=2, running=True)
+    assert follower.on_order(2, RENDEZVOUS, epoch=2, running=False)
+    assert not follower.on_order(2, RENDEZVOUS, epoch=2, running=False)
+    assert follower.take() == RENDEZVOUS
+    assert follower.on_order(2, RENDEZVOUS, epoch=2, running=False)
     follower.on_over()
     assert follower.order is None
 
 
 def test_orders_survive_encoding() -> None:
-    for message in (MEETING, HeldUpElsewhereMessage(now=True)):
+    for message in (RENDEZVOUS, HeldUpElsewhereMessage(now=True)):
         assert decode(encode(message)) == message
     for wrong in (b"", b"x", encode(MeetingMessage(host="h", port=0))):
         with pytest.raises(ValueError):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from frontend_fakes import AbortReq, str_batch, tokenized
-from lives import lifecycle
+from lifecycles import lifecycle
 from sglang_kevlar.cluster import channel as session_channel
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.cluster.channel import SessionChannel

@@ -50,7 +50,7 @@ class FakeLocalGroup:
 
     def __init__(self, plan: LaunchPlan, paths: Paths, on_message: Any, on_change: Any) -> None:
         self.say, self._on_change = on_message, on_change
-        self.told: list[Any] = []
+        self.received: list[Any] = []
         self.killed: list[tuple[int, str, bool]] = []
         self.kv_source = "h:1"
         self.phase, self.epoch, self.kind = "starting", 0, None
@@ -75,7 +75,7 @@ class FakeLocalGroup:
         self._on_change()
 
     def send(self, message: Any) -> None:
-        self.told.append(message)
+        self.received.append(message)
 
     def kill(self, epoch: int, cause: str, planned: bool = False) -> None:
         self.killed.append((epoch, cause, planned))
@@ -135,8 +135,8 @@ class World:
             self.group.become("ready", 1)
             await self.until(lambda: self.first.channel is not None and self.second.channel is not None, "both joined")
             # The second frontend may join before the first, and is then the primary for a moment.
-            told = "both are told who may change the group"
-            await self.until(lambda: self.may_change(self.first) and not self.may_change(self.second), told)
+            received = "both are told who may change the group"
+            await self.until(lambda: self.may_change(self.first) and not self.may_change(self.second), received)
             yield
         finally:
             self.shared.close("the test ends")
@@ -155,11 +155,11 @@ class World:
         assert frontend.channel is not None
         return frontend.channel.refusal(FlushCacheReqInput()) is None
 
-    async def told(self, count: int) -> list[Any]:
-        await self.until(lambda: len(self.group.told) >= count, f"{count} messages at the group")
-        told, self.group.told = self.group.told, []
-        assert len(told) == count
-        return told
+    async def received(self, count: int) -> list[Any]:
+        await self.until(lambda: len(self.group.received) >= count, f"{count} messages at the group")
+        received, self.group.received = self.group.received, []
+        assert len(received) == count
+        return received
 
 
 @pytest.fixture
@@ -186,7 +186,7 @@ def test_each_frontend_gets_only_the_outputs_of_its_requests(play) -> None:
     async def script(w: World) -> None:
         w.first.channel.send(tokenized("a~1;", [1]))
         w.second.channel.send(tokenized("b~2;", [2]))
-        assert sorted(message.rid for message in await w.told(2)) == ["a~1;", "b~2;"]
+        assert sorted(message.rid for message in await w.received(2)) == ["a~1;", "b~2;"]
         w.group.say(1, StartedReqOutput(rid="b~2;", recomputed_tokens=0))
         w.group.say(1, str_batch(("a~1;", [5], "x", None), ("b~2;", [6], "y", LENGTH), ("gone", [7], "z", None)))
         assert (await arrived(w.second)).rid == "b~2;"
@@ -206,13 +206,13 @@ def test_any_frontend_can_hand_off_its_own_requests(play) -> None:
     async def script(w: World) -> None:
         order: dict[str, Any] = {"extra_key": None, "cache_salt": None, "tokens": array("q", [1, 2])}
         w.second.channel.send(CopyKvEarlyReq(rid="b~2;", **order, arrives=True))
-        (copy,) = await w.told(1)
+        (copy,) = await w.received(1)
         assert copy.arrives and list(copy.tokens) == [1, 2]
         w.first.channel.send(CopyKvEarlyReq(rid="b~2;", **order))  # the request belongs to another frontend
         w.first.channel.send(tokenized("a~1;", [1]))
         w.first.channel.send(TransferKvReq(rid="a~1;", **order, source="h:1", room=7))
         w.first.channel.send(TransferKvReq(rid="ended", **order, source="h:1", room=8))
-        assert [type(message) for message in await w.told(3)][1:] == [TransferKvReq] * 2
+        assert [type(message) for message in await w.received(3)][1:] == [TransferKvReq] * 2
         assert len(w.shared._owners) == 2, "this group will not answer for what has ended"
         w.group.say(1, CopiedKvOutput(rid="b~2;", missing=3))
         assert (await arrived(w.second)).missing == 3
@@ -227,12 +227,12 @@ def test_frontend_aborts_only_its_own_requests(play) -> None:
         for rid in ("a~1;", "c~1;"):
             w.first.channel.send(tokenized(rid, [1]))
         w.second.channel.send(tokenized("b~2;", [2]))
-        await w.told(3)
+        await w.received(3)
         w.second.channel.send(AbortReq(rid="a~1;"))
         w.second.channel.send(AbortReq(abort_all=True))
-        assert [(message.rid, message.abort_all) for message in await w.told(1)] == [("b~2;", False)]
+        assert [(message.rid, message.abort_all) for message in await w.received(1)] == [("b~2;", False)]
         w.first.sessions.close()
-        assert sorted(message.rid for message in await w.told(2)) == ["a~1;", "c~1;"], "its clients are gone"
+        assert sorted(message.rid for message in await w.received(2)) == ["a~1;", "c~1;"], "its clients are gone"
 
     play(script)
 
@@ -240,12 +240,12 @@ def test_frontend_aborts_only_its_own_requests(play) -> None:
 def test_duplicate_request_id_is_refused_and_the_running_request_is_unaffected(play) -> None:
     async def script(w: World) -> None:
         w.first.channel.send(tokenized("a~1;", [1]))
-        await w.told(1)
+        await w.received(1)
         w.second.channel.send(tokenized("a~1;", [2]))
         refused = await arrived(w.second)
         assert isinstance(refused, AbortReq) and "runs already" in refused.finished_reason["message"]
         w.group.say(1, str_batch(("a~1;", [5], "x", None)))
-        assert (await arrived(w.first)).rids == ["a~1;"] and not w.group.told
+        assert (await arrived(w.first)).rids == ["a~1;"] and not w.group.received
 
     play(script)
 
@@ -258,20 +258,20 @@ def test_only_the_primary_changes_the_group_and_replies_go_to_the_sender(play) -
         w.second.channel.send(FlushCacheReqInput())  # in flight when its sender stopped being the primary
         w.second.channel.send(GetInternalStateReq())
         w.first.channel.send(GetInternalStateReq())
-        assert {type(message) for message in await w.told(2)} == {GetInternalStateReq}
+        assert {type(message) for message in await w.received(2)} == {GetInternalStateReq}
         for answer in ("one", "two"):
             w.group.say(1, GetInternalStateReqOutput(internal_state={"of": answer}))
         assert {(await arrived(f)).internal_state["of"] for f in (w.first, w.second)} == {"one", "two"}
         w.first.channel.send(FlushCacheReqInput())
-        await w.told(1)
+        await w.received(1)
         w.group.say(1, FlushCacheReqOutput(success=True))
         assert (await arrived(w.first)).success
         w.first.channel.send(GetInternalStateReq())
-        await w.told(1)
+        await w.received(1)
         w.first.sessions.close()
         await w.until(lambda: w.may_change(w.second), "the next is the first")
         w.second.channel.send(GetInternalStateReq())
-        await w.told(1)
+        await w.received(1)
         for answer in ("of one that is gone", "three"):
             w.group.say(1, GetInternalStateReqOutput(internal_state={"of": answer}))
         assert (await arrived(w.second)).internal_state["of"] == "three"
@@ -287,7 +287,7 @@ def test_a_query_gets_the_reply_of_each_dp_rank(play, monkeypatch) -> None:
     async def script(w: World) -> None:
         for frontend in (w.first, w.second):
             frontend.channel.send(GetInternalStateReq())
-            await w.told(1)
+            await w.received(1)
             for part in range(2):
                 w.group.say(1, GetInternalStateReqOutput(internal_state={"part": part}))
             assert [(await arrived(frontend)).internal_state["part"] for _ in range(2)] == [0, 1]
@@ -315,7 +315,7 @@ def test_weight_update_marks_the_group_down_for_other_frontends_until_it_restart
 def test_a_loss_is_reported_with_its_cause_and_no_output_follows(play) -> None:
     async def script(w: World) -> None:
         w.first.channel.send(tokenized("a~1;", [1]))
-        await w.told(1)
+        await w.received(1)
         lost = w.first.channel
         w.group.say(1, str_batch(("a~1;", [5], "x", None)))
         w.group.become("down", 1, "exit")
@@ -328,7 +328,7 @@ def test_a_loss_is_reported_with_its_cause_and_no_output_follows(play) -> None:
         assert w.first.channel.epoch > lost.epoch
         lost.send(tokenized("b~1;", [1]))
         await asyncio.sleep(0.1)
-        assert not w.group.told, "a closed channel sends nothing"
+        assert not w.group.received, "a closed channel sends nothing"
 
     play(script)
 
@@ -352,15 +352,15 @@ def test_an_unencodable_output_fails_its_request_and_the_session_stays(play, mon
         with pytest.raises(CannotSendError, match="at most"):
             w.first.channel.send(tokenized("a~1;", [1], input_text="x" * (1 << 20)))
         w.first.channel.send(tokenized("b~1;", [1]))
-        await w.told(1)
+        await w.received(1)
         batch = str_batch(("b~1;", [5], "x", None))
         batch.customized_info = {"a": 1}
         w.group.say(1, batch)
         refused = await arrived(w.first)
         assert "customized_info" in refused.finished_reason["message"]
-        assert [message.rid for message in await w.told(1)] == ["b~1;"], "it is aborted at the group"
+        assert [message.rid for message in await w.received(1)] == ["b~1;"], "it is aborted at the group"
         w.first.channel.send(tokenized("c~1;", [1]))
-        await w.told(1)
+        await w.received(1)
 
     play(script)
 

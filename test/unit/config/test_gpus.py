@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from made_up_gpu import put_gpu
+from fake_gpu import install_fake_gpu
 from sglang_kevlar.config import checks, gpu_driver, installation
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.install_engine import host
@@ -23,7 +23,7 @@ def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[int], 
     load = gpu_driver.ctypes.CDLL
 
     def put(version: int) -> None:
-        put_gpu(tmp_path, version)
+        install_fake_gpu(tmp_path, version)
         monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
         monkeypatch.setattr(gpu_driver.ctypes, "CDLL", lambda name: load(str(tmp_path / name)))
 

@@ -8,7 +8,7 @@ import pytest
 from actor_world import ARGS, LENGTH, World, play
 
 from frontend_fakes import AbortReq
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.drain import RETRY_INTERVAL_S
 from sglang_kevlar.core.failure_detection import EXITING, HELD_UP
@@ -136,7 +136,7 @@ def test_drains_do_not_count_against_max_redirects() -> None:
     journal.fence(0, 8, innocent=True)
     refusal = journal.refusal(entry)
     assert refusal is not None and refusal.kind == "redirect_limit"
-    check_books(journal)
+    check_invariants(journal)
 
 
 def test_leaving_group_serves_until_its_requests_migrate_or_finish() -> None:

@@ -19,7 +19,7 @@ from frontend_fakes import (
     tokenized,
     tokens_of,
 )
-from lives import begin
+from lifecycles import begin
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal

@@ -11,7 +11,7 @@ from frontend_fakes import (
     AbortReq,
     tokenized,
 )
-from lives import begin
+from lifecycles import begin
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dispatcher import ABORTS_PER_ITERATION, RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure

@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS, Entry, Journal
 
@@ -275,7 +275,7 @@ class JournalMachine(RuleBasedStateMachine):
 
     @invariant()
     def agrees(self):
-        check_books(self.journal)
+        check_invariants(self.journal)
         assert len(self.journal) == len(self.model)
         for rid, model in self.model.items():
             entry = self.journal.get(rid)

@@ -129,7 +129,7 @@ def order(source: str = "there") -> TransferKvReq:
     return TransferKvReq(rid="a", extra_key=None, cache_salt="salt", tokens=TOKENS, source=source, room=ROOM)
 
 
-class Comes(World):
+class ReceivingGroup(World):
     """The receiving group of a transfer."""
 
     def __init__(self, have: int = 0, source: str = "there") -> None:
@@ -152,7 +152,7 @@ class Comes(World):
 def test_received_kv_is_inserted_into_the_radix_tree(have: int, eagle: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """With EAGLE the key has one more token, and the amount of KV is the same."""
     monkeypatch.setattr(Tree, "tree_core", SimpleNamespace(is_eagle=eagle), raising=False)
-    world = Comes(have)
+    world = ReceivingGroup(have)
     assert len(world.group._transfers[0].key.token_ids) == 40 + eagle
     assert world.poll() == [] and len(world.group) == 1
     _, (_, pages, _, _, said) = world.end.calls
@@ -167,7 +167,7 @@ def test_received_kv_is_inserted_into_the_radix_tree(have: int, eagle: bool, mon
 
 @pytest.mark.parametrize("computed", [8, 40])
 def test_kv_computed_during_the_transfer_is_not_stored_twice(computed: int) -> None:
-    world = Comes()
+    world = ReceivingGroup()
     world.poll()
     world.tree.slots = torch.arange(1000, 1000 + computed)
     world.arrive(40)
@@ -176,7 +176,7 @@ def test_kv_computed_during_the_transfer_is_not_stored_twice(computed: int) -> N
 
 
 def test_the_receiver_waits_for_running_forward_passes_and_for_the_other_ranks() -> None:
-    world = Comes()
+    world = ReceivingGroup()
     world.passes_ended = False
     assert world.poll() == [] and world.called() == ["init"]
     world.passes_ended = True
@@ -203,7 +203,7 @@ def test_nothing_is_received_if_the_pool_is_full_or_the_kv_is_already_cached() -
 
 @pytest.mark.parametrize("how", ["acknowledged", "in time"])
 def test_slots_stay_allocated_while_a_failed_sender_may_write(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Comes()
+    world = ReceivingGroup()
     world.poll()
     world.end.state = KVPoll.Failed
     assert world.poll() == [40] and "ensure_abort_notified" in world.called()
@@ -220,7 +220,7 @@ def test_slots_stay_allocated_while_a_failed_sender_may_write(how: str, monkeypa
 def test_hanging_transfers_leave_capacity_for_the_groups_own_requests() -> None:
     """The frontend retries while SGLang's transfer hangs. Once that transfer has failed, the lack of capacity is
     attributed to the failure."""
-    world = Comes()
+    world = ReceivingGroup()
     for _ in range(4):
         world.group.add(order())
     answers = world.group.poll()
@@ -238,27 +238,27 @@ def test_hanging_transfers_leave_capacity_for_the_groups_own_requests() -> None:
 
 
 def test_slots_are_freed_without_delay_if_the_source_is_unreachable() -> None:
-    world = Comes(source="nobody")
+    world = ReceivingGroup(source="nobody")
     assert world.poll() == [40] and world.poll() == []
     assert not len(world.group) and len(world.allocator.unused) == POOL
 
 
 def test_metadata_of_another_transfer_fails_the_transfer() -> None:
-    world = Comes()
+    world = ReceivingGroup()
     world.poll()
     world.arrive(40, room=ROOM + 1)
     assert world.poll() == [40] and not len(world.tree.slots)
 
 
 def test_an_incoming_transfer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Comes()
+    world = ReceivingGroup()
     world.poll()
     now = time.monotonic()
     monkeypatch.setattr(incoming.time, "monotonic", lambda: now + rank.TRANSFER_TIMEOUT_S + 1)
     assert world.poll() == [40]
 
 
-class Goes(World):
+class SendingGroup(World):
     """The sending group of a transfer."""
 
     def __init__(self, have: int = 40, running: Any = None) -> None:
@@ -268,7 +268,7 @@ class Goes(World):
 
 
 def test_only_pages_that_the_receiver_lacks_are_sent() -> None:
-    world = Goes()
+    world = SendingGroup()
     world.end.state = KVPoll.Bootstrapping
     assert world.group.poll() == [] and not world.end.calls and world.tree.locks == 1
     world.end.state, world.end.had = KVPoll.WaitingForInput, 8
@@ -282,13 +282,13 @@ def test_only_pages_that_the_receiver_lacks_are_sent() -> None:
 
 
 def test_the_sender_reports_a_failure_if_it_has_no_kv() -> None:
-    world = Goes(have=0)
+    world = SendingGroup(have=0)
     world.group.poll()
     assert world.failures == ["no KV to send"]
 
 
 def test_the_sender_aborts_if_no_receiver_connects_before_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Goes()
+    world = SendingGroup()
     now = time.monotonic()
     world.end.state = KVPoll.Bootstrapping
     monkeypatch.setattr(outgoing.time, "monotonic", lambda: now + rank.TRANSFER_TIMEOUT_S + 1)
@@ -297,7 +297,7 @@ def test_the_sender_aborts_if_no_receiver_connects_before_the_timeout(monkeypatc
 
 
 def test_the_number_of_concurrent_transfers_is_bounded() -> None:
-    world = Goes()
+    world = SendingGroup()
     for _ in range(MAX_TRANSFERS):
         world.group.add(order())
     assert len(world.group) == MAX_TRANSFERS
@@ -314,9 +314,9 @@ def test_a_long_output_is_inserted_into_the_radix_tree_before_sending(monkeypatc
         lambda self, req, up_to: kept.append(([*req.full_untruncated_fill_ids], up_to)),
         raising=False,
     )
-    Goes(have=36, running=req)
+    SendingGroup(have=36, running=req)
     assert not kept
-    Goes(have=20, running=req)
+    SendingGroup(have=20, running=req)
     assert kept == [([*TOKENS], len(TOKENS) - 1)]
 
 

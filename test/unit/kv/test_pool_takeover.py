@@ -145,11 +145,14 @@ def test_time_to_restore_a_million_tokens(path, length, page):
     began = time.monotonic()
     after = Pool(path, page, slots)
     after.follow("weights", at_once=False)
-    goes_on = time.monotonic()
+    wait_for_progress = time.monotonic()
     while after._rest is not None:
         after.place_some()
-    print(f"contexts of {length} tokens in pages of {page}: requests go on after {goes_on - began:.2f} s,", end=" ")
-    print(f"and steps take {time.monotonic() - goes_on:.2f} s longer")
+    print(
+        f"contexts of {length} tokens in pages of {page}: requests go on after {wait_for_progress - began:.2f} s,",
+        end=" ",
+    )
+    print(f"and steps take {time.monotonic() - wait_for_progress:.2f} s longer")
     assert after.tree.evictable_size() == slots // length * length
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from test_shadow_store import BLOCK, content, names, put
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.store import ShadowStore
 
@@ -80,5 +80,5 @@ def test_ranks_with_the_same_kv_share_one_store(stages: int) -> None:
     stores[-1].clear()
     assert all_read(ranks) == [[]] * 3 * stages
     for store in stores:
-        check_books(store)
+        check_invariants(store)
         store.close()

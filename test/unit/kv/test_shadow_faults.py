@@ -7,7 +7,7 @@ import time
 
 import msgspec
 import pytest
-from shadow_line import TRANSPORTS, WINDOW, make_world
+from shadow_transports import TRANSPORTS, WINDOW, make_world
 from shadow_world import LAYOUT, sequence
 
 from sglang_kevlar.kv.replication import sender as sender_module
@@ -28,7 +28,7 @@ def change(**changes):
     return lambda message, data: [encode(msgspec.structs.replace(message, **changes))]
 
 
-HARMS = {
+PARCEL_FAULTS = {
     "garbage": lambda message, data: [random.randbytes(50)],
     "empty": lambda message, data: [b""],
     "not of the union": lambda message, data: [encode({"type": "parcels", "session": "x"})],
@@ -48,7 +48,12 @@ HARMS = {
 # Over TCP the bytes travel with the parcel: see `test_parcel_with_a_wrong_payload_is_rejected`.
 @pytest.mark.parametrize(
     ("world", "harm"),
-    [(transport, harm) for transport in TRANSPORTS for harm in HARMS if (transport, harm) != ("tcp", "other bytes")],
+    [
+        (transport, harm)
+        for transport in TRANSPORTS
+        for harm in PARCEL_FAULTS
+        if (transport, harm) != ("tcp", "other bytes")
+    ],
     indirect=["world"],
 )
 def test_link_recovers_from_any_parcel_fault_and_no_corrupt_byte_is_found(world, monkeypatch, harm):
@@ -57,7 +62,7 @@ def test_link_recovers_from_any_parcel_fault_and_no_corrupt_byte_is_found(world,
     proxy = world.proxy(store)
     source = world.source().to(proxy).linked()
     keys = sequence(1, 16)
-    done = proxy.once(ParcelMessage, HARMS[harm], after=3)
+    done = proxy.once(ParcelMessage, PARCEL_FAULTS[harm], after=3)
     eventually(lambda: source.offer(keys, b"request") and done.is_set())
     eventually(lambda: source.counters.resyncs == 1)
     assert store.has(keys) <= 16
@@ -67,7 +72,7 @@ def test_link_recovers_from_any_parcel_fault_and_no_corrupt_byte_is_found(world,
     assert source.counters.linked and source.counters.resyncs == 1
 
 
-ALONG = {
+PAYLOAD_FAULTS = {
     "nothing": lambda along, before: [],
     "too little": lambda along, before: [along[:-1]],
     "too much": lambda along, before: [along + b"x"],
@@ -77,7 +82,7 @@ ALONG = {
 
 
 @pytest.mark.parametrize("world", ["tcp"], indirect=True)
-@pytest.mark.parametrize("harm", ALONG)
+@pytest.mark.parametrize("harm", PAYLOAD_FAULTS)
 def test_parcel_with_a_wrong_payload_is_rejected(world, harm):
     store = world.store()
     proxy = world.proxy(store)
@@ -87,7 +92,7 @@ def test_parcel_with_a_wrong_payload_is_rejected(world, harm):
 
     def harmed(along: bytes) -> list[bytes]:
         seen.append(along)
-        return ALONG[harm](along, seen[-2]) if len(seen) == 3 else [along]
+        return PAYLOAD_FAULTS[harm](along, seen[-2]) if len(seen) == 3 else [along]
 
     proxy.harm_along = harmed
     eventually(lambda: source.offer(keys, b"request") and source.counters.resyncs == 1)
@@ -127,7 +132,7 @@ def test_repeated_session_failures_are_retried_with_backoff(world, monkeypatch):
     store = world.store()
     proxy = world.proxy(store)
     source = world.source()
-    harm = HARMS["a wrong checksum"]
+    harm = PARCEL_FAULTS["a wrong checksum"]
     proxy.harm = lambda message, data: harm(message, data) if isinstance(message, ParcelMessage) else [data]
     source.to(proxy)
     end = time.monotonic() + 1

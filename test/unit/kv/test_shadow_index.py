@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.kv.replication.index import StoreIndex
 
 DEPTH = 6
@@ -180,7 +180,7 @@ class IndexMachine(RuleBasedStateMachine):
     def agrees(self) -> None:
         if not hasattr(self, "index"):
             return
-        check_books(self.index)
+        check_invariants(self.index)
         assert len(self.index) == len(self.held) <= self.capacity
         assert self.index.evicted == self.evicted
         running = self.index.running()
@@ -202,7 +202,7 @@ class IndexMachine(RuleBasedStateMachine):
         for paths in self.pinned:
             self.index.unpin([key(p) for p in paths])
         self.index.clear()
-        check_books(self.index)
+        check_invariants(self.index)
         assert len(self.index) == 0
         slots = {self.index.add(b"%d" % n, None, 0, TOKENS, ORIGIN, False)[0] for n in range(self.capacity)}
         assert slots == set(range(self.capacity))
@@ -220,5 +220,5 @@ def test_index_stays_bounded_under_churn():
     for _ in range(5000):
         index.pin(keys)
         index.unpin(keys)
-    check_books(index)
+    check_invariants(index)
     assert len(index._idle) < 100

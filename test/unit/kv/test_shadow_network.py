@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 import zmq
-from shadow_line import World, make_world
+from shadow_transports import World, make_world
 from shadow_world import LAYOUT, content, sequence
 
 from forged import with_the_same_crc
@@ -173,7 +173,7 @@ def test_garbage_on_the_port_does_not_disturb_replication(world, networks):
     assert source.counters.resyncs == store.counters.rejected_frames == 0
 
 
-class Cable:
+class FaultyProxy:
     """A proxy between a source and a store, which can cut, hold or slow the connection at a given byte."""
 
     def __init__(self, endpoint: str) -> None:
@@ -227,7 +227,7 @@ class Cable:
 @pytest.fixture
 def cable(world, networks) -> Iterator[tuple]:
     store = world.store(network=networks.one())
-    cable = Cable(store.endpoint)
+    cable = FaultyProxy(store.endpoint)
     source = world.source(network=networks.one())
     source.to(store, endpoint=cable.endpoint).linked()
     yield store, cable, source
@@ -284,13 +284,13 @@ def test_link_recovers_from_a_silently_dead_connection(cable, busy, monkeypatch)
 # -- bytes written by a third party
 
 
-class Anybodys(SharedMemory):
+class UnauthenticatedMemory(SharedMemory):
     """Shared memory that others may write to, as Mooncake's windows."""
 
     authentic = False
 
 
-@pytest.mark.parametrize("transport", [Anybodys, SharedMemory])
+@pytest.mark.parametrize("transport", [UnauthenticatedMemory, SharedMemory])
 @pytest.mark.parametrize("world", ["tcp"], indirect=True)
 def test_digest_detects_a_checksum_collision_on_an_unauthenticated_transport(world, transport, monkeypatch):
     monkeypatch.setattr(transports, "xxh3_64_intdigest", zlib.crc32)
@@ -305,19 +305,19 @@ def test_digest_detects_a_checksum_collision_on_an_unauthenticated_transport(wor
     assert zlib.crc32(forged) == zlib.crc32(true) == parcel.checksums[1] and forged != true
     peer.window.bytes[LAYOUT.block_bytes : 2 * LAYOUT.block_bytes] = list(forged)
     answer = peer.ask(parcel)
-    if transport is Anybodys:
+    if transport is UnauthenticatedMemory:
         assert isinstance(answer, ResyncMessage) and "digest" in answer.reason
         assert store.has(keys) == 1
     else:
         assert isinstance(answer, AckMessage), "a checksum is against accident"
 
 
-@pytest.mark.parametrize("transport", [Anybodys, SharedMemory])
+@pytest.mark.parametrize("transport", [UnauthenticatedMemory, SharedMemory])
 @pytest.mark.parametrize("world", ["tcp"], indirect=True)
 def test_parcel_with_missing_or_unexpected_digests_is_rejected(world, transport, monkeypatch):
     monkeypatch.setattr(World, "transport", lambda self: transport())
     store = world.store()
-    wrong = [[], [b"x" * 16]] if transport is Anybodys else [[b"x" * 16] * 2]
+    wrong = [[], [b"x" * 16]] if transport is UnauthenticatedMemory else [[b"x" * 16] * 2]
     for digests in [*wrong, [b""] * 2, [b"x" * 15] * 2]:
         peer = world.peer(store)
         assert isinstance(peer.ask(peer.hello), AcceptMessage)

@@ -40,13 +40,13 @@ def plans_of(**flags: Any) -> ShadowPlans:
     return ShadowPlans(plan(args), Paths("/run"))
 
 
-def news_of(plans: ShadowPlans, channels: list, draining=(), weights: str = "w") -> list:
+def changed_plans(plans: ShadowPlans, channels: list, draining=(), weights: str = "w") -> list:
     return plans.news([replace(each, lifecycle=SimpleNamespace(weights=weights)) for each in channels], draining)
 
 
-def told(plans: ShadowPlans, epochs: dict[int, int], draining=(), content: str = "w") -> dict:
+def sent_plans(plans: ShadowPlans, epochs: dict[int, int], draining=(), content: str = "w") -> dict:
     """The plans sent, as (content, target's group and epoch) keyed by (group, epoch)."""
-    news = news_of(plans, [channel(group, epoch) for group, epoch in epochs.items()], draining, content)
+    news = changed_plans(plans, [channel(group, epoch) for group, epoch in epochs.items()], draining, content)
     assert len({channel for channel, _ in news}) == len(news)
     return {(channel.group, channel.epoch): (plan.content, as_pair(plan.target)) for channel, plan in news}
 
@@ -60,11 +60,11 @@ def as_pair(target: ShadowTarget | None) -> tuple[int, int] | None:
 
 def test_plans_pause_replication_during_a_flush():
     plans = plans_of()
-    told(plans, {0: 1, 1: 1})
+    sent_plans(plans, {0: 1, 1: 1})
     for flushing in (True, False):
         plans.flushing = flushing
-        assert told(plans, {0: 1, 1: 1}) == {(0, 1): ("w", (1, 1)), (1, 1): ("w", (0, 1))}
-        assert told(plans, {0: 1, 1: 1}) == {}
+        assert sent_plans(plans, {0: 1, 1: 1}) == {(0, 1): ("w", (1, 1)), (1, 1): ("w", (0, 1))}
+        assert sent_plans(plans, {0: 1, 1: 1}) == {}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -86,7 +86,7 @@ def test_applying_all_changed_plans_yields_the_full_assignment(seed):
             content = "" if content else f"w{step}"
         draining = {group for group in epochs if dice.random() < 0.1}
         before = plans.targets
-        news = told(plans, epochs, draining, content)
+        news = sent_plans(plans, epochs, draining, content)
         assert not news.items() & knows.items(), "nothing is told twice"
         knows = {who: what for who, what in {**knows, **news}.items() if who in epochs.items()}
         targets = partners({g: channel(g, 1).place for g in epochs}, draining, before)
@@ -101,20 +101,20 @@ def test_remote_groups_get_tcp_endpoints_and_local_groups_unix_sockets():
     here = Channel(0, 1, Place("0", endpoints=("tcp://a:1",)))
     beside = Channel(1, 1, Place("1"))
     there = Channel(7, 3, Place("b7", "b", local=False, endpoints=("tcp://b:1",)))
-    news = {who.group: plan.target for who, plan in news_of(plans, [here, beside, there])}
+    news = {who.group: plan.target for who, plan in changed_plans(plans, [here, beside, there])}
     assert news == {0: ShadowTarget("b7", 3, ["tcp://b:1"]), 1: news[0], 7: ShadowTarget("0", 1, ["tcp://a:1"])}
-    news = {who.group: plan.target for who, plan in news_of(plans, [here, beside])}
+    news = {who.group: plan.target for who, plan in changed_plans(plans, [here, beside])}
     assert news[0] == ShadowTarget("1", 1, ["ipc:///run/g1e1.shadow0"], same_launch=True)
     # The group has new endpoints in the same epoch, because it belongs to a new launch.
-    news_of(plans, [here, there])
+    changed_plans(plans, [here, there])
     moved = Channel(7, 3, Place("b7", "b", local=False, endpoints=("tcp://b:2",)))
-    assert [plan.target for _, plan in news_of(plans, [here, moved])] == [ShadowTarget("b7", 3, ["tcp://b:2"])]
+    assert [plan.target for _, plan in changed_plans(plans, [here, moved])] == [ShadowTarget("b7", 3, ["tcp://b:2"])]
 
 
 def test_tcp_transport_gives_local_groups_tcp_endpoints_too():
     plans = plans_of(shadow_transport="tcp")
     channels = [Channel(group, 1, Place(str(group), endpoints=(f"tcp://a:{group}",))) for group in range(2)]
-    news = {who.group: plan.target for who, plan in news_of(plans, channels)}
+    news = {who.group: plan.target for who, plan in changed_plans(plans, channels)}
     assert news == {
         0: ShadowTarget("1", 1, ["tcp://a:1"], same_launch=True),
         1: ShadowTarget("0", 1, ["tcp://a:0"], same_launch=True),
@@ -124,18 +124,18 @@ def test_tcp_transport_gives_local_groups_tcp_endpoints_too():
 def test_group_gets_a_plan_once_this_frontend_becomes_its_planner() -> None:
     plans = plans_of()
     here, shared = channel(0, 1), Channel(1, 1, Place("x", local=False, endpoints=("tcp://x:1",)), ours=False)
-    news = news_of(plans, [here, shared])
+    news = changed_plans(plans, [here, shared])
     assert [(who.group, plan.target.name) for who, plan in news] == [(0, "x")], "its store may be a target all the same"
     ours = Channel(1, 1, shared.place)
-    assert [who.group for who, _ in news_of(plans, [here, ours])] == [1]
+    assert [who.group for who, _ in changed_plans(plans, [here, ours])] == [1]
 
 
 def test_weights_name_differs_between_software_versions() -> None:
     plans = plans_of()
     groups = [Channel(number, 1, Place(str(number), version=v)) for number, v in enumerate(("1", "1", "2"))]
-    news = {who.group: plan for who, plan in news_of(plans, groups)}
+    news = {who.group: plan for who, plan in changed_plans(plans, groups)}
     assert news[0].content == news[1].content != news[2].content and news[2].target is None
-    assert news_of(plans, groups) == []
-    assert {plan.content for _, plan in news_of(plans, groups, weights="")} == {""}, (
+    assert changed_plans(plans, groups) == []
+    assert {plan.content for _, plan in changed_plans(plans, groups, weights="")} == {""}, (
         "while they change there is no name"
     )

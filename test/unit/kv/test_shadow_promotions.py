@@ -231,7 +231,7 @@ class Clock:
         return self.now
 
 
-class Awaiting(World):
+class PendingHandoff(World):
     """A request of 4 full blocks and a partial one is about to be handed off from another host."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, content: str = "old") -> None:
@@ -256,7 +256,7 @@ class Awaiting(World):
 
 
 def test_blocks_for_a_pending_handoff_are_promoted_as_they_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Awaiting(monkeypatch)
+    world = PendingHandoff(monkeypatch)
     assert world.first == [] and world.rank.awaited
     world.put(LONG[: 2 * BLOCK])
     assert world.take() == [(0, 2)] and world.take() == [] and world.missing() == []
@@ -266,7 +266,7 @@ def test_blocks_for_a_pending_handoff_are_promoted_as_they_arrive(monkeypatch: p
 
 
 def test_blocks_that_some_rank_lacks_are_offered_again_after_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Awaiting(monkeypatch)
+    world = PendingHandoff(monkeypatch)
     world.put(LONG)
     assert world.take() == [(0, 4)]
     world.cached.clear()
@@ -275,7 +275,7 @@ def test_blocks_that_some_rank_lacks_are_offered_again_after_a_delay(monkeypatch
 
 
 def test_a_step_promotes_at_most_one_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Awaiting(monkeypatch)
+    world = PendingHandoff(monkeypatch)
     world.rank._lookups._piece = 3
     world.put(LONG)
     assert world.take() == [(0, 3)] and world.take() == [(3, 1)]
@@ -283,7 +283,7 @@ def test_a_step_promotes_at_most_one_chunk(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_blocks_that_do_not_arrive_in_time_are_reported_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = Awaiting(monkeypatch)
+    world = PendingHandoff(monkeypatch)
     world.put(LONG[: 2 * BLOCK])
     assert world.take() == [(0, 2)] and world.missing() == []
     world.clock.now += ARRIVAL_TIMEOUT_S
@@ -292,7 +292,7 @@ def test_blocks_that_do_not_arrive_in_time_are_reported_missing(monkeypatch: pyt
 
 @pytest.mark.parametrize("forgetting", [ShadowPlanReq(rid="p", content=""), FlushCacheReqInput()])
 def test_a_weight_update_or_a_flush_cancels_the_prefetch(monkeypatch: pytest.MonkeyPatch, forgetting: Any) -> None:
-    world = Awaiting(monkeypatch)
+    world = PendingHandoff(monkeypatch)
     world.put(LONG)
     assert world.take(forgetting) == [] and world.missing() == [4 * BLOCK]
-    assert Awaiting(monkeypatch, content="").missing() == [4 * BLOCK], "the weights change"
+    assert PendingHandoff(monkeypatch, content="").missing() == [4 * BLOCK], "the weights change"

@@ -11,7 +11,7 @@ from array import array
 import numpy as np
 import pytest
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.kv.replication import store as store_module
 from sglang_kevlar.kv.replication.protocol import ParcelMessage
 from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore, take_large_pages
@@ -61,7 +61,7 @@ def holds(store: ShadowStore, keys: list[bytes]) -> int:
     there = store.pin(keys)
     assert np.array_equal(store.memory[there], [content(key) for key in keys[: len(there)]] or store.memory[:0])
     store.unpin(keys[: len(there)])
-    check_books(store)
+    check_invariants(store)
     return len(there)
 
 
@@ -157,7 +157,7 @@ def test_pinned_damaged_block_stays_but_is_not_found_by_other_lookups():
     assert len(store.pin(keys)) == 3
     flip(store, keys[1])
     assert len(store.pin(keys)) == 1
-    check_books(store)
+    check_invariants(store)
     store.unpin(keys[:1])
     store.unpin(keys)
     assert holds(store, keys) == 1
@@ -176,7 +176,7 @@ def test_pinned_blocks_survive_a_clear():
     assert put(store, [b"x"]) == []
     store.clear()
     assert len(store) == 0 and store.clears == 2
-    check_books(store)
+    check_invariants(store)
 
 
 def test_blocks_are_not_evicted_while_they_are_verified(monkeypatch):
@@ -243,6 +243,6 @@ def test_concurrent_put_and_pin_return_correct_bytes():
         thread.join()
         sys.setswitchinterval(before)
     assert not errors and found == 300
-    check_books(store)
+    check_invariants(store)
     store.clear()
     assert len(store) == 0

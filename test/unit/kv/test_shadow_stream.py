@@ -8,7 +8,7 @@ import time
 
 import msgspec
 import pytest
-from shadow_line import TRANSPORTS, WINDOW, make_world
+from shadow_transports import TRANSPORTS, WINDOW, make_world
 from shadow_world import LAYOUT, TOKENS, Store, sequence
 
 from sglang_kevlar.config.files import read_json

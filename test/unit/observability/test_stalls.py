@@ -26,7 +26,7 @@ def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
 
 
 @pytest.mark.parametrize(
-    ("what", "told"),
+    ("what", "is_stall"),
     [
         (
             lambda at: seen(Phase.FORWARD, 8192, at - 0.02),
@@ -41,8 +41,8 @@ def watched(what, begin: float = 100.0, end: float = 102.0) -> ActivityLog:
         (lambda at: seen(Phase.IDLE), "the replica was idle for 2.0 s"),
     ],
 )
-def test_stall_explanation_names_the_groups_activity(what, told):
-    assert watched(what).between(100.0, 102.0, requests=5) == told
+def test_stall_explanation_names_the_groups_activity(what, is_stall):
+    assert watched(what).between(100.0, 102.0, requests=5) == is_stall
 
 
 def test_stall_is_explained_by_the_longest_activity():
@@ -60,7 +60,7 @@ def test_stall_of_an_unobserved_group_has_no_explanation():
     assert ActivityLog().between(100.0, 102.0, 3) == UNKNOWN
 
 
-def told(gap: float, waited: float, tokens: int = 1) -> bool:
+def is_stall(gap: float, waited: float, tokens: int = 1) -> bool:
     """Whether a stream counts as stalled if it got ``tokens`` tokens after ``waited`` seconds, and its usual ITL is
     ``gap``."""
     stalls = StallDetector(lambda now: gap)
@@ -69,10 +69,12 @@ def told(gap: float, waited: float, tokens: int = 1) -> bool:
 
 
 def test_usual_itl_is_not_a_stall():
-    assert told(0.02, STALL_MIN_S + 0.1) and not told(0.02, STALL_MIN_S)
-    assert told(0.5, 0.5 + 0.5 * STALL_ITL_FACTOR + 0.1) and not told(0.5, 0.5 * STALL_ITL_FACTOR), "a slow model"
-    assert not told(0.1, 3.0, tokens=25), "they come together"
-    assert not told(float("inf"), 60.0), "nobody knows yet what is usual"
+    assert is_stall(0.02, STALL_MIN_S + 0.1) and not is_stall(0.02, STALL_MIN_S)
+    assert is_stall(0.5, 0.5 + 0.5 * STALL_ITL_FACTOR + 0.1) and not is_stall(0.5, 0.5 * STALL_ITL_FACTOR), (
+        "a slow model"
+    )
+    assert not is_stall(0.1, 3.0, tokens=25), "they come together"
+    assert not is_stall(float("inf"), 60.0), "nobody knows yet what is usual"
 
 
 def test_streams_that_resume_together_are_reported_as_one_stall():

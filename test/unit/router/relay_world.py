@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from plain_http import CHUNKED, Asked, PlainHttp, Write, chunk, head, plain_http
+from scripted_http import CHUNKED, ReceivedRequest, ScriptedHttpServer, Write, chunk, head, scripted_http
 
 from asgi_exchange import Exchange
 from sglang_kevlar.config.plan import KevlarArgs
@@ -28,10 +28,12 @@ class CrashError(ConnectionError):
 
 
 @asynccontextmanager
-async def worker(script: Callable[[Asked, Write], Awaitable[None]], **info: Any) -> AsyncIterator[PlainHttp]:
+async def worker(
+    script: Callable[[ReceivedRequest, Write], Awaitable[None]], **info: Any
+) -> AsyncIterator[ScriptedHttpServer]:
     """A worker that responds to the router's monitoring by itself. ``asked`` has only the requests of clients."""
 
-    async def respond(asked: Asked, write: Write) -> None:
+    async def respond(asked: ReceivedRequest, write: Write) -> None:
         if asked.path in _MONITORED and "x-request-id" not in asked.headers:
             server.asked.remove(asked)
             await respond_with(200, json.dumps(INFO | info).encode())(asked, write)
@@ -42,23 +44,23 @@ async def worker(script: Callable[[Asked, Write], Awaitable[None]], **info: Any)
             server.crash()
             raise
 
-    async with plain_http(respond) as server:
+    async with scripted_http(respond) as server:
         yield server
 
 
 def respond_with(status: int, body: bytes = b"{}", headers: bytes = b""):
-    async def respond(asked: Asked, write: Write) -> None:
+    async def respond(asked: ReceivedRequest, write: Write) -> None:
         start = b"HTTP/1.1 %d X\r\nconnection: close\r\n%b" % (status, headers)
         await write(b"%bcontent-length: %d\r\n\r\n%b" % (start, len(body), body))
 
     return respond
 
 
-async def respond_json(asked: Asked, write: Write) -> None:
+async def respond_json(asked: ReceivedRequest, write: Write) -> None:
     await write(head(len(ODD_JSON)) + ODD_JSON)
 
 
-async def crash(asked: Asked, write: Write) -> None:
+async def crash(asked: ReceivedRequest, write: Write) -> None:
     raise CrashError
 
 
@@ -73,7 +75,7 @@ def counting(stop_after: int | None = None, then: Callable[[Write], Awaitable[No
     """A script for /generate whose tokens count on from the prompt's last one. After ``stop_after`` tokens it runs
     ``then``, or crashes."""
 
-    async def respond(asked: Asked, write: Write) -> None:
+    async def respond(asked: ReceivedRequest, write: Write) -> None:
         request = json.loads(asked.body)
         if asked.path == "/v1/detokenize":
             text = ["".join(f" {token}" for token in tokens) for tokens in request["tokens"]]
@@ -130,7 +132,9 @@ async def eventually(condition: Callable[[], Any]) -> None:
 
 
 @asynccontextmanager
-async def router(*workers: PlainHttp | str, http: HttpArgs | None = None, **flags: Any) -> AsyncIterator[Router]:
+async def router(
+    *workers: ScriptedHttpServer | str, http: HttpArgs | None = None, **flags: Any
+) -> AsyncIterator[Router]:
     """Yields the router once all ``workers`` serve, except those that are given as URLs."""
     urls = tuple(each if isinstance(each, str) else each.url for each in workers)
     settings = Settings(KevlarArgs(worker_groups=0, worker_urls=urls, **flags), http or HttpArgs())

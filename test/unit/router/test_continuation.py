@@ -38,7 +38,7 @@ class Letters:
 
 MODEL = Model(Letters(), frozenset({EOS}), THINK_END)
 SERVER = ServerFacts("0.5.23", 1000, {}, obeys_seeds=True)
-DREW = ServerFacts("0.5.23", 1000, {}, obeys_seeds=False)
+UNSEEDED_SERVER = ServerFacts("0.5.23", 1000, {}, obeys_seeds=False)
 
 
 def request(sampling=None, **fields):
@@ -109,7 +109,7 @@ def test_non_additive_penalty_replays_a_deterministic_request(penalty) -> None:
         assert made.body["input_ids"] == PROMPT and made.offset == 0 and not made.approximate
         other = part(request(penalty | repeats), "ab", no_replay_reason="it differed")
         assert other.offset == 2 and "it differed" in other.approximate
-    for drawn, server in (({"temperature": 1.0}, SERVER), ({"temperature": 1.0, "sampling_seed": 5}, DREW)):
+    for drawn, server in (({"temperature": 1.0}, SERVER), ({"temperature": 1.0, "sampling_seed": 5}, UNSEEDED_SERVER)):
         made = part(request(penalty | drawn), "ab", server)
         assert made.offset == 2 and made.approximate.startswith(next(iter(penalty)))
 

@@ -9,8 +9,8 @@ import socket
 
 import httpx
 import pytest
-from plain_http import CHUNKED, Asked, Write, chunk
 from relay_world import CrashError, count_to, counting, router, token_event, worker
+from scripted_http import CHUNKED, ReceivedRequest, Write, chunk
 
 from sglang_kevlar.router.relay import direct_path
 from sglang_kevlar.server.admin_port import ExtraPort
@@ -21,7 +21,7 @@ def erratic(tokens: int, seed: int):
     """Sends tokens in reads of one chunk, of several, and of parts of one. Then it crashes, within a chunk if ``seed``
     is odd."""
 
-    async def respond(asked: Asked, write: Write) -> None:
+    async def respond(asked: ReceivedRequest, write: Write) -> None:
         chance, pending = random.Random(seed), b""
         await write(CHUNKED)
         for position in range(tokens):

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from plain_http import Asked, Write, chunk, head, plain_http
+from scripted_http import ReceivedRequest, Write, chunk, head, scripted_http
 
 from sglang_kevlar.router.external import http
 from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
@@ -158,11 +158,11 @@ def test_idle_connections_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_path_prefix_of_a_proxy_is_used() -> None:
-    async def answer(_: Asked, write: Write) -> None:
+    async def answer(_: ReceivedRequest, write: Write) -> None:
         await write(head(2) + b"{}")
 
     async def main() -> None:
-        async with plain_http(answer) as server:
+        async with scripted_http(answer) as server:
             at = WorkerHttp(f"{server.url}/engine", None)
             assert await at.ask("/model_info") == (200, {})
             async with at.stream("/generate", {}) as (_, connection):

@@ -122,11 +122,11 @@ def test_failover_at_any_token_gives_the_same_text(tokenizer, kind) -> None:
     tokens = tokenizer.encode(TEXT, add_special_tokens=False)
     if "bytes" in kind:
         tokens = [chance.randrange(3, len(tokenizer)) for _ in range(80)]
-    undisturbed = answered(tokenizer, prompt, [], tokens)
-    assert undisturbed == "".join(server(tokenizer, prompt, tokens))
+    baseline = answered(tokenizer, prompt, [], tokens)
+    assert baseline == "".join(server(tokenizer, prompt, tokens))
     if "bytes" not in kind:
-        assert undisturbed == TEXT
-    wrong = [at for at in range(1, len(tokens)) if answered(tokenizer, prompt, tokens[:at], tokens[at:]) != undisturbed]
+        assert baseline == TEXT
+    wrong = [at for at in range(1, len(tokens)) if answered(tokenizer, prompt, tokens[:at], tokens[at:]) != baseline]
     assert not wrong, f"{len(wrong)} of {len(tokens)}: {wrong}"
 
 
@@ -135,8 +135,8 @@ def test_failover_inside_byte_tokens_gives_the_same_text(byte_tokenizer) -> None
     tokens = byte_tokenizer.encode(TEXT, add_special_tokens=False)
     assert len(tokens) > len(TEXT)
     for size in (1, 3):
-        undisturbed = answered(byte_tokenizer, prompt, [], tokens, size)
-        assert undisturbed == TEXT
+        baseline = answered(byte_tokenizer, prompt, [], tokens, size)
+        assert baseline == TEXT
         for at in range(1, len(tokens), size):
             assert answered(byte_tokenizer, prompt, tokens[:at], tokens[at:], size) == TEXT, f"{at}, {size}"
 

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from plain_world import PlainWorld, play
+from external_worker_world import ExternalWorkerWorld, play
 
 from frontend_fakes import AbortReq
-from plain_stand_in import Letters, StandIn, answer
+from mock_worker import Letters, StandIn, answer
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
@@ -34,7 +34,7 @@ def right(client, count: int = 50) -> bool:
 
 @pytest.mark.parametrize("repeats", [True, False])
 def test_streams_resume_exactly_when_their_worker_crashes(tmp_path, repeats) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         clients = [world.ask(f"r{i}", [i, i + 1, 7]) for i in range(12)]
         await world.until(lambda: all(len(client.tokens) > 5 for client in clients))
@@ -52,10 +52,10 @@ def test_streams_resume_exactly_when_their_worker_crashes(tmp_path, repeats) -> 
 def test_two_routers_share_the_same_workers(tmp_path) -> None:
     """Each router sees part of the traffic, balances by the workers' total load, and aborts only its own requests."""
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         (tmp_path / "other").mkdir()
-        other = PlainWorld(servers[:1], tmp_path / "other")
+        other = ExternalWorkerWorld(servers[:1], tmp_path / "other")
         other.groups.start()
         running = asyncio.create_task(other.actor.run())
         try:
@@ -81,7 +81,7 @@ def test_two_routers_share_the_same_workers(tmp_path) -> None:
 def test_restarted_worker_serves_again(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(table, "FAILOVER_RESERVE_S", 0.2)
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         await servers[0].die()
         await world.serving(1)
@@ -100,7 +100,7 @@ def test_restarted_worker_serves_again(tmp_path, monkeypatch) -> None:
 def test_hung_worker_is_fenced_and_serves_again(tmp_path, silent, flags) -> None:
     """The worker's HTTP process may keep responding."""
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         clients = [world.ask(f"r{i}", [i, 7], 300) for i in range(4)]
         await world.until(lambda: all(client.tokens for client in clients))
@@ -117,7 +117,7 @@ def test_hung_worker_is_fenced_and_serves_again(tmp_path, silent, flags) -> None
 
 
 def test_queued_prompts_do_not_hide_a_hang(tmp_path, monkeypatch) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         servers[0].hangs = True
         clients = [world.ask(f"r{i}", [i, *range(150)], 5, group=0) for i in range(50)]
@@ -133,7 +133,7 @@ def test_queued_prompts_do_not_hide_a_hang(tmp_path, monkeypatch) -> None:
 def test_worker_that_shuts_down_gets_no_new_requests(tmp_path) -> None:
     """SGLang exits once it has no more requests."""
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         client = world.ask("r", [1, 2], 700, group=0)
         servers[0].ends = True
@@ -150,7 +150,7 @@ def test_worker_that_shuts_down_gets_no_new_requests(tmp_path) -> None:
 
 
 def test_long_prefill_is_not_a_hang(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         client = world.ask("r", [i % 200 for i in range(3000)], 10)
         await world.until(client.ended.is_set, 60)
@@ -159,7 +159,7 @@ def test_long_prefill_is_not_a_hang(tmp_path) -> None:
     play(script, tmp_path, count=1, hang_timeout=0.5, hang_per_ktoken=10.0, how={"per_token": 0.001})
 
 
-async def _serves(world: PlainWorld, servers) -> None:
+async def _serves(world: ExternalWorkerWorld, servers) -> None:
     await world.serving(2)
     client = world.ask("r", [1, 2])
     await world.until(client.ended.is_set)
@@ -199,7 +199,7 @@ def test_workers_with_tls_certificates_serve(tmp_path, monkeypatch, by_flags) ->
     ],
 )
 def test_incompatible_workers_are_excluded(tmp_path, info, cause) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         other = await StandIn(port=servers[1].port, info=info).start()
         servers.append(other)
@@ -209,7 +209,7 @@ def test_incompatible_workers_are_excluded(tmp_path, info, cause) -> None:
         assert right(client) and not other.asked
         assert world.groups.active == 1, "capacity seems to be lost, for which new requests may wait"
 
-    async def with_one(world: PlainWorld, servers) -> None:
+    async def with_one(world: ExternalWorkerWorld, servers) -> None:
         await servers[1].die()
         await world.until(lambda: world.groups.known(1).unreachable_since)
         await script(world, servers)
@@ -221,7 +221,7 @@ def test_incompatible_workers_are_excluded(tmp_path, info, cause) -> None:
 def test_request_goes_to_the_dp_rank_with_its_prefix(tmp_path) -> None:
     """A migrated request gets a rank of its new worker."""
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         prompts, kinds = [[kind] * 2 * BLOCK for kind in range(2)], [0, 1, 1, 0, 0, 0, 1, 1]  # not round robin
         clients = [world.ask(f"{i}-", [*prompts[kind], i], 5, group=0) for i, kind in enumerate(kinds)]
@@ -241,7 +241,7 @@ def test_request_goes_to_the_dp_rank_with_its_prefix(tmp_path) -> None:
 
 
 def test_aborted_request_is_aborted_at_the_worker(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         client, other = world.ask("r", [1, 2], 5000), world.ask("other", [1, 3])
         await world.until(lambda: client.tokens)
@@ -258,7 +258,7 @@ def test_aborted_request_is_aborted_at_the_worker(tmp_path) -> None:
 
 
 def test_poison_request_crashes_at_most_two_workers(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(8)
         others = [world.ask(f"r{i}", [i, 7, 3], 300) for i in range(30)]
         await world.until(lambda: all(client.tokens for client in others))
@@ -268,7 +268,7 @@ def test_poison_request_crashes_at_most_two_workers(tmp_path) -> None:
             await world.until(client.ended.is_set, 60)
         assert all(right(client, 300) for client in others)
         assert poison.reason["err_type"] == "poison"
-        assert sum(not server.lives for server in servers) <= 2
+        assert sum(not server.is_alive for server in servers) <= 2
 
     play(script, tmp_path, count=8, how={"poison": lambda body: body["input_ids"][0] == POISON, "step": 0.01})
 
@@ -277,7 +277,7 @@ def test_poison_request_crashes_at_most_two_workers(tmp_path) -> None:
 def test_crash_does_not_flood_the_surviving_workers(tmp_path) -> None:
     """40 workers that stall during prefill. The crashed worker's requests are spread, and other streams continue."""
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(40)
         moved = [world.ask(f"m{i}", [i, 1, *range(190)], 120, group=0) for i in range(20)]
         others = [world.ask(f"o{i}", [i, 2], 120, group=1 + i % 39) for i in range(78)]
@@ -303,7 +303,7 @@ def test_crash_does_not_flood_the_surviving_workers(tmp_path) -> None:
 
 @pytest.mark.parametrize("moved_answers", ["any", "exact"])
 def test_diverged_replay_resumes_or_fails_as_configured(tmp_path, moved_answers) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         servers[1].differs = True
         client = world.ask("r", [1, 2, 3], 60, group=0, presence_penalty=0.5)
@@ -325,7 +325,7 @@ def test_diverged_replay_resumes_or_fails_as_configured(tmp_path, moved_answers)
 
 
 def test_sampled_response_refreshes_its_presence_penalty_in_segments(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         client = world.ask("r", [1, 2, 3], 200, group=0, presence_penalty=0.5, temperature=1.0)
         await world.until(lambda: len(client.tokens) > 10)
@@ -367,7 +367,7 @@ def test_migrated_prompts_are_prefilled_in_sequence_shortest_first() -> None:
 
 @pytest.mark.parametrize("sampling", [{}, {"beam_width": 2}])
 def test_non_resumable_request_is_replayed(tmp_path, sampling) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         client = world.ask("r", [1, 2, 3], 100, group=0, stream=False, return_hidden_states=True, **sampling)
         await world.until(lambda: servers[0].asked)
@@ -384,7 +384,7 @@ def test_non_resumable_request_is_replayed(tmp_path, sampling) -> None:
 def test_request_is_retried_when_the_queue_is_full(tmp_path, whole) -> None:
     """The retry also applies to responses that started on another worker."""
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         servers[1].full = True
         clients = [world.ask(f"r{i}", [i, 2], 200, group=i, **whole) for i in range(2)]
@@ -431,7 +431,7 @@ def test_embedding_is_retried_when_the_queue_is_full(monkeypatch) -> None:
 
 
 def test_non_streaming_request_gets_few_cumulative_events(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         for stream in (True, False):
             world.original = SimpleNamespace(stream=stream)
@@ -450,7 +450,7 @@ def test_exception_while_processing_a_response_fails_the_request(tmp_path, monke
     def fail(*_, **__) -> None:
         raise LookupError("a surprise")
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         monkeypatch.setattr(channel, "next_segment", fail)
         client = world.ask("r", [1, 2])
@@ -462,7 +462,7 @@ def test_exception_while_processing_a_response_fails_the_request(tmp_path, monke
 
 
 def test_response_resumes_on_the_same_worker_after_a_broken_connection(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         clients = [world.ask("r", [1, 2], 100), world.ask("p", [1, 3], 100, presence_penalty=0.5)]
         await world.until(lambda: all(len(client.tokens) > 10 for client in clients))

@@ -8,12 +8,12 @@ import random
 from typing import Any
 
 import pytest
-from plain_world import PlainWorld, play
+from external_worker_world import ExternalWorkerWorld, play
 from test_workers import Calls
 
 from asgi_exchange import Exchange
 from frontend_fakes import AbortReq
-from plain_stand_in import StandIn, answer
+from mock_worker import StandIn, answer
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.relay.service import Relay
@@ -35,7 +35,7 @@ async def ends(*clients: Any) -> None:
 
 
 def test_both_workers_get_the_request_and_the_decode_worker_responds(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         prefill, decode = servers
         await world.serving(1)
         streamed, whole = world.ask("a", PROMPT), world.ask("b", PROMPT, stream=False)
@@ -51,7 +51,7 @@ def test_both_workers_get_the_request_and_the_decode_worker_responds(tmp_path) -
 
 
 def test_prefill_and_decode_workers_can_be_added_at_run_time(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         calls = Calls(world)
         for server in servers:
             await calls.add(server.url)
@@ -64,7 +64,7 @@ def test_prefill_and_decode_workers_can_be_added_at_run_time(tmp_path) -> None:
 
 
 def test_response_resumes_when_either_worker_crashes(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(2)
         client = world.ask("a", PROMPT, 300)
         await world.until(lambda: len(client.tokens) > 20)
@@ -82,7 +82,7 @@ def test_response_resumes_when_either_worker_crashes(tmp_path) -> None:
 
 @pytest.mark.parametrize("dies", [True, False], ids=["dies", "leaves"])
 def test_prefill_is_retried_when_its_worker_fails(dies: bool, tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         client = world.ask("a", PROMPT)
         with_logprobs = world.ask("b", PROMPT, return_logprob=True, logprob_start_len=0)
@@ -102,7 +102,7 @@ def test_prefill_is_retried_when_its_worker_fails(dies: bool, tmp_path) -> None:
 
 
 def test_request_waits_for_the_only_prefill_worker(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(2)
         client = world.ask("a", PROMPT)
         await world.until(lambda: requests(servers[0]))
@@ -116,7 +116,7 @@ def test_request_waits_for_the_only_prefill_worker(tmp_path) -> None:
 
 
 def test_request_migrates_from_a_decode_worker_that_gets_no_kv(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         first, alone, other, second = servers
         await world.serving(2)
         alone.unreached = True
@@ -133,7 +133,7 @@ def test_request_migrates_from_a_decode_worker_that_gets_no_kv(tmp_path) -> None
 
 
 def test_hung_prefill_worker_is_declared_lost_but_its_decode_worker_is_not(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         await world.until(lambda: len(world.actor.groups.channels[2].lifecycle.partners) == 2)
         client = world.ask("a", PROMPT)
@@ -149,7 +149,7 @@ def test_hung_prefill_worker_is_declared_lost_but_its_decode_worker_is_not(tmp_p
 
 
 def test_clients_dp_rank_applies_to_the_decode_worker(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         await ends(world.ask("a", PROMPT, routed_dp_rank=3, disagg_prefill_dp_rank=1))
         ranks = [requests(server)[0]["routed_dp_rank"] for server in servers]
@@ -159,7 +159,7 @@ def test_clients_dp_rank_applies_to_the_decode_worker(tmp_path) -> None:
 
 
 def test_abort_reaches_both_the_prefill_and_the_decode_worker(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         world.ask("a", PROMPT)
         await world.until(lambda: requests(servers[0]))
@@ -172,7 +172,7 @@ def test_abort_reaches_both_the_prefill_and_the_decode_worker(tmp_path) -> None:
 
 
 def test_request_is_held_until_both_a_prefill_and_a_decode_worker_serve(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         prefill, decode = servers
         await world.serving(1)
         await prefill.die()
@@ -192,7 +192,7 @@ def test_request_is_held_until_both_a_prefill_and_a_decode_worker_serve(tmp_path
 
 
 def test_request_rejected_by_either_worker_fails(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         client = world.ask("a", PROMPT)
         await ends(client)
@@ -202,25 +202,25 @@ def test_request_rejected_by_either_worker_fails(tmp_path) -> None:
 
 
 def test_prompt_that_crashes_prefill_workers_is_refused(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         client = world.ask("a", PROMPT)
         await ends(client)
         assert "3 prefill workers crashed on this prompt" in client.reason["message"]
-        assert [server.lives for server in servers] == [False, False, False, True, True]
+        assert [server.is_alive for server in servers] == [False, False, False, True, True]
 
     deadly = {**PREFILL, "poison": lambda body: len(body["input_ids"]) > 1}
     play(script, tmp_path, how=[deadly] * 4 + [DECODE])
 
 
-def relay_of(world: PlainWorld) -> RelayMiddleware:
+def relay_of(world: ExternalWorkerWorld) -> RelayMiddleware:
     workers, stalls = world.groups.plain.table.groups, world.actor.outputs.stalls
     relay = Relay(world.args, world.actor, workers, world.events, stalls, NoMetrics())
     return RelayMiddleware(None, world.args, relay, find_endpoint)
 
 
 def test_relayed_request_goes_to_both_workers(tmp_path) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         app = relay_of(world)
         body = json.dumps({"rid": "a", "input_ids": PROMPT, "sampling_params": {"max_new_tokens": 5}}).encode()
@@ -237,14 +237,14 @@ def test_relayed_request_goes_to_both_workers(tmp_path) -> None:
         await ask()
         refused = await Exchange(app, "POST", "/generate", several, {}).end()
         assert refused.status == 400 and "wait for each other" in refused.message
-        assert [server for server in servers if not server.lives] == [dies]
+        assert [server for server in servers if not server.is_alive] == [dies]
 
     play(script, tmp_path, how=[PREFILL, PREFILL, DECODE])
 
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_relayed_response_has_the_prompt_logprobs_of_the_prefill_worker(tmp_path, stream) -> None:
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
         app = relay_of(world)
         request = {"input_ids": PROMPT, "sampling_params": {"max_new_tokens": 5}, "stream": stream}
@@ -261,7 +261,7 @@ def test_relayed_response_has_the_prompt_logprobs_of_the_prefill_worker(tmp_path
 def test_responses_survive_repeated_prefill_and_decode_crashes(tmp_path) -> None:
     """Simulated: the prefill and the decode worker each crash 15 times under load."""
 
-    async def script(world: PlainWorld, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(2)
         chance, errors, right, over = random.Random(1), [], 0, False
 

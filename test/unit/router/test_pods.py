@@ -9,10 +9,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
-from plain_world import PlainWorld, play
+from external_worker_world import ExternalWorkerWorld, play
 
 from cluster_stand_in import ClusterStandIn
-from plain_stand_in import StandIn, answer
+from mock_worker import StandIn, answer
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.router.discovery import pod_watch
 from sglang_kevlar.router.discovery.kubernetes_api import Cluster
@@ -21,13 +21,13 @@ from sglang_kevlar.router.discovery.pod_watch import PodWatch
 from sglang_kevlar.router.external.table import WorkerAddress
 
 HERE = "127.0.0.1"
-Script = Callable[[PlainWorld, ClusterStandIn, list[StandIn]], Coroutine[Any, Any, None]]
+Script = Callable[[ExternalWorkerWorld, ClusterStandIn, list[StandIn]], Coroutine[Any, Any, None]]
 
 
 def play_in_cluster(script: Script, folder: Path) -> None:
     """Runs ``script``. All servers have the same port, at the addresses 127.0.0.1 to 127.0.0.3."""
 
-    async def in_world(world: PlainWorld, first: list[StandIn]) -> None:
+    async def in_world(world: ExternalWorkerWorld, first: list[StandIn]) -> None:
         servers = [*first, *[await StandIn(first[0].port, host=f"127.0.0.{n}").start() for n in (2, 3)]]
         account = folder / "account"
         account.mkdir()
@@ -50,7 +50,7 @@ def play_in_cluster(script: Script, folder: Path) -> None:
 
 
 def test_terminating_pod_is_drained_before_it_exits(tmp_path) -> None:
-    async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         await cluster.pod("b", "127.0.0.2")
         await world.serving(2)
         clients = [world.ask(f"r{i}", [i, 7], 300) for i in range(6)]
@@ -67,7 +67,7 @@ def test_terminating_pod_is_drained_before_it_exits(tmp_path) -> None:
 
 
 def test_unready_pod_gets_no_new_requests(tmp_path) -> None:
-    async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         await cluster.pod("b", "127.0.0.2", ready=False)
         await cluster.pod("c", "127.0.0.3")
         await world.serving(2)
@@ -92,7 +92,7 @@ def test_unready_pod_gets_no_new_requests(tmp_path) -> None:
 
 
 def test_changes_are_found_after_any_watch_interruption(tmp_path) -> None:
-    async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         # The API server ends each watch periodically. The next one resumes from the last resource version.
         version = await cluster.bookmark()
         await world.until(lambda: cluster.asked[-1].get("resourceVersion") == version)
@@ -114,7 +114,7 @@ def test_changes_are_found_after_any_watch_interruption(tmp_path) -> None:
 
 
 def test_watches_that_end_immediately_are_rate_limited(tmp_path) -> None:
-    async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         cluster.ends_watches = True
         await cluster.pod("b", "127.0.0.2")
         await world.serving(2)
@@ -126,7 +126,7 @@ def test_watches_that_end_immediately_are_rate_limited(tmp_path) -> None:
 
 
 def test_unreachable_api_server_keeps_the_current_workers(tmp_path, caplog) -> None:
-    async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         (cluster.account / "token").write_text("of nobody")
         cluster.cut()
         await world.until(lambda: "status 401: Unauthorized" in caplog.text)
@@ -140,7 +140,7 @@ def test_unreachable_api_server_keeps_the_current_workers(tmp_path, caplog) -> N
 
 
 def test_relisting_pods_does_not_remove_the_workers_of_another_selector(tmp_path, monkeypatch) -> None:
-    async def script(world: PlainWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
+    async def script(world: ExternalWorkerWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
         world.servers.register(WorkerAddress(servers[1].url, None, "models/b", "app=other"))
         await world.serving(2)
         cluster.cut()

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import msgspec
 import pytest
-from plain_world import PlainWorld, play
+from external_worker_world import ExternalWorkerWorld, play
 from sglang.srt.disaggregation.kv_events import (
     AllBlocksCleared,
     BlockRemoved,
@@ -113,11 +113,11 @@ def test_prompt_goes_to_the_worker_that_cached_it_for_another_router(tmp_path) -
                     publisher.publish(KVEventBatch(ts=0.0, events=[*events]))
                     await asyncio.sleep(0.05)
 
-        async def asked(world: PlainWorld, name: str) -> None:
+        async def asked(world: ExternalWorkerWorld, name: str) -> None:
             client = world.ask(name, PROMPT, 5)
             await world.until(client.ended.is_set)
 
-        async def script(world: PlainWorld, servers) -> None:
+        async def script(world: ExternalWorkerWorld, servers) -> None:
             await world.serving(2)
             memory = world.actor.groups.router.groups[1].prompts
             await publish(stored(PROMPT, 32), until=lambda: len(memory.blocks) == 4)

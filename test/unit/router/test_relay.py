@@ -8,7 +8,6 @@ import json
 import weakref
 
 import pytest
-from plain_http import CHUNKED, Asked, Write, chunk, dead_url, head
 from relay_world import (
     MODE,
     ODD_JSON,
@@ -27,6 +26,7 @@ from relay_world import (
     tokens_of,
     worker,
 )
+from scripted_http import CHUNKED, ReceivedRequest, Write, chunk, dead_url, head
 
 from sglang_kevlar.router.relay import (
     attempt,
@@ -48,7 +48,7 @@ REQUESTS = {"/v1/completions": {"prompt": "hi"}, "/v1/chat/completions": {"messa
 IN_ORDER = {"policy": "round_robin"}
 
 
-async def stream(asked: Asked, write: Write) -> None:
+async def stream(asked: ReceivedRequest, write: Write) -> None:
     await write(CHUNKED)
     for event in EVENTS:
         await write(chunk(event))
@@ -56,7 +56,7 @@ async def stream(asked: Asked, write: Write) -> None:
     await write(b"0\r\n\r\n")
 
 
-async def drop_connection(asked: Asked, write: Write) -> None:
+async def drop_connection(asked: ReceivedRequest, write: Write) -> None:
     raise ConnectionResetError
 
 
@@ -134,7 +134,7 @@ def test_slow_client_causes_backpressure_on_its_worker_and_loses_no_event():
     async def main() -> None:
         written, event = 0, b"data: " + b"x" * 65536 + b"\n\n"
 
-        async def flood(asked: Asked, write: Write) -> None:
+        async def flood(asked: ReceivedRequest, write: Write) -> None:
             nonlocal written
             await write(CHUNKED)
             for _ in range(1000):
@@ -177,11 +177,11 @@ def test_a_finished_request_is_freed_without_the_garbage_collector():
 
 
 def test_crash_before_the_first_byte_is_retried_on_another_worker():
-    async def crash_behind_headers(asked: Asked, write: Write) -> None:
+    async def crash_behind_headers(asked: ReceivedRequest, write: Write) -> None:
         await write(CHUNKED)
         raise CrashError
 
-    async def crash_within_the_body(asked: Asked, write: Write) -> None:
+    async def crash_within_the_body(asked: ReceivedRequest, write: Write) -> None:
         await write(head(1000) + b'{"text": "a')
         await asyncio.sleep(0.05)
         raise CrashError
@@ -246,7 +246,7 @@ def test_a_stream_is_not_resumed_by_a_worker_with_another_model():
 
 
 def test_poison_request_does_not_crash_every_worker():
-    async def crash_soon(asked: Asked, write: Write) -> None:
+    async def crash_soon(asked: ReceivedRequest, write: Write) -> None:
         await asyncio.sleep(0.02)
         raise CrashError
 
@@ -269,7 +269,7 @@ def test_poison_request_does_not_crash_every_worker():
 
 
 def test_truncated_response_does_not_look_complete(monkeypatch):
-    async def cut(asked: Asked, write: Write) -> None:
+    async def cut(asked: ReceivedRequest, write: Write) -> None:
         if b'"stream": true' not in asked.body:
             await write(head(1000) + b'{"text": "a')
         else:
@@ -309,7 +309,7 @@ def test_resume_retries_a_full_worker_until_the_busy_timeout(monkeypatch):
         for refusals, timeout_s in ((3, 60), (10**9, 0.1)):
             monkeypatch.setattr(worker_client, "BUSY_TIMEOUT_S", timeout_s)
 
-            async def busy(asked: Asked, write: Write, refusals: int = refusals) -> None:
+            async def busy(asked: ReceivedRequest, write: Write, refusals: int = refusals) -> None:
                 is_full = asked.path == "/generate" and sum(each.path == "/generate" for each in b.asked) <= refusals
                 await (respond_with(503) if is_full else counting())(asked, write)
 
@@ -356,10 +356,10 @@ def test_held_requests_are_not_sent_until_the_worker_serves():
 
 def test_requests_on_a_hung_worker_resume_once_the_worker_is_declared_lost():
     async def main() -> None:
-        async def good_script(asked: Asked, write: Write) -> None:
+        async def good_script(asked: ReceivedRequest, write: Write) -> None:
             await (respond_json if asked.path == "/encode" else counting())(asked, write)
 
-        async def bad_script(asked: Asked, write: Write) -> None:
+        async def bad_script(asked: ReceivedRequest, write: Write) -> None:
             await (hang if asked.path == "/encode" else counting(2, hang))(asked, write)
 
         async with worker(bad_script) as bad, worker(good_script) as good, router(bad, good) as ours:
@@ -381,7 +381,7 @@ def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
             assert tokens_of(await ours.ask("/generate", count_to(5))) == [1, 2, 3, 4, 5]
             assert [each["kind"] for each in ours.core.kevlar_status()["failovers"]] == ["hang"]
 
-        async def slow(asked: Asked, write: Write) -> None:
+        async def slow(asked: ReceivedRequest, write: Write) -> None:
             await asyncio.sleep(3.5)
             await respond_json(asked, write)
 
@@ -398,7 +398,7 @@ def test_removed_worker_migrates_exactly_resumable_streams_and_finishes_the_othe
     async def main() -> None:
         finish = asyncio.Event()
 
-        async def script(asked: Asked, write: Write) -> None:
+        async def script(asked: ReceivedRequest, write: Write) -> None:
             if asked.path == "/generate":
                 return await counting(2, hang)(asked, write)
             await write(CHUNKED + chunk(b"data: 1\n\n"))
@@ -429,7 +429,7 @@ def test_removed_worker_migrates_exactly_resumable_streams_and_finishes_the_othe
     ],
 )
 def test_stream_refused_by_a_full_worker_is_retried_on_another_worker(event):
-    async def full(asked: Asked, write: Write) -> None:
+    async def full(asked: ReceivedRequest, write: Write) -> None:
         await write(CHUNKED + chunk(event) + chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
 
     async def main() -> None:
@@ -485,7 +485,7 @@ def test_single_worker_update_is_refused_and_flush_is_broadcast():
 
 def test_abort_spares_requests_of_other_routers():
     async def main() -> None:
-        async def script(asked: Asked, write: Write) -> None:
+        async def script(asked: ReceivedRequest, write: Write) -> None:
             await (hang if asked.path == "/generate" else respond_json)(asked, write)
 
         async with worker(script) as server, router(server) as ours:

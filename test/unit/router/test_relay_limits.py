@@ -8,7 +8,6 @@ import tracemalloc
 from contextlib import AsyncExitStack
 
 import pytest
-from plain_http import Asked, Write, chunk
 from relay_world import (
     INFO,
     count_to,
@@ -21,6 +20,7 @@ from relay_world import (
     tokens_of,
     worker,
 )
+from scripted_http import ReceivedRequest, Write, chunk
 
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.router.external import prefill_throttle
@@ -40,7 +40,7 @@ def test_slow_client_does_not_block_the_resume_of_other_streams(monkeypatch):
     monkeypatch.setattr(client_response, "MAX_BACKLOG_BYTES", 200)
     has_crashed = False
 
-    async def script(asked: Asked, write: Write) -> None:
+    async def script(asked: ReceivedRequest, write: Write) -> None:
         async def write_slowly(data: bytes) -> None:
             await write(data)
             await asyncio.sleep(0.01)
@@ -95,7 +95,7 @@ def test_a_drain_leaves_a_request_on_the_worker_that_has_its_previous_response()
     async def main() -> None:
         may_finish = asyncio.Event()
 
-        async def respond_later(asked: Asked, write: Write) -> None:
+        async def respond_later(asked: ReceivedRequest, write: Write) -> None:
             await may_finish.wait()
             await respond_json(asked, write)
 

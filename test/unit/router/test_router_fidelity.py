@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from plain_world import PlainWorld, play
+from external_worker_world import ExternalWorkerWorld, play
 from test_external_workers import right
 
 from frontend_fakes import AbortReq
@@ -16,7 +16,7 @@ from sglang_kevlar.router.external.worker_meta import WorkerMeta
 
 
 def test_defaults_are_sent_explicitly_to_override_preferred_sampling_params(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         await world.ask("r", [1], 3, temperature=1.0).ended.wait()
         given = servers[0].asked[0]["sampling_params"]
@@ -28,7 +28,7 @@ def test_defaults_are_sent_explicitly_to_override_preferred_sampling_params(tmp_
 
 
 def test_the_worker_gets_the_clients_headers_and_id(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         world.client_rid = "mine"
         world.headers = [(b"traceparent", b"t"), (b"content-length", b"1"), (b"authorization", b"Bearer client")]
@@ -56,7 +56,7 @@ def test_a_clients_id_is_used_only_where_aborting_it_ends_no_other_request() -> 
 
 @pytest.mark.parametrize("repeats", [True, False])
 def test_a_response_field_of_a_later_release_reaches_the_client(tmp_path, repeats) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         client = world.ask("r", [1], 5000)
         for value in (1, {"nested": [2]}):
@@ -84,7 +84,7 @@ def test_weight_versions_begin_at_token_0_after_failovers() -> None:
 
 
 def test_request_refused_by_a_full_worker_goes_to_a_worker_with_capacity(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         prompt = [7] * (2 * BLOCK)
         await world.ask("first", prompt, 3).ended.wait()
@@ -98,7 +98,7 @@ def test_request_refused_by_a_full_worker_goes_to_a_worker_with_capacity(tmp_pat
 
 
 def test_a_request_tries_each_full_worker_once_and_then_waits(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(3)
         for server in servers:
             server.full = True
@@ -114,7 +114,7 @@ def test_a_request_tries_each_full_worker_once_and_then_waits(tmp_path) -> None:
 
 
 def test_502_from_a_proxy_is_retried_on_another_worker(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         servers[0].proxy_status = 502
         clients = [world.ask(f"r{i}", [i]) for i in range(4)]
@@ -129,7 +129,7 @@ def test_paused_worker_is_not_declared_hung_until_the_hold_timeout(tmp_path, mon
     monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.5)
     monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.5)
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         lifecycle = world.groups.plain.table.groups[0].lifecycle
         servers[0].paused = True
@@ -148,7 +148,7 @@ def test_paused_worker_is_not_declared_hung_until_the_hold_timeout(tmp_path, mon
 
 
 def test_prompts_with_a_short_shared_prefix_are_balanced_across_workers(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         clients = [world.ask(f"r{i}", [7] * BLOCK + [i] * (4 * BLOCK), 200) for i in range(14)]
         await world.until(lambda: all(client.tokens for client in clients))

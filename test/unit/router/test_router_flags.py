@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from plain_http import dead_url
+from scripted_http import dead_url
 
 import flag_reference
 from sglang_kevlar import launch_router, launch_server

@@ -13,7 +13,7 @@ from unittest import mock
 import msgspec
 import pytest
 import warm
-from plain_http import Asked, Write, dead_url, head, plain_http
+from scripted_http import ReceivedRequest, Write, dead_url, head, scripted_http
 from server import free_port
 
 from sglang_kevlar.__main__ import main as sglang_kevlar_command
@@ -46,8 +46,10 @@ async def ask(url: str, key: str | None = None) -> ServerInfo:
     return await server_info(WorkerHttp(url, key))
 
 
-def answering(body: bytes, status: str = "200 OK", path: str = "/server_info") -> Callable[[Asked, Write], Any]:
-    async def answer(asked: Asked, write: Write) -> None:
+def answering(
+    body: bytes, status: str = "200 OK", path: str = "/server_info"
+) -> Callable[[ReceivedRequest, Write], Any]:
+    async def answer(asked: ReceivedRequest, write: Write) -> None:
         if asked.path != path:
             await write(head(0, status="404 Not Found"))
         else:
@@ -56,7 +58,7 @@ def answering(body: bytes, status: str = "200 OK", path: str = "/server_info") -
     return answer
 
 
-async def nonsense(_: Asked, write: Write) -> None:
+async def nonsense(_: ReceivedRequest, write: Write) -> None:
     await write(b"SSH-2.0-OpenSSH\r\n")
 
 
@@ -73,7 +75,7 @@ async def nonsense(_: Asked, write: Write) -> None:
 )
 def test_failed_worker_probe_reports_the_cause(answer: Any, problem: type[Exception], said: str) -> None:
     async def main() -> None:
-        async with plain_http(answer) as server:
+        async with scripted_http(answer) as server:
             with pytest.raises(problem, match=said):
                 await ask(server.url)
 
@@ -82,7 +84,7 @@ def test_failed_worker_probe_reports_the_cause(answer: Any, problem: type[Except
 
 def test_probe_falls_back_to_get_server_info_and_sends_the_api_key() -> None:
     async def main() -> None:
-        async with plain_http(answering(json.dumps(INFO).encode(), path="/get_server_info")) as server:
+        async with scripted_http(answering(json.dumps(INFO).encode(), path="/get_server_info")) as server:
             assert await ask(server.url, "k") == INFO
             assert [asked.headers["authorization"] for asked in server.asked] == ["Bearer k"] * 2
 
@@ -93,7 +95,7 @@ def test_a_router_in_token_mode_takes_no_settings_from_a_worker_of_another_model
     monkeypatch.setattr(probe, "write_log", lambda: None)  # write_log would change the logging of this process
 
     async def main() -> None:
-        async with plain_http(answering(json.dumps(INFO).encode())) as server:
+        async with scripted_http(answering(json.dumps(INFO).encode())) as server:
             preparation = RouterPreparation()
             kevlar = KevlarArgs(worker_groups=0, worker_urls=(server.url,), model_id="other")
             preparation.check_flags(kevlar, mock.Mock(argv=[]))
@@ -245,7 +247,7 @@ def prepared(directory: Path, answer: Any, *flags: str) -> tuple[int | None, str
     """The exit status, log and plan of a router whose worker responds with ``answer``."""
 
     async def main() -> tuple[int | None, str]:
-        async with plain_http(answer) as server:
+        async with scripted_http(answer) as server:
             kevlar = msgspec.json.encode(KevlarArgs(worker_groups=0, worker_urls=(server.url,))).decode()
             own = ["--run-dir", str(directory), "--launch-id", "t", "--kevlar", kevlar]
             argv = [*own, "--", "--device", "cpu", "--port", str(free_port()), *flags]

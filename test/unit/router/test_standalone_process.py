@@ -17,9 +17,9 @@ from pathlib import Path
 import httpx
 import pytest
 import relay_world
-from plain_http import Write, chunk, plain_http
 from relay_world import count_to, counting, eventually, respond_json, respond_with, token_event, worker
 from router_process import client, events_of, router_process, token_ids
+from scripted_http import Write, chunk, scripted_http
 from server import free_port
 
 from cluster_stand_in import ClusterStandIn
@@ -225,7 +225,7 @@ async def test_discovered_pods_become_workers(tmp_path: Path) -> None:
 
 @on_event_loop
 async def test_a_worker_that_requires_another_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    async with plain_http(respond_with(401)) as one, relay_world.router(one.url, worker_api_key="wrong"):
+    async with scripted_http(respond_with(401)) as one, relay_world.router(one.url, worker_api_key="wrong"):
         await eventually(lambda: len(one.asked) > 2)
     assert caplog.text.count(f"{one.url}: the worker requires a different API key: set --worker-api-key") == 1
 

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from plain_http import Asked, Write, dead_url, head, plain_http
 from relay_world import INFO, MODE, REASON, UNPROTECTED, Router, eventually, respond_json, respond_with, router, worker
+from scripted_http import ReceivedRequest, Write, dead_url, head, scripted_http
 from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 
 # SGLang itself must not be imported before the line above.
@@ -258,7 +258,7 @@ def test_tokenizer_mismatch_enables_relay_mode():
 
 def test_tokenizer_probe_queries_the_worker():
     async def main() -> None:
-        async def response(asked: Asked, write: Write) -> None:
+        async def response(asked: ReceivedRequest, write: Write) -> None:
             body = json.dumps({"tokens": [1, 2, 3], "count": 3}).encode()
             if asked.path == "/openapi.json":
                 newer = copy.deepcopy(http_server.app.openapi())
@@ -268,7 +268,7 @@ def test_tokenizer_probe_queries_the_worker():
                 body = json.dumps(INFO).encode()
             await write(head(len(body)) + body)
 
-        async with plain_http(response) as server, frontend(server.url, unread=Unparsed(), key="k") as ours:
+        async with scripted_http(response) as server, frontend(server.url, unread=Unparsed(), key="k") as ours:
             schema = ours.app.openapi()
             await ours.until_serving(1)
             known = fields_of(schema)
@@ -318,7 +318,7 @@ def test_request_refused_by_the_routers_sglang_is_relayed(stream):
 
 def test_http_redirects_point_to_the_router():
     async def main() -> None:
-        async def redirect(asked: Asked, write: Write) -> None:
+        async def redirect(asked: ReceivedRequest, write: Write) -> None:
             await respond_with(307, headers=f"location: {server.url}/v2/new?a=1\r\n".encode())(asked, write)
 
         async with worker(redirect) as server, frontend(server, unread=Unparsed()) as ours:

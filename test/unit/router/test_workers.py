@@ -11,12 +11,12 @@ from typing import Any
 
 import httpx
 import pytest
+from external_worker_world import ExternalWorkerWorld, play
 from fastapi import FastAPI
-from plain_http import dead_url
-from plain_world import PlainWorld, play
+from scripted_http import dead_url
 
 from asgi_exchange import Exchange
-from plain_stand_in import StandIn, answer
+from mock_worker import StandIn, answer
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import KevlarArgs, Paths, Unparsed
 from sglang_kevlar.router.discovery import routes
@@ -28,7 +28,7 @@ from sglang_kevlar.upstream.adapter import http_api
 
 
 class Calls:
-    def __init__(self, world: PlainWorld, key: str | None = None, admin_key: str | None = None) -> None:
+    def __init__(self, world: ExternalWorkerWorld, key: str | None = None, admin_key: str | None = None) -> None:
         self.app = FastAPI()
         routes.install(self.app, world.servers, http_api.add_admin_route)
         if key or admin_key:
@@ -50,7 +50,7 @@ class Calls:
 
 
 def test_removed_worker_is_drained_immediately(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         calls = Calls(world)
         await world.serving(1)
         at = await calls.add(servers[1].url)
@@ -71,7 +71,7 @@ def test_removed_worker_is_drained_immediately(tmp_path) -> None:
 
 
 def test_requests_on_the_last_worker_finish_there(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
         client = world.ask("r", [7], 200)
         await world.until(lambda: client.tokens)
@@ -84,7 +84,7 @@ def test_requests_on_the_last_worker_finish_there(tmp_path) -> None:
 
 
 def test_hundreds_of_registrations_leak_no_state(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         calls, actor = Calls(world), world.actor
         await world.serving(3)
         for i in range(200):
@@ -109,7 +109,7 @@ def test_hundreds_of_registrations_leak_no_state(tmp_path) -> None:
 
 
 def test_no_response_resumes_on_a_different_model(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         compared = []
 
         async def compare_with(_: Any, server: WorkerAddress) -> None:
@@ -137,7 +137,7 @@ def test_no_response_resumes_on_a_different_model(tmp_path) -> None:
 
 
 def test_worker_with_a_different_model_stays_excluded_if_the_old_worker_returns(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         async def come_back(*_: Any) -> None:
             await servers[0].start()
             await world.serving(1)
@@ -156,7 +156,7 @@ def test_worker_with_a_different_model_stays_excluded_if_the_old_worker_returns(
 
 
 def test_worker_must_serve_the_model_of_the_local_groups(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         world.groups.plain.own_model = {"model_path": "/models/mine", "served_model_name": "mine"}
         for server in servers:
             await Calls(world).add(server.url)
@@ -167,7 +167,7 @@ def test_worker_must_serve_the_model_of_the_local_groups(tmp_path) -> None:
 
 
 def test_api_key_of_a_worker_can_be_changed(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         calls = Calls(world)
         await calls.add(servers[0].url, api_key="wrong")
         await world.until(lambda: "requires a different API key" in world.groups.known(0).unfit)
@@ -178,7 +178,7 @@ def test_api_key_of_a_worker_can_be_changed(tmp_path) -> None:
 
 
 def test_unreachable_worker_reports_a_cause(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         await Calls(world).add(dead_url())
         await world.until(lambda: "is unreachable: Connection refused" in world.groups.snapshot()[0]["cause"])
 
@@ -186,7 +186,7 @@ def test_unreachable_worker_reports_a_cause(tmp_path) -> None:
 
 
 def test_restarted_frontend_restores_the_registered_workers(tmp_path) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         calls = Calls(world)
         await calls.ask("DELETE", f"/workers/{routes.id_of(servers[0].url)}")
         await calls.add(f"{servers[1].url}/")
@@ -233,7 +233,7 @@ def test_router_without_workers_waits_for_the_first(tmp_path) -> None:
 def test_added_worker_never_gets_the_worker_api_key(tmp_path) -> None:
     """A worker added through the API gets its own key or the clients' key, never --worker-api-key."""
 
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         calls = Calls(world, key="clients")
         assert (await calls.ask("POST", "/workers", {"url": servers[1].url})).status == 401
         assert (await calls.ask("GET", "/workers", authorization="Bearer no")).status == 401
@@ -258,7 +258,7 @@ def test_added_worker_never_gets_the_worker_api_key(tmp_path) -> None:
     ],
 )
 def test_invalid_worker_address_is_refused(tmp_path, body, kind, status, said) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         fields = {"url": servers[0].url, **body}
         answered = await Calls(world).ask("POST", "/workers", fields, **{"content-type": kind})
         assert answered.status == status and said in answered.json()["error"]
@@ -271,7 +271,7 @@ def test_invalid_worker_address_is_refused(tmp_path, body, kind, status, said) -
 
 
 def test_full_table_evicts_the_longest_unreachable_worker(tmp_path, monkeypatch) -> None:
-    async def script(world: PlainWorld, servers) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
         calls = Calls(world)
         await world.serving(2)
         refused = await calls.ask("POST", "/workers", {"url": servers[2].url})

@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from frontend_fakes import AbortReq, plan
-from lives import lifecycle
+from lifecycles import lifecycle
 from sglang_kevlar.cluster.gateway.local_group import LocalGroup
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef

@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 from frontend_fakes import plan
-from lives import lifecycle
+from lifecycles import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs, Paths, instance_id
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel

@@ -35,7 +35,7 @@ PROGRAMS = Path(__file__).parent.with_name("programs")
 SLEEP = ["sleep", "600"]
 SPIN = [sys.executable, "-c", "while True: pass"]
 #: A generous timeout for a loaded machine. No test relies on reaching it.
-PATIENCE = 20.0
+TIMEOUT_S = 20.0
 
 
 def start_ticks(pid: int) -> int:
@@ -119,7 +119,7 @@ class World:
 
     async def until(self, kind: type, group: int = 0):
         """The next event of this kind, even if it has already arrived. It and all earlier events are consumed."""
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + TIMEOUT_S
         while time.monotonic() < end:
             for i, event in enumerate(self.events):
                 if isinstance(event, kind) and event.group == group:
@@ -161,7 +161,7 @@ def test_sigkill_is_detected_and_ends_the_epoch(loop, victim):
         await world.until(KillGroupMessage)
         # No member of the epoch is left alive, and the other group is unaffected.
         for ref in group.members:
-            await asyncio.to_thread(group.processes[ref.name].wait, PATIENCE)
+            await asyncio.to_thread(group.processes[ref.name].wait, TIMEOUT_S)
         assert (group.processes["supervisor"].poll() is None) == (victim != "supervisor")
         assert [s["state"] for s in world.monitor.snapshot()] == ["down", "starting"]
 
@@ -191,7 +191,7 @@ def test_a_process_that_is_stopped_and_continued_many_times_a_second_is_not_lost
         while (now := time.monotonic() - began) < 2 or not any(
             isinstance(e, GroupSuspect) and e.held_up for e in world.events
         ):
-            assert now < PATIENCE
+            assert now < TIMEOUT_S
             group.signal("rank0", signal.SIGSTOP)  # as "cpulimit --limit 10" does it
             await asyncio.sleep(0.09)
             group.signal("rank0", signal.SIGCONT)
@@ -213,7 +213,7 @@ def test_a_supervisor_that_hangs_is_killed_only_when_its_group_has_to_start(monk
         assert group.processes["supervisor"].poll() is None
         group.signal("rank0", signal.SIGKILL)
         await world.until(GroupLost)
-        await asyncio.to_thread(group.processes["supervisor"].wait, PATIENCE)
+        await asyncio.to_thread(group.processes["supervisor"].wait, TIMEOUT_S)
 
     in_world(scenario)
 
@@ -228,7 +228,7 @@ def test_stopped_supervisor_neither_ends_its_epoch_nor_delays_a_kill():
         world.monitor.kill(0, 1, "operator says so")
         assert (await world.until(GroupLost)).kind == "unfit"
         for ref in group.members:
-            await asyncio.to_thread(group.processes[ref.name].wait, PATIENCE)
+            await asyncio.to_thread(group.processes[ref.name].wait, TIMEOUT_S)
 
     in_world(scenario)
 
@@ -246,7 +246,7 @@ def test_hang_is_detected_but_a_long_prefill_is_not_a_hang():
         group.beat("rank0", Phase.FORWARD, tokens=10)
         lost = await world.until(GroupLost)
         assert lost.kind == "hang" and "rank0" in lost.cause
-        await asyncio.to_thread(group.processes["rank0"].wait, PATIENCE)
+        await asyncio.to_thread(group.processes["rank0"].wait, TIMEOUT_S)
 
     in_world(scenario, hang_timeout=1.0)
 
@@ -304,7 +304,7 @@ def test_cpu_time_of_children_still_counts_after_they_exit():
     process = subprocess.Popen([sys.executable, PROGRAMS / "outlive_busy_child.py"], stdin=subprocess.PIPE)
     watch = ProcessWatch(ProcessRef("rank0", process.pid, start_ticks(process.pid)))
     times = [watch.cpu_time().run]
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT_S
     while times[-1] < 0.2 or times[-1] != times[max(0, len(times) - 10)]:  # until nothing runs any more
         assert time.monotonic() < deadline
         time.sleep(0.05)
@@ -362,7 +362,7 @@ def test_reused_pid_is_an_exit():
         kill = await world.until(KillGroupMessage)
         assert "rank0" in kill.cause and world.events == []
         assert world.monitor.snapshot()[0]["state"] == "down"
-        await asyncio.to_thread(group.processes["rank1"].wait, PATIENCE)
+        await asyncio.to_thread(group.processes["rank1"].wait, TIMEOUT_S)
         assert group.processes["rank0"].poll() is None  # the process that now has this pid is not ours
 
     in_world(scenario)
@@ -375,7 +375,7 @@ def test_kill_reaches_the_supervisor_and_reports_of_the_epoch_repeat_it():
         group = await world.ready()
 
         async def received() -> KillGroupMessage:
-            end = time.monotonic() + PATIENCE
+            end = time.monotonic() + TIMEOUT_S
             while not group.socket.poll(0):
                 assert time.monotonic() < end
                 await asyncio.sleep(0.01)
@@ -444,7 +444,7 @@ def test_new_frontend_finds_running_groups():
         assert all(p.poll() is None for p in group.processes.values())
         group.report()  # there is no reader; the report waits in the socket
         group.signal("rank1", signal.SIGKILL)
-        await asyncio.to_thread(group.processes["rank1"].wait, PATIENCE)
+        await asyncio.to_thread(group.processes["rank1"].wait, TIMEOUT_S)
         world.events.clear()
         world.start_monitor()
         await world.until(KillGroupMessage)  # a stale report of a crashed group causes no GroupReady
@@ -468,7 +468,7 @@ def test_report_of_a_restarted_supervisor_ends_the_old_epoch():
         assert (lost.epoch, lost.kind) == (1, "report")
         assert (await world.until(GroupReady)).epoch == 2
         for ref in old.members:
-            await asyncio.to_thread(old.processes[ref.name].wait, PATIENCE)
+            await asyncio.to_thread(old.processes[ref.name].wait, TIMEOUT_S)
         old.report()
         old.signal("supervisor", signal.SIGKILL)
         await asyncio.sleep(0.5)

@@ -20,7 +20,7 @@ from sglang_kevlar.worker.interfaces import StandbyUnavailableError
 GIB = 1 << 30
 
 
-class Turn:
+class FakeStartMode:
     ahead = afresh = False
 
 
@@ -94,6 +94,6 @@ def test_standby_memory_uses_the_mem_fraction_that_sglang_resolved(
     monkeypatch.setattr(
         startup, "StandbyMemory", lambda share, ahead: shares.append(share) or StandbyMemory(share, ahead)
     )
-    with startup.PoolStart(plan, Paths(str(tmp_path)), 0, 0, Turn()).in_persistent_memory(args):
+    with startup.PoolStart(plan, Paths(str(tmp_path)), 0, 0, FakeStartMode()).in_persistent_memory(args):
         pass
     assert shares == [0.75]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from fastapi import HTTPException
 
-from lives import lifecycle
+from lifecycles import lifecycle
 from release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 

@@ -168,7 +168,7 @@ def test_replies_from_unexpected_groups_are_ignored():
 
 
 @dataclass
-class Said(Answer):
+class ReplyWithMessage(Answer):
     message: str = "fine"
 
 
@@ -176,9 +176,11 @@ def test_the_call_succeeds_if_the_failed_groups_are_restarted():
     async def main() -> None:
         groups = Groups(A, B, timeout=0.05)
         groups.disagreement_ends_them = True
-        (answer,) = await groups.call("x", (A, Said()), (B, Said(success=False, message="no disk")))
+        (answer,) = await groups.call(
+            "x", (A, ReplyWithMessage()), (B, ReplyWithMessage(success=False, message="no disk"))
+        )
         assert answer.success and answer.message == "fine (worker group 1 failed and is restarting: no disk)"
-        (answer,) = await groups.call("y", (B, Said()))
+        (answer,) = await groups.call("y", (B, ReplyWithMessage()))
         assert answer.success and "worker group 0 failed and is restarting: no answer within" in answer.message
         assert groups.disagreed == [("do_it", {B}), ("do_it", {A})] and not groups.undone
 

@@ -13,8 +13,8 @@ from actor_world import World
 from actor_world import play as play_actor
 from cluster_world import eventually
 from peer_nodes import Events, Node, play
-from plain_http import CHUNKED, chunk
 from relay_world import router, worker
+from scripted_http import CHUNKED, chunk
 
 from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server import connections, graceful_shutdown

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from peer_messages import P, alone, ended, opened, yielded
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.streams.peers.directory import (
     Adopt,
     Directory,
@@ -25,19 +25,19 @@ from sglang_kevlar.streams.peers.protocol import CompleteMessage, DroppedMessage
 from sglang_kevlar.streams.peers.replication import Replication
 from sglang_kevlar.streams.resumable.lineage import EventId, Lineage
 
-PATIENCE = 10.0
+TIMEOUT_S = 10.0
 K = (P, "key-r")
 
 
 def directory(name: str = "b", expected: str = "", now: float = 0.0) -> Directory:
-    return Directory(name, f"{name}1", expected, now, PATIENCE)
+    return Directory(name, f"{name}1", expected, now, TIMEOUT_S)
 
 
 def joined(one: Directory, name: str, *records, tag: str | None = None, now: float = 0.0) -> list[Adopt]:
     taken = one.joined(name, tag or f"{name}1", now)
     for record in (*records, CompleteMessage()):
         one.apply(name, record)
-    check_books(one)
+    check_invariants(one)
     return taken
 
 
@@ -61,7 +61,7 @@ def test_local_streams_are_found_only_by_their_principal() -> None:
 def test_two_clients_may_choose_one_id() -> None:
     one = directory()
     first, second = one.started("r", K), one.started("r", ("q", "k"))
-    check_books(one)
+    check_invariants(one)
     assert not one.conflicting_runs("r", ("p", "k")) and one.conflicting_runs("r", (P, "other")) == [first]
     # Another client's request with the same id does not affect these.
     joined(one, "a")
@@ -97,7 +97,7 @@ def test_successor_adopts_unfinished_streams() -> None:
     joined(one, "c")
     joined(one, "a", opened("r"), yielded("r", 0, 5), opened("s"), ended("s"), opened("t"), alone("t"))
     (taken,) = one.lost("a", 0.0)
-    check_books(one)
+    check_invariants(one)
     assert taken.record.opened.rid == "r" and taken.lineage == Lineage("b1", (("a1", 5),))
     assert isinstance(find(one, identity=(P, "key-s")), Adopt), "an answer that is complete is read if it is asked for"
     refused = find(one, identity=(P, "key-t"))
@@ -160,7 +160,7 @@ def test_stream_is_adopted_once_and_records_expire() -> None:
     assert one.may_be_adopted(found)
     one.taken_up((P, "r"))
     one.started("r", K, found.lineage)
-    check_books(one)
+    check_invariants(one)
     assert not one.may_be_adopted(found) and find(one) == Local("r")
     one.expire(49.0)
     assert isinstance(find(one, identity=(P, "key-s")), Adopt)
@@ -249,7 +249,7 @@ class Frontend:
     """Starts a request with the key k on demand. A client reads its output as soon as that is committed."""
 
     def __init__(self, name: str) -> None:
-        self.directory = Directory(name, f"{name}1", (), 0.0, PATIENCE)
+        self.directory = Directory(name, f"{name}1", (), 0.0, TIMEOUT_S)
         self.replication = Replication()
         self.inbox: deque = deque()
         self.taken = 0
@@ -338,7 +338,7 @@ def test_records_of_all_peers_share_one_memory_limit() -> None:
     one.lost("a", 0.0)
     joined(one, "c", opened("s"), yielded("s", 0, 1, b"x" * 4_000))
     one.evict_to_limit(6_000)
-    check_books(one)
+    check_invariants(one)
     kept = [record for each in (one._peers["c"], one._lost["a1"]) for record in each.records.values()]
     assert {record.opened.rid: record.lost is not None for record in kept} == {"r": True, "s": False}
     refused = find(one)

@@ -9,7 +9,7 @@ import time
 
 import msgspec
 import pytest
-from cluster_world import READY, SAME, Heard, eventually, made_key
+from cluster_world import READY, SAME, EventRecorder, eventually, made_key
 from peer_frontends import Frontend, linked, play, until_joined
 from peer_messages import opened, yielded
 
@@ -144,7 +144,7 @@ def test_peer_that_dials_in_the_wrong_direction_is_rejected():
     async def script(fs: list[Frontend]) -> None:
         (a,) = fs
         a.link({"a": a.address, "b": "127.0.0.1:1"})
-        heard = Heard()
+        heard = EventRecorder()
         identity = Identity(kind="frontend", name="b", host="h", instance="b1", url="http://b")
         dialler = Dialler(a.address, KEY, GroupSession(identity, SAME, READY, time.monotonic()), heard)
         dialler.start()

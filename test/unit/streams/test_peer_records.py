@@ -10,7 +10,7 @@ import pytest
 import uvloop
 from peer_messages import P, alone, ended, http, opened, yielded
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.cluster.protocol import Identity
 from sglang_kevlar.streams.peers import records as records_module
 from sglang_kevlar.streams.peers import replication
@@ -248,7 +248,7 @@ def test_key_reused_before_the_sweep_drops_the_old_record():
         w.begin("s", (P, "another"))
         assert w.find() == NotFound() and w.find((P, "another")) == Local("s")
         second.drop("")
-        check_books(w.records.directory)
+        check_invariants(w.records.directory)
         await asyncio.sleep(0)
         assert [type(m) for m in w.sent["b"][2:]] == [
             OpenedMessage,

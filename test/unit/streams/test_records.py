@@ -7,7 +7,7 @@ import random
 import pytest
 from peer_messages import P, alone, dropped, ended, http, opened, yielded
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.streams.peers.protocol import (
     MAX_HEADERS,
     MAX_PATH,
@@ -28,7 +28,7 @@ def source(*records) -> Source:
     one = Source("a", "a1")
     for record in records:
         one.apply(record)
-        check_books(one)
+        check_invariants(one)
     return one
 
 
@@ -38,7 +38,7 @@ def test_record_follows_a_request_through_its_life_cycle() -> None:
     assert record.offset == 5 and [each.number for each in record.yields] == [0, 1, 2]
     assert record.ended is not None and one.by_key == {(P, "key-r"): (P, "r")}
     one.apply(dropped("r"))
-    check_books(one)
+    check_invariants(one)
     assert not one.records and not one.by_key and one.bytes == 0
 
 
@@ -78,7 +78,7 @@ def test_unrecorded_stream_keeps_only_its_name() -> None:
 def test_new_session_resets_the_records() -> None:
     one = source(opened("r"), yielded("r", 0, 1), CompleteMessage())
     one.begin()
-    check_books(one)
+    check_invariants(one)
     assert not one.records
     one.apply(opened("r"))
 
@@ -95,8 +95,8 @@ def test_largest_records_are_evicted_across_all_peers() -> None:
     second.apply(yielded("larger", 1, 2, b"x" * 6_000))
     evict_to_limit([first, second], 8_000)
     assert first.records[P, "large"].lost is None
-    check_books(first)
-    check_books(second)
+    check_invariants(first)
+    check_invariants(second)
     evict_to_limit([first, second], 1)  # nothing is left to evict
     assert all(record.lost for one in (first, second) for record in one.records.values())
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from peer_messages import P, alone, dropped, ended, opened, yielded
 
-from invariants import check_books
+from invariants import check_invariants
 from sglang_kevlar.streams.peers.protocol import CompleteMessage
 from sglang_kevlar.streams.peers.record_store import Source
 from sglang_kevlar.streams.peers.replication import Replication
@@ -37,7 +37,7 @@ def test_outputs_wait_for_a_peer_once_it_has_its_snapshot() -> None:
     assert replication.safe == position, "but from now on it is waited for"
     replication.acknowledged("b", 4)
     assert replication.safe == position + 1 and replication.current == ["b"]
-    check_books(replication)
+    check_invariants(replication)
 
 
 def test_outputs_wait_for_the_slowest_peer_until_it_leaves() -> None:
@@ -73,14 +73,14 @@ def test_lagging_peer_is_too_slow_but_a_large_snapshot_is_not_lag() -> None:
     assert replication.too_slow() == ["b"]
     replication.acknowledged("b", 7)
     assert replication.too_slow() == []
-    check_books(replication)
+    check_invariants(replication)
 
 
 def test_dropped_stream_is_not_in_the_snapshot() -> None:
     replication = Replication()
     for record in (opened("r"), yielded("r", 0, 1), ended("r"), dropped("r")):
         replication.publish(record)
-        check_books(replication)
+        check_invariants(replication)
     assert replication.joined("b") == [CompleteMessage()] and replication.bytes == 0
 
 
@@ -89,12 +89,12 @@ def test_snapshot_has_only_the_name_of_an_unrecorded_stream() -> None:
     replication.publish(opened("r", body=b"x" * 10_000))
     replication.publish(yielded("r", 0, 1, b"x" * 10_000))
     replication.publish(alone("r"))
-    check_books(replication)
+    check_invariants(replication)
     assert replication.bytes < 2_000
     first, second, _ = replication.joined("b")
     assert first.rid == "r" and not first.request.body and second == alone("r")
     replication.publish(ended("r"))
-    check_books(replication)
+    check_invariants(replication)
     replication.publish(dropped("r"))
     assert replication.bytes == 0
 
@@ -202,7 +202,7 @@ def test_safe_records_are_at_every_current_peer(steps) -> None:
                 sources[step[1]].apply(arriving[step[1]].pop(0))
                 taken[step[1]] += 1
             replication.acknowledged(step[1], taken[step[1]])
-        check_books(replication)
+        check_invariants(replication)
         for position, number, count in positions:
             if position < replication.safe:
                 told[number] = max(told.get(number, 0), count)

@@ -6,7 +6,7 @@ import asyncio
 import random
 
 import pytest
-from kept_world import MIB, World, events, play, until
+from resumable_world import MIB, World, events, play, until
 
 from sglang_kevlar.streams.resumable import run as run_module
 from sglang_kevlar.streams.resumable.retention import MAX_STREAMS, REQUEST_OVERHEAD_BYTES

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fastapi import Request
 from fastapi.responses import StreamingResponse
-from kept_world import KEY, World, events, play, until
+from resumable_world import KEY, World, events, play, until
 
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.core.failure import Failure

@@ -23,7 +23,7 @@ from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, unwrap_f
 from sglang.srt.utils.auth import AuthLevel
 
 from frontend_fakes import plan, str_batch, tokens_of
-from lives import lifecycle
+from lifecycles import lifecycle
 from release_lines import IS_0_5, only_on
 from sglang_kevlar.config import frontend_count
 from sglang_kevlar.config.plan import KevlarArgs, Paths

@@ -21,7 +21,7 @@ from sglang_kevlar.weights.rolling_plan import InUse
 from sglang_kevlar.weights.rolling_update import RollingUpdater
 
 
-class Two:
+class TwoFrontends:
     """Two frontends: the first runs the weight update, and the second follows."""
 
     def __init__(self, first: World) -> None:
@@ -60,10 +60,10 @@ class Two:
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    def run(script: Callable[[Two], Awaitable[None]]) -> None:
+    def run(script: Callable[[TwoFrontends], Awaitable[None]]) -> None:
         async def main(world: World) -> None:
             monkeypatch.setattr(rolling_update, "time", world.loop)
-            two = Two(world)
+            two = TwoFrontends(world)
             await two.begin()
             await world.ready(0, 1)
             await script(two)
@@ -82,7 +82,7 @@ def weights_of(world: World, rid: str) -> tuple[str, str]:
 
 
 def test_requests_of_both_frontends_finish_on_their_initial_weights(run: Any) -> None:
-    async def script(two: Two) -> None:
+    async def script(two: TwoFrontends) -> None:
         calls = [Call() for _ in range(4)]
         for i, call in enumerate(calls):
             ask(two.second, f"old{i}", call=call)
@@ -105,7 +105,7 @@ def test_requests_of_both_frontends_finish_on_their_initial_weights(run: Any) ->
 
 
 def test_requests_past_the_grace_period_are_refused_at_both_frontends(run: Any) -> None:
-    async def script(two: Two) -> None:
+    async def script(two: TwoFrontends) -> None:
         ask(two.first, "here")
         ask(two.second, "there")
         two.driver.start(Update(), "v1", 10.0)  # type: ignore[arg-type]
@@ -117,7 +117,7 @@ def test_requests_past_the_grace_period_are_refused_at_both_frontends(run: Any) 
 
 
 def test_update_finishes_once_both_frontends_refuse_orphaned_requests(run: Any) -> None:
-    async def script(two: Two) -> None:
+    async def script(two: TwoFrontends) -> None:
         ask(two.first, "here")
         ask(two.second, "there")
         two.driver.start(Update(), "v1", 10.0)  # type: ignore[arg-type]

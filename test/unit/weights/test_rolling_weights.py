@@ -10,7 +10,7 @@ import pytest
 from actor_world import LENGTH, World, play
 
 from frontend_fakes import tokenized
-from lives import begin
+from lifecycles import begin
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupReady
@@ -54,11 +54,11 @@ class Control:
             channel.lifecycle.weights = "new"
             return None
         self.world.lose(channel.group, channel.epoch)
-        self.world.actor.spawn(self.world_back(channel.group, channel.epoch + 1))
+        self.world.actor.spawn(self.restart_group(channel.group, channel.epoch + 1))
         await asyncio.sleep(0.1)
         return "no answer"
 
-    async def world_back(self, group: int, epoch: int) -> None:
+    async def restart_group(self, group: int, epoch: int) -> None:
         await asyncio.sleep(20)
         self.world.actor.on_event(GroupReady(begin(self.world.known[group], epoch), {"max_total_num_tokens": 10_000}))
 
@@ -166,7 +166,7 @@ def test_group_lost_while_siblings_catch_up_gets_no_weights(roll: Any) -> None:
                 ]
                 if emptied and emptied[0].epoch == 1:
                     w.lose(emptied[0].id)
-                    w.actor.spawn(control.world_back(emptied[0].id, 2))
+                    w.actor.spawn(control.restart_group(emptied[0].id, 2))
                 return InUse()
 
         driver._others = Others()  # type: ignore[assignment]

@@ -10,7 +10,7 @@ import pytest
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, UpdateWeightsFromTensorReqInput
 
 from frontend_fakes import FakeChannel, VirtualLoop, run_virtual
-from lives import lifecycle
+from lifecycles import lifecycle
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.weights import peer_copy as module

@@ -18,7 +18,7 @@ torchvision_shim.install()
 pytest.importorskip("sglang")
 
 import detokenized  # noqa: E402
-from detokenized import Answering, client_text, stock  # noqa: E402
+from detokenized import GroupRequest, client_text, stock  # noqa: E402
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager  # noqa: E402
 from sglang.srt.managers.schedule_batch import Req  # noqa: E402
 
@@ -114,7 +114,7 @@ def test_upstream_repeats_characters_in_steps_of_several_tokens(tokenizers: dict
 
 def test_a_stream_is_not_held_back_longer_than_its_characters_need(tokenizers: dict[str, Any]) -> None:
     tokenizer = tokenizers["byte-level"]
-    group = Answering(detokenized.detokenizer(TextDetokenizer, tokenizer), tokens_of(tokenizer, "Say: "), {}, 1)
+    group = GroupRequest(detokenized.detokenizer(TextDetokenizer, tokenizer), tokens_of(tokenizer, "Say: "), {}, 1)
     answer = tokens_of(tokenizer, "the 你好")
     sent = [group.say(token, last=False) for token in answer]
     assert [text for _, text, _ in sent] == ["the", " ", "", "", "你", "", "", "好"]

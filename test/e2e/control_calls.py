@@ -14,7 +14,7 @@ import httpx
 import torch
 
 #: seconds after which the next call is made: some calls wait for running requests, or for a later call
-PATIENCE = 1.5
+TIMEOUT_S = 1.5
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Call:
     #: whether the call is meant to abort running requests
     aborts: bool = False
 
-    def send(self, url: str, patience: float = PATIENCE) -> int | None:
+    def send(self, url: str, patience: float = TIMEOUT_S) -> int | None:
         """Returns the HTTP status, or None after a timeout."""
         try:
             return httpx.request(self.method, url + self.path, json=self.body, timeout=patience).status_code

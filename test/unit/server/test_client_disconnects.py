@@ -15,7 +15,7 @@ from test_long_prompts import Client, manager, run, until  # noqa: F401 (a fixtu
 from sglang_kevlar.server.middleware import CLIENT_LEFT, OutcomeMiddleware  # isort: skip
 
 
-class Asking:
+class HttpClient:
     """A client of an endpoint that responds as SGLang's do."""
 
     def __init__(self, manager, stream: bool = False, **fields: Any) -> None:  # noqa: F811
@@ -53,7 +53,7 @@ def test_a_disconnect_aborts_the_clients_requests(manager, fields) -> None:  # n
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
         stays = Client(manager, text="a", rid="stays")
-        leaves = Asking(manager, **fields)
+        leaves = HttpClient(manager, **fields)
         await until(lambda: len(held) > 1)
         await leaves.leave()
         await until(lambda: held.keys() == {"stays"})
@@ -66,7 +66,7 @@ def test_a_disconnect_aborts_the_clients_requests(manager, fields) -> None:  # n
 def test_a_client_may_disconnect_while_generation_is_paused(manager) -> None:  # noqa: F811
     async def test() -> None:
         manager.is_pause = True
-        leaves = Asking(manager, text="a")
+        leaves = HttpClient(manager, text="a")
         await until(lambda: manager.rid_to_state)
         await leaves.leave()
         assert not manager.rid_to_state
@@ -77,7 +77,7 @@ def test_a_client_may_disconnect_while_generation_is_paused(manager) -> None:  #
 def test_a_background_request_continues_without_its_client(manager) -> None:  # noqa: F811
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
-        leaves = Asking(manager, text="a", background=True)
+        leaves = HttpClient(manager, text="a", background=True)
         await until(lambda: held)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
@@ -112,7 +112,7 @@ def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:  
 
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
-        client = Asking(manager, text="a", stream=stream)
+        client = HttpClient(manager, text="a", stream=stream)
         await until(lambda: held)
         kept = weakref.ref(next(iter(manager.rid_to_state.values())))
         await asyncio.sleep(0.01)

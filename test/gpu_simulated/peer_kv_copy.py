@@ -22,7 +22,7 @@ import planted_faults
 import simulated_gpu
 import torch
 from driven_scheduler import CONTENT, NEW, requests, run, server_args
-from kept_pool import PLAN, Rank, Tokens, child, kept_memory
+from persistent_pool import PLAN, Rank, Tokens, child, persistent_gpu_memory
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.kv.persistent.device_reader import DeviceReader
@@ -33,7 +33,7 @@ TWO = msgspec.structs.replace(PLAN, kevlar=KevlarArgs(worker_groups=2, keep_kv="
 #: tokens of each migrated request that the source group has delivered
 DELIVERED = 5
 #: seconds that one group waits for the other
-PATIENCE = 60
+TIMEOUT_S = 60
 
 
 class Turn:
@@ -50,7 +50,7 @@ class Meeting(Rank):
     paths: Paths
 
     def wait(self) -> None:
-        assert self.line.poll(PATIENCE), "the other group does not answer"
+        assert self.line.poll(TIMEOUT_S), "the other group does not answer"
         self.line.recv()
 
     def go_on(self) -> None:
@@ -151,7 +151,7 @@ def main() -> None:
     for fault in faults:
         planted_faults.FAULTS[fault]()
     result: dict[str, Any] = {"copied": [], "recomputed": [], "wrong": 0, "unordered": "", "maps": []}
-    with kept_memory(TWO) as run_dir, ThreadPoolExecutor() as threads:
+    with persistent_gpu_memory(TWO) as run_dir, ThreadPoolExecutor() as threads:
         how = {"model": model, "tokens": int(tokens), "run_dir": run_dir}
         whole: Tokens = {}
         for steps in json.loads(rounds):

@@ -15,7 +15,7 @@ esac
 """
 
 
-def put_gpu(folder: Path, cuda: int) -> None:
+def install_fake_gpu(folder: Path, cuda: int) -> None:
     """``cuda``: the newest CUDA version that the driver supports, such as 12040 for 12.4; 0 omits the library."""
     (folder / "nvidia-smi").write_text(_COMMAND)
     (folder / "nvidia-smi").chmod(0o755)

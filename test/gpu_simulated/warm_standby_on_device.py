@@ -14,7 +14,7 @@ import msgspec
 import simulated_gpu
 import torch
 from driven_scheduler import run, server_args
-from kept_pool import ALL, PLAN, Answered, Rank, kept_memory
+from persistent_pool import ALL, PLAN, ClientResponses, Rank, persistent_gpu_memory
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
@@ -141,8 +141,8 @@ def main() -> None:
     model, tokens, ranks, *faults = sys.argv[1:]
     for fault in faults:
         FAULTS[fault]()
-    answered, origins, unfit = Answered(), [], 0
-    with kept_memory() as run_dir:
+    answered, origins, unfit = ClientResponses(), [], 0
+    with persistent_gpu_memory() as run_dir:
         alone = Child(model, run_dir, int(tokens), ahead=False)
         alone.hear()
         alone.tell(answered.delivered, answered.steps())

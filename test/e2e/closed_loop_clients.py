@@ -31,7 +31,7 @@ class Events(list[Any]):
         self.silence, self.last = max(self.silence, now - self.last), now
 
 
-class RestlessClients:
+class ClosedLoopClients:
     def __init__(
         self, url: str, exact: Sequence[Case], others: Sequence[Case] = (), count: int = 8, salted: bool = False
     ) -> None:

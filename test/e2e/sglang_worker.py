@@ -27,7 +27,7 @@ _ORIGIN = Path(__file__).with_name("programs") / "fork_stock_servers.py"
 USUAL = ("--enable-deterministic-inference", "--constrained-json-disable-any-whitespace", "--random-seed", "7")
 
 
-class PlainServer:
+class SglangWorker:
     def __init__(
         self,
         model: Path,
@@ -51,13 +51,13 @@ class PlainServer:
             connection.sendall(json.dumps(self._asked).encode() + b"\n")
             self.process = psutil.Process(int(connection.recv(16)))
 
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         return self.process.is_running() and self.process.status() != psutil.STATUS_ZOMBIE
 
     def wait_ready(self, timeout: float = 300.0) -> None:
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
-            assert self.lives(), self.log.read_text(errors="replace")[-5000:]
+            assert self.is_alive(), self.log.read_text(errors="replace")[-5000:]
             try:
                 if httpx.get(f"{self.url}/health", timeout=10).status_code == 200:
                     return
@@ -68,7 +68,7 @@ class PlainServer:
 
     def kill(self, sig: signal.Signals = signal.SIGKILL) -> None:
         """Signal all processes of the server at once, as in a host failure."""
-        if not self.lives():
+        if not self.is_alive():
             return
         for process in [self.process, *self.process.children(recursive=True)]:
             try:

@@ -10,8 +10,8 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from frontend_fakes import AbortReq, make_failover, plan, tokenized, tokens_of
-from invariants import check_books
-from plain_stand_in import Letters, StandIn
+from invariants import check_invariants
+from mock_worker import Letters, StandIn
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents
@@ -24,7 +24,7 @@ from sglang_kevlar.router.external.source import ExternalWorkers
 from sglang_kevlar.router.external.table import addresses_from_flags
 from sglang_kevlar.server.failover import ResponseSink
 
-#: the keywords of `PlainWorld.ask` that are not sampling parameters
+#: the keywords of `ExternalWorkerWorld.ask` that are not sampling parameters
 _FIELDS = (
     "stream", "return_hidden_states", "return_logprob", "logprob_start_len", "routed_dp_rank", "disagg_prefill_dp_rank"
 )  # fmt: skip
@@ -58,7 +58,7 @@ class ExternalGroups(WorkerGroups):
         self.plain = plain
 
 
-class PlainWorld(ResponseSink):
+class ExternalWorkerWorld(ResponseSink):
     def __init__(self, servers: Sequence[StandIn], run_dir: Any, key: str | None = None, **flags: Any) -> None:
         args = KevlarArgs(worker_groups=0, worker_urls=tuple(server.url for server in servers), **flags)
         self.args = args
@@ -173,14 +173,14 @@ def play(
     async def main() -> None:
         each = how if isinstance(how, list) else [how or {}] * count
         servers = [await StandIn(**one).start() for one in each]
-        world = PlainWorld(servers[:named], run_dir, **flags)
+        world = ExternalWorkerWorld(servers[:named], run_dir, **flags)
         world.groups.start()
         running = asyncio.create_task(world.actor.run())
         try:
             await script(world, servers)
             if running.done():
                 running.result()
-            check_books(world.actor.journal)
+            check_invariants(world.actor.journal)
         finally:
             running.cancel()
             world.actor.close()

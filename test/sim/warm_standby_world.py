@@ -1,7 +1,7 @@
 """A simulated worker group with a warm standby, under the real `runtime.supervisor.controller` and
 `runtime.supervisor.warm_standby`.
 
-The world tracks every process, and whether it can still write to the KV pool (`test_ahead_sim`).
+The world tracks every process, and whether it can still write to the KV pool (`test_warm_standby_sim`).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 
 from faults import Faults, play
-from group_world import QUIT_WITHIN, SEATS, GroupProcess, GroupWorld, Supervisor, Warmth
+from group_world import QUIT_WITHIN, SEATS, FakeForkServer, GroupProcess, GroupWorld, Supervisor
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd
@@ -63,11 +63,11 @@ class Process(GroupProcess):
         if self.left > 0 or not self.orders:
             return
         self.epoch, ahead = self.orders.popleft()
-        if self.world.faults.strike("cannot be made", 0.05):
+        if self.world.faults.should_inject("cannot be made", 0.05):
             self.outbox.append({"status": "error", "error": "no port"})
-            self.world.course._on_quit()  # as SGLang's scheduler does
+            self.world.controller._on_quit()  # as SGLang's scheduler does
             self.die(by_itself=True)
-        elif ahead and self.is_rank and self.world.faults.strike("no room", 0.05):
+        elif ahead and self.is_rank and self.world.faults.should_inject("no room", 0.05):
             self.outbox.append({"status": "not now", "error": "no room"})
             self.die(by_itself=True)
         elif ahead and self.is_rank:
@@ -88,11 +88,11 @@ class Process(GroupProcess):
     def on_beginning(self) -> None:
         if self.left > 0:
             return
-        if not self.world.takeovers_work and self.world.course._standby.was_promoted:
+        if not self.world.takeovers_work and self.world.controller._standby.was_promoted:
             self.die(by_itself=True)
-        elif self.world.faults.strike("start hangs", 0.04):
+        elif self.world.faults.should_inject("start hangs", 0.04):
             self.hung = True
-            self.world.strike(self)
+            self.world.should_inject(self)
         else:
             self.state = "serving"
             self.outbox.append({"status": "ready"})
@@ -103,17 +103,17 @@ class Process(GroupProcess):
 class Group(Supervisor, EpochController[Process]):
     def __init__(self, world: World) -> None:
         self.order = (0, False)
-        super().__init__(world, Warmth(), makes_next=True, on_device=world.on_device)
+        super().__init__(world, FakeForkServer(), makes_next=True, on_device=world.on_device)
 
     def _begin_epoch(self, ahead: bool = False) -> int:
-        if ahead and self.world.faults.strike("disk full", 0.05):
+        if ahead and self.world.faults.should_inject("disk full", 0.05):
             raise OSError("no room for the number of the epoch")
         self.number += 1
         self.order = self.number, ahead
         return self.number
 
     def _new_member(self, slot: str) -> Process:
-        if self._phase == "ready" and self.world.faults.strike("machine full", 0.02):
+        if self._phase == "ready" and self.world.faults.should_inject("machine full", 0.02):
             raise OSError("no more processes")
         return self.world.add(Process, slot)
 
@@ -169,17 +169,17 @@ class World(GroupWorld):
 
     def on_end(self, served: bool, end: EpochEnd) -> None:
         assert end.cause != "SIGQUIT" or self.overdue.asked, "an epoch ends because one that waited could not start"
-        waits = self.course._standby
+        waits = self.controller._standby
         well = waits.is_complete and not any(p.halted or not p.alive for p in waits.members.values())
         well &= served and not end.planned and self.takeovers_work and self.something_is_left
         soon = SOON + SEEN if self.on_device else SOON
         self.serve_within(soon if well else LATER)
 
     def on_ready(self) -> None:
-        members = self.course._members.values()
-        assert {member.told for member in members} == {self.course._epoch}, "members of several epochs"
+        members = self.controller._members.values()
+        assert {member.told for member in members} == {self.controller._epoch}, "members of several epochs"
         assert not {member.pid for member in members} & self.barred, "a process serves that an operator wanted to end"
-        self.takeovers += self.course._standby.was_promoted
+        self.takeovers += self.controller._standby.was_promoted
 
     def restart(self) -> None:
         self.barred |= {process.pid for process in self.processes}
@@ -192,36 +192,36 @@ class World(GroupWorld):
             self.struck_in_start()
 
     def crash(self, process: Process) -> bool:
-        if not self.faults.strike(f"killed while {process.state}", 0.0003):
+        if not self.faults.should_inject(f"killed while {process.state}", 0.0003):
             return False
         process.die(by_itself=self.faults.random.random() < 0.3)
         return True
 
-    def strike(self, process: Process) -> None:
-        super().strike(process)
+    def should_inject(self, process: Process) -> None:
+        super().should_inject(process)
         self.struck_in_start()
 
     def struck_in_start(self) -> None:
-        if self.course._phase != "ready":
+        if self.controller._phase != "ready":
             self.serve_within(LATER)
 
     def check(self) -> None:
-        course = self.course
-        if self.overdue.asked and self.now - course._standby.failed_at < QUIT_WITHIN:
+        controller = self.controller
+        if self.overdue.asked and self.now - controller._standby.failed_at < QUIT_WITHIN:
             # A process of the warm standby may have sent SIGQUIT when it failed. So the member's signal may be ignored.
             self.overdue.asked = self.overdue.asked[0], float("inf")
         super().check()
         writers = {process.told for process in self.processes if process.writes}
         assert len(writers) <= 1, "two epochs write to one pool"
         assert len([process for process in self.processes if process.alive]) <= 2 * len(SEATS), "too many processes"
-        if course._phase == "ready":
+        if controller._phase == "ready":
             self.serve_within(LATER)
         in_time = self.now - self.paused <= self.serves_by + self.step_length
         assert in_time or any(process.halted for process in self.processes), "it does not serve in time"
 
     def calm(self) -> bool:
         well = all(process.alive and not process.hung and not process.halted for process in self.processes)
-        return well and super().calm() and self.course._standby.is_complete
+        return well and super().calm() and self.controller._standby.is_complete
 
     def quiet(self) -> None:
         """With no more faults, the group serves and has a warm standby, however often the standby had failed."""
@@ -230,15 +230,15 @@ class World(GroupWorld):
             self.now += 86400.0
             self.serve_within(LATER)
             self.run_until_complete()
-            self.course._members["rank0"].die(by_itself=False)
+            self.controller._members["rank0"].die(by_itself=False)
             self.run_until_complete()
-        assert self.course._standby.was_promoted, "the next epoch does not take over"
+        assert self.controller._standby.was_promoted, "the next epoch does not take over"
         self.ends_when_told()
 
     def run_until_complete(self) -> None:
         for _ in range(int(400 / self.step_length)):
             self.step()
-            if self.course._phase == "ready" and self.course._standby.is_complete:
+            if self.controller._phase == "ready" and self.controller._standby.is_complete:
                 return
         raise AssertionError("there is no next epoch")
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 
 @dataclass
-class Asked:
+class ReceivedRequest:
     method: str
     #: as it was sent, with the query
     path: str
@@ -35,13 +35,13 @@ def chunk(data: bytes) -> bytes:
     return b"%x\r\n%s\r\n" % (len(data), data)
 
 
-class PlainHttp:
+class ScriptedHttpServer:
     """``answer`` gets the request and a function that writes to the client. It can raise ConnectionError to break the
     connection."""
 
-    def __init__(self, answer: Callable[[Asked, Write], Awaitable[None]]) -> None:
+    def __init__(self, answer: Callable[[ReceivedRequest, Write], Awaitable[None]]) -> None:
         self.answer = answer
-        self.asked: list[Asked] = []
+        self.asked: list[ReceivedRequest] = []
         self.left = asyncio.Event()
         self.url = ""
         self.listener: asyncio.Server
@@ -67,7 +67,7 @@ class PlainHttp:
             method, path, _ = first.split(" ")
             headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
             body = await reader.readexactly(int(headers.get("content-length", 0)))
-            self.asked.append(Asked(method, path, headers, body))
+            self.asked.append(ReceivedRequest(method, path, headers, body))
             answering = asyncio.ensure_future(self.answer(self.asked[-1], write))
             leaving = asyncio.ensure_future(reader.read(1))
             await asyncio.wait((answering, leaving), return_when=asyncio.FIRST_COMPLETED)
@@ -83,8 +83,10 @@ class PlainHttp:
 
 
 @asynccontextmanager
-async def plain_http(answer: Callable[[Asked, Write], Awaitable[None]]) -> AsyncIterator[PlainHttp]:
-    fake = PlainHttp(answer)
+async def scripted_http(
+    answer: Callable[[ReceivedRequest, Write], Awaitable[None]],
+) -> AsyncIterator[ScriptedHttpServer]:
+    fake = ScriptedHttpServer(answer)
     server = fake.listener = await asyncio.start_server(fake._serve, "127.0.0.1", 0)
     fake.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     try:

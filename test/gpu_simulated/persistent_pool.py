@@ -55,7 +55,7 @@ class Turn:
     ahead = afresh = False
 
 
-class Told(Answers):
+class PipedOutputs(Answers):
     """Writes each output to the pipe immediately, because this process will be killed."""
 
     def __init__(self, pipe: int) -> None:
@@ -82,7 +82,7 @@ class Rank(DrivenScheduler):
     pipe: int
 
     def new_answers(self) -> Answers:
-        return Told(self.pipe)
+        return PipedOutputs(self.pipe)
 
     def make_connectors(self) -> list[Any]:
         self.persistent = PersistentKVConnector(self.start)
@@ -147,7 +147,7 @@ def child(serve: Callable[..., None], *arguments: Any) -> list[list[Any]]:
     return lines
 
 
-class Answered:
+class ClientResponses:
     """The tokens that clients have received from all ranks so far."""
 
     def __init__(self) -> None:
@@ -182,15 +182,15 @@ def main() -> None:
     model, tokens, ranks, *faults = sys.argv[1:]
     for fault in faults:
         planted_faults.FAULTS[fault]()
-    answered = Answered()
-    with kept_memory() as run_dir:
+    answered = ClientResponses()
+    with persistent_gpu_memory() as run_dir:
         for _ in range(int(ranks)):
             answered.hear(child(serve, model, run_dir, int(tokens), answered.delivered, answered.steps()))
     print(json.dumps(answered.result))
 
 
 @contextmanager
-def kept_memory(plan: LaunchPlan = PLAN) -> Iterator[str]:
+def persistent_gpu_memory(plan: LaunchPlan = PLAN) -> Iterator[str]:
     """A run directory for which this process holds the ranks' persistent memory, as the launcher does."""
     with tempfile.TemporaryDirectory() as run_dir:
         paths = Paths(run_dir)

@@ -10,14 +10,14 @@ from typing import Any
 import simulated_gpu
 import torch
 from driven_scheduler import Answers, DrivenScheduler, requests, run, server_args
-from kept_pool import PLAN, Told, child, kept_memory
+from persistent_pool import PLAN, PipedOutputs, child, persistent_gpu_memory
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.weights.rank import persistent_gpu
 from sglang_kevlar.weights.rank.loader import StartWeights
 
 #: what each rank corrupts before it exits: nothing, one value, or the order of two rows
-HARMS = ("", "", "value", "places", "")
+PARCEL_FAULTS = ("", "", "value", "places", "")
 
 
 def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
@@ -26,7 +26,7 @@ def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
 
     class Rank(DrivenScheduler):
         def new_answers(self) -> Answers:
-            return Told(pipe)
+            return PipedOutputs(pipe)
 
         def make_connectors(self) -> list[Any]:
             return []
@@ -48,8 +48,8 @@ def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
 
 def main() -> None:
     ranks = []
-    with kept_memory() as run_dir:
-        for harm in HARMS:
+    with persistent_gpu_memory() as run_dir:
+        for harm in PARCEL_FAULTS:
             lines = child(serve, sys.argv[1], run_dir, harm)
             said = {what: rest[0] for what, *rest in lines if what != "tokens"}
             ranks.append({**said, "tokens": [rest for what, *rest in lines if what == "tokens"]})

@@ -1,4 +1,5 @@
-"""The real `runtime.supervisor.controller` and `runtime.supervisor.warm_standby` over the processes of `ahead_world`.
+"""The real `runtime.supervisor.controller` and `runtime.supervisor.warm_standby` over the processes of
+`warm_standby_world`.
 
 Replay one run with ``python test/sim/campaign.py --world ahead --seed N``.
 """
@@ -9,9 +10,9 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
-from ahead_world import Group, World, simulate
 from faults import Faults, known
-from seeds import find_out, simulate_from_run_seed
+from seeds import assert_bug_is_detected, simulate_from_run_seed
+from warm_standby_world import Group, World, simulate
 
 from sglang_kevlar.core import failure_detection
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
@@ -56,33 +57,33 @@ def test_a_killed_process_that_does_not_exit_is_reported_and_blocks_promotion():
     """The process is blocked in the kernel. Until it is gone, the warm standby must not be promoted."""
     world = World(Faults(2, only=frozenset()))
     world.run_until_complete()
-    course, killed = world.course, world.course._members["rank0"]
+    controller, killed = world.controller, world.controller._members["rank0"]
     killed.die(by_itself=False)
     killed.quiet_at = killed.seen_at = world.now + 60.0
     looks = 0
     while world.now < killed.seen_at - 0.1:
-        assert course._phase in ("ready", "down")
-        course.turn()
+        assert controller._phase in ("ready", "down")
+        controller.turn()
         looks += 1
-        world.now = max(world.now + 0.001, min(course._next_deadline(), course.wakes_at))
+        world.now = max(world.now + 0.001, min(controller._next_deadline(), controller.wakes_at))
     assert [text for _, text in world.trace if f"rank0 (pid {killed.pid}) was killed but has not exited" in text]
-    assert "has not exited" in course._stuck_text
+    assert "has not exited" in controller._stuck_text
     assert looks < 1000, "it looks all the time"
     world.now = killed.seen_at
-    course.turn()
-    assert course._phase == "starting" and not course._stuck_text
+    controller.turn()
+    assert controller._phase == "starting" and not controller._stuck_text
 
 
 def test_a_standby_that_hangs_during_startup_blocks_nothing():
     world = World(Faults(2, only=frozenset()))
     for last in (False, True):
-        while not world.course._standby.members:
+        while not world.controller._standby.members:
             world.step()
-        world.course._standby.members["detokenizer"].hung = True
+        world.controller._standby.members["detokenizer"].hung = True
         if not last:
             world.run_until_complete()
         killed_at = world.now
-        world.course._members["rank0"].die(by_itself=False)
+        world.controller._members["rank0"].die(by_itself=False)
         while not world.serves():
             world.step()
     assert world.now - killed_at < 20.0, "it waits for one that hangs"
@@ -92,7 +93,7 @@ def test_a_standby_that_hangs_during_startup_blocks_nothing():
 
 
 def caught(match: str, group_class: type[Group], **search: Any) -> None:
-    find_out(partial(simulate, group_class=group_class), match, **search)
+    assert_bug_is_detected(partial(simulate, group_class=group_class), match, **search)
 
 
 def test_a_takeover_while_the_last_epoch_can_still_write_is_noticed():

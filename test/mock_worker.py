@@ -156,7 +156,7 @@ class StandIn:
         self._cached.clear()
 
     @property
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         return self._runner is not None
 
     @web.middleware
