@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -207,7 +208,9 @@ def test_truncated_responses_are_detected(url: str) -> None:
     ended = streamed(url, "/generate", native("a", [1]))
     assert not ended.broken and not ended.done
     assert "more" in streamed(url, "/generate", DONE, 'data: {"more": 1}').after_end
-    assert ask("http://127.0.0.1:9", "/generate", {}, 5.0).broken
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        assert ask(f"http://127.0.0.1:{not_listening.getsockname()[1]}", "/generate", {}, 5.0).broken
 
 
 def test_hangs_are_detected(url: str) -> None:

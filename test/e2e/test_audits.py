@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -147,15 +148,21 @@ def test_a_running_request_is_marked_and_survives_the_discard(two_groups: Server
     assert all(is_healthy(response, expected) for response in baselines(server))
 
 
+def flush_during_an_audit(server: Server) -> bool:
+    """Returns whether a probe was in flight when the flush arrived; the audit may also have ended before."""
+    generate(server.url, [tokens(7000, 9)], 0, 1)
+    before = server.status()["integrity"]["tokens"]
+    with ThreadPoolExecutor(1) as pool:
+        rows = pool.submit(audit, server)
+        while not rows.done() and server.status()["integrity"]["tokens"] == before:
+            pass
+        response = httpx.post(f"{server.url}/flush_cache", timeout=60)
+    assert response.status_code == 200, response.text
+    return any(row.get("reason", "").startswith(("the probe was aborted", "an admin call")) for row in rows.result())
+
+
 def test_a_flush_is_never_refused_because_of_a_probe(two_groups: Server) -> None:
-    server = two_groups
-    for _ in range(3):
-        generate(server.url, [tokens(3000, 9)], 0, 1)
-        before = server.status()["integrity"]["tokens"]
-        with Clients(1, lambda _: audit(server)):
-            server.wait(lambda status, before=before: status["integrity"]["tokens"] > before, "a probe")
-            response = httpx.post(f"{server.url}/flush_cache", timeout=60)
-        assert response.status_code == 200, response.text
+    assert any(flush_during_an_audit(two_groups) for _ in range(10)), "no flush has met a probe"
 
 
 def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Server) -> None:

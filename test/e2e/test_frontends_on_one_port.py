@@ -114,9 +114,25 @@ def test_updates_sent_to_either_frontend_apply_to_both(server: TwoFrontends, mod
         assert [CASES[0].run("", client=client).token_ids for client in (first, second)] == old
 
 
-def run_resuming(server: TwoFrontends, case: Case) -> Answer:
-    with httpx.Client(transport=ResumingTransport(attempts=60, patience=90.0), timeout=120) as client:
-        return case.run(server.url, client=client)
+class FirstAttemptAt(httpx.HTTPTransport):
+    """Sends the first attempt to one specific frontend, and later attempts to the shared port."""
+
+    def __init__(self, first: httpx.Client) -> None:
+        super().__init__()
+        self._first = first
+        self.attempts = 0
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        self.attempts += 1
+        return self._first.send(request, stream=True) if self.attempts == 1 else super().handle_request(request)
+
+
+def run_resuming(server: TwoFrontends, number: int) -> tuple[Answer, int]:
+    """Run a case as a resumable stream that begins on frontend ``number % 2``. Also returns the number of attempts."""
+    with server.at(number % 2) as first:
+        transport = FirstAttemptAt(first)
+        with httpx.Client(transport=ResumingTransport(transport, attempts=60, patience=90.0), timeout=120) as client:
+            return CASES[number].run(server.url, client=client), transport.attempts
 
 
 @pytest.mark.timeout(600)
@@ -126,11 +142,12 @@ def test_resumable_streams_survive_the_crash_of_one_frontend(server: TwoFrontend
     expected = [case.run(server.url) for case in CASES]
 
     with ThreadPoolExecutor(len(CASES)) as pool:
-        running = [pool.submit(run_resuming, server, case) for case in CASES]
+        running = [pool.submit(run_resuming, server, number) for number in range(len(CASES))]
         server.wait(lambda status: sum(group["running"] for group in status["groups"]) == len(CASES), "load", 60)
         os.kill(server.frontend(0), signal.SIGKILL)
-        answers = [one.result() for one in running]
+        answers, attempts = zip(*(one.result() for one in running), strict=True)
         assert server.get("/ready").status_code == 200
+    assert attempts[0] > 1 and attempts[1] == 1
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
     server.wait_all_ready()
 
@@ -143,14 +160,15 @@ def test_a_hung_frontend_is_replaced_and_its_streams_resume(server: TwoFrontends
     expected = [case.run(server.url) for case in CASES]
 
     with ThreadPoolExecutor(len(CASES) + 1) as pool, server.at(0) as other:
-        running = [pool.submit(run_resuming, server, case) for case in CASES]
+        running = [pool.submit(run_resuming, server, number) for number in range(len(CASES))]
         server.wait(lambda status: sum(group["running"] for group in status["groups"]) == len(CASES), "load", 60)
         hung = server.frontend(1)
         os.kill(hung, signal.SIGSTOP)
         body = {"model_path": str(models / "llama-f32"), "weight_version": "again"}
         update = pool.submit(httpx.Client.post, other, "/update_weights_from_disk", json=body, timeout=300)
-        answers = [one.result() for one in running]
+        answers, attempts = zip(*(one.result() for one in running), strict=True)
         assert update.result().json()["success"]
+    assert attempts[1] > 1
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
     server.wait_all_ready()
     assert server.frontend(1) != hung

@@ -313,7 +313,8 @@ def test_failover_and_shutdown_leak_nothing_with_other_flags(models: Path, tmp_p
             )
         launch = server.launch_id()
         with httpx.stream("POST", server.url + "/generate", json=case.body, timeout=60) as response:
-            next(response.iter_lines())
+            lines = response.iter_lines()
+            next(lines)
             assert kept(server)
             server.stop(signal.SIGKILL if "limit" in flags else signal.SIGTERM)
         gone(lambda: [name for name in os.listdir("/dev/shm") if launch in name])

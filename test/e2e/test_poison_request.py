@@ -61,6 +61,5 @@ def test_only_the_poison_request_is_refused(models: Path, tmp_path: Path) -> Non
         assert refused.status_code == 500 and "died one after the other" in refused.text
         for reference, answer in zip(references, answers, strict=True):
             assert reference.difference(answer) is None
-        # The first crash affects all requests; later crashes affect only the poison request.
         assert max(answer.redirects for answer in answers) >= 1
         assert sum(record["refused"] for record in server.status()["failovers"]) == 1

@@ -250,4 +250,6 @@ def test_a_prompt_with_an_image_resumes_from_token_ids(models, tmp_path):
         check_cuts(worker, *generate(text=[text, PROMPT], image_data=[[image], None]), every=False)
     finally:
         server.stop()
-    assert not any(body.get("text") == text for _, body in worker.requests), "the response was replayed"
+    assert not any(body.get("text") in (text, [text, PROMPT]) for _, body in worker.requests), (
+        "the response was replayed"
+    )

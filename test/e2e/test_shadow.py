@@ -251,10 +251,11 @@ def test_a_flush_reaches_the_shadow(server: Server) -> None:
     prompt = tokens(600, 5)
     with ThreadPoolExecutor(1) as pool:
         wait_linked(server)
+        shadowed = [each["shadow"]["shadowed_tokens"] for each in server.status()["groups"]]
         running = pool.submit(request(prompt, 80).run, server.url)
         group = server.serving_group()
         running.result()
-    time.sleep(1)
+    wait_shadowed(server, group, shadowed[group] + len(prompt) - RECOMPUTED)
     flush(server)
     server.kill(group)
     server.wait(lambda s: s["groups"][group]["state"] != "ready", "loss of the group", 10)

@@ -115,7 +115,7 @@ def test_a_stream_is_unbuffered_and_is_not_retried_when_its_server_crashes(serve
             servers.processes[name].send_signal(signal.SIGUSR1)
             assert next(lines) == f"{name} 1"
             servers.kill(name)
-            with pytest.raises(httpx.HTTPError):
+            with pytest.raises((httpx.RemoteProtocolError, httpx.ReadError)):
                 list(lines)
         other = "b" if name == "a" else "a"
         assert httpx.get(f"http://127.0.0.1:{servers.addresses[other][1]}/streams", timeout=20).text == "0"
@@ -195,7 +195,7 @@ def test_a_frozen_server_fails_health_checks_and_its_streams_are_optionally_cut(
             lines = stream.iter_lines()
             name = next(lines).split()[0]
             servers.processes[name].send_signal(signal.SIGSTOP)
-            with pytest.raises(httpx.HTTPError):
+            with pytest.raises((httpx.RemoteProtocolError, httpx.ReadError)):
                 list(lines)
         balancer.wait({**UP, name: "DOWN"})
         assert who(balancer) == set(UP) - {name}

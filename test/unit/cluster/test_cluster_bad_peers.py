@@ -303,11 +303,10 @@ def test_authenticated_connections_that_do_not_join_are_bounded_and_time_out(
     peers = [raw(context, world) for _ in range(100)]
     world.turn(lambda: world.listener.connections > 20)
     world.is_served()
-    assert world.listener.connections <= 100
     world.turn(lambda: world.listener.connections <= 31)
     world.turn(lambda: world.listener.connections == 1)
-    assert len(peers) == 100
     world.is_served()
+    del peers  # referenced until here, so that only the listener has closed connections
 
 
 def test_connection_flood_does_not_disturb_a_joined_peer(world: World) -> None:

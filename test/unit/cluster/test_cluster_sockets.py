@@ -194,7 +194,12 @@ def test_group_that_stops_reading_is_dropped_without_blocking(
 def test_non_loopback_address_needs_a_cluster_key() -> None:
     with pytest.raises(ClusterKeyError, match=r"only a loopback address can be listened on, not 0\.0\.0\.0"):
         SocketRouter("0.0.0.0:0", None)
-    with dialling("10.1.2.3:5", None) as (dialler, _), pytest.raises(ClusterKeyError, match="only a loopback address"):
+    # The wildcard address is no loopback address, but would lead to this test's own socket if it were dialled.
+    with (
+        socket.create_server(("127.0.0.1", 0)) as own,
+        dialling(f"0.0.0.0:{own.getsockname()[1]}", None) as (dialler, _),
+        pytest.raises(ClusterKeyError, match="only a loopback address"),
+    ):
         turn(dialler, until=lambda: False)
 
 

@@ -60,7 +60,7 @@ def test_repeat_of_a_poison_request_is_refused_without_another_crash(number: int
         assert w.refusals() == {"culprit": "poison", "again": "poison"} and w.attempt("other")
         assert "ValueError: x" in w.aborted[-1].finished_reason["message"]
         await asyncio.sleep(poison_cache.TTL_S)
-        w.submit("later", prompt=7)
+        w.submit("later", prompt=7, sampling_params=SamplingParams(custom_params={"a": number}))
         assert w.attempt("later")
 
     play(script)

@@ -115,6 +115,7 @@ def test_source_resends_the_blocks_that_the_target_did_not_report(world, monkeyp
     first.to(store).linked().send(keys)
     other.to(store).linked().send(keys)
     assert store.has(keys) == 10 and other.counters.linked and other.counters.resyncs == 0
+    assert other.counters.sent_tokens >= 6 * TOKENS
 
 
 # -- a store that is slow, stopped, or somewhere else

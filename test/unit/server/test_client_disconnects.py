@@ -130,11 +130,12 @@ def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:  
 @pytest.mark.parametrize(("kind", "ends"), [("text/event-stream", True), ("application/json", False)])
 def test_streaming_endpoint_is_cancelled_when_its_client_disconnects(kind, ends) -> None:
     """Other endpoints, such as a weight update, continue."""
+    finished = []
 
     async def endpoint(scope, receive, send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", kind.encode())]})
         await asyncio.sleep(0.05)
-        assert not ends
+        finished.append(True)
         await send({"type": "http.response.body"})
 
     async def receive():
@@ -143,6 +144,7 @@ def test_streaming_endpoint_is_cancelled_when_its_client_disconnects(kind, ends)
     async def send(message) -> None: ...
 
     asyncio.run(OutcomeMiddleware(endpoint)({"type": "http", "headers": []}, receive, send))
+    assert bool(finished) is not ends
 
 
 def test_an_outside_cancellation_of_an_endpoint_propagates() -> None:

@@ -56,19 +56,19 @@ def test_a_value_that_a_scheduler_could_not_accept_is_refused_by_field_name(
     assert str(refused.value).startswith("request mine: ") and said in str(refused.value)
 
 
+@pytest.mark.parametrize("codec", ["pickle"], indirect=True)
 def test_an_accepted_request_can_be_sent_from_a_deeper_call_stack(codec: str) -> None:
     def send(deeper: int) -> None:
         send(deeper - 1) if deeper else pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
 
-    if codec == "pickle":
-        for levels in range(300, 1000):
-            message = tokenized("mine", [1], sampling_params=SamplingParams(custom_params=deep(levels)))
-            try:
-                check_request(message)
-            except InvalidRequestError:
-                break
-            send(deeper=20)
-        assert 300 < levels < 999
+    for levels in range(300, 1000):
+        message = tokenized("mine", [1], sampling_params=SamplingParams(custom_params=deep(levels)))
+        try:
+            check_request(message)
+        except InvalidRequestError:
+            break
+        send(deeper=20)
+    assert 300 < levels < 999
 
 
 @pytest.mark.parametrize(
@@ -125,12 +125,12 @@ def test_values_that_need_pickle_are_refused_only_with_msgpack(codec: str, sampl
             check_request(request)
 
 
+@pytest.mark.parametrize("codec", ["pickle"], indirect=True)
 def test_values_get_the_type_that_sglang_declares(codec: str) -> None:
     request = tokenized("mine", [1], sampling_params=SamplingParams(skip_special_tokens=0, max_new_tokens=16.0))
-    if codec == "pickle":
-        check_request(request)
-        assert request.sampling_params.skip_special_tokens is False
-        assert type(request.sampling_params.max_new_tokens) is int
+    check_request(request)
+    assert request.sampling_params.skip_special_tokens is False
+    assert type(request.sampling_params.max_new_tokens) is int
 
 
 def test_control_requests_are_validated_too(codec: str) -> None:

@@ -100,9 +100,10 @@ def test_messages_are_split_into_payloads_that_fit_a_frame(monkeypatch: pytest.M
     play(script, A, B)
 
 
-def test_peer_with_another_cluster_key_is_rejected():
+def test_peer_with_another_cluster_key_is_rejected(caplog: pytest.LogCaptureFixture):
     async def script(fs: list[Frontend]) -> None:
         linked(*fs)
+        await eventually(lambda: "cluster key" in caplog.text)
         await asyncio.sleep(1.0)
         assert all(not f.handler.log for f in fs)
 

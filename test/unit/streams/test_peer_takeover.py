@@ -505,9 +505,7 @@ def test_frontend_that_shuts_down_adopts_nothing_and_its_streams_are_adopted():
     play(script)
 
 
-def test_adoption_is_skipped_if_the_client_or_the_owner_returns_first(caplog: pytest.LogCaptureFixture):
-    """The client or the lost frontend reconnects before the scheduled adoption."""
-
+def test_adoption_is_skipped_if_the_client_returns_first(caplog: pytest.LogCaptureFixture):
     async def script(c: Cluster) -> None:
         say(c, "a", "one")
         async with c.post("a") as first:

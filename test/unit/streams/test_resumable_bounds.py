@@ -42,7 +42,7 @@ def test_finished_stream_is_retained_for_the_retention_period() -> None:
     play(test)
 
 
-def test_shutdown_does_not_wait_for_the_retention_period() -> None:
+def test_shutdown_shortens_the_retention_period() -> None:
     async def test(world: World) -> None:
         world.runs.drain()
         assert world.runs.requests.retention == 5.0

@@ -166,7 +166,7 @@ def test_the_same_seed_gives_the_same_faults(server: FakeServer, tmp_path: Path)
     assert chosen[0] == chosen[1] and len(set(chosen[0])) > 1
 
 
-def test_killing_all_groups_requires_allow_total_loss(server: FakeServer, tmp_path: Path) -> None:
+def test_all_groups_are_killed_with_allow_total_loss(server: FakeServer, tmp_path: Path) -> None:
     kill = {"at": 0.2, "do": "kill", "group": "all", "allow_total_loss": True}
     status, verdict = run(server, tmp_path, faults=[kill], checks={"ready_within": 30})
     assert status == 0 and verdict["kills"] == 2, verdict

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -265,11 +267,15 @@ def test_each_kind_of_error_has_its_own_exit_status(fake: Fake) -> None:
 
 
 @pytest.mark.parametrize(
-    "url", ["http://127.0.0.1:9", "http://no.such.host.invalid", "nonsense", "http://[::", "http://localhost:abc", ""]
+    "url",
+    ["http://127.0.0.1:{port}", "http://no.such.host.invalid", "nonsense", "http://[::", "http://localhost:abc", ""],
 )
-def test_an_unreachable_server_is_reported(url: str) -> None:
-    with pytest.raises(UnreachableError) as caught:
-        Server(url, None, None, timeout=5).status()
+def test_an_unreachable_server_is_reported(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    numeric_only = partial(socket.getaddrinfo, flags=socket.AI_NUMERICHOST)
+    monkeypatch.setattr(socket, "getaddrinfo", numeric_only)
+    with socket.socket() as not_listening, pytest.raises(UnreachableError) as caught:
+        not_listening.bind(("127.0.0.1", 0))
+        Server(url.format(port=not_listening.getsockname()[1]), None, None, timeout=5).status()
     assert not isinstance(caught.value, AuthenticationError) and caught.value.exit_status == 3
 
 
