@@ -322,7 +322,7 @@ class World:
 
     def step(self) -> None:
         self.faults.next_step()
-        self.should_inject()
+        self.inject_faults()
         self.trouble -= self.troubled
         for frontend in self.frontends.values():
             if frontend.paused:
@@ -354,7 +354,7 @@ class World:
                 check_invariants(frontend.directory)
                 check_invariants(frontend.replication)
 
-    def should_inject(self) -> None:
+    def inject_faults(self) -> None:
         random = self.faults.random
         for name, frontend in list(self.frontends.items()):
             others = [other for other in self.frontends.values() if other is not frontend]

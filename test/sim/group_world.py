@@ -270,12 +270,12 @@ class GroupWorld:
         if process.halted and (faults.over or faults.random.random() < 0.02):
             process.halted = False
         if self.crash(process):
-            self.should_inject(process)
+            self.on_fault(process)
         elif not process.halted and faults.should_inject("stopped", 0.0005):
             process.halted = True
-            self.should_inject(process)
+            self.on_fault(process)
         elif process.in_epoch and faults.should_inject("SIGQUIT", self.quits):
-            self.should_inject(process)
+            self.on_fault(process)
             if (
                 not controller._ending and not controller._terminating
             ):  # otherwise the last epoch may have sent the signal
@@ -283,7 +283,7 @@ class GroupWorld:
             controller._on_quit()
             controller.wakes_at = 0.0
 
-    def should_inject(self, process: Any) -> None:
+    def on_fault(self, process: Any) -> None:
         """Record that a fault has hit the process."""
         process.struck = True
 

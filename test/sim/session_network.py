@@ -161,7 +161,7 @@ class Network:
         if len(self.connections) > 100:
             self.connections = [c for c in self.connections if not (c.gone or (c.up.ended and c.down.ended))]
 
-    def should_inject(self, now: float, groups: list[str]) -> None:
+    def inject_faults(self, now: float, groups: list[str]) -> None:
         faults = self.faults
         for key in list(self._cuts):
             self._cuts[key] -= 1

@@ -254,7 +254,7 @@ class SessionWorld:
             passed = self.faults.random.choice([0.0, 0.4, 20.0])
             self.network.hinder_all()
         self.now += passed
-        self.should_inject()
+        self.inject_faults()
         self.network.move(self.now)
         for frontend in self.frontends:
             if frontend.runs:
@@ -314,7 +314,7 @@ class SessionWorld:
                 account.silent = 0.0
             self.of_gateway(gateway, number, end.on_message(message, self.now))
 
-    def should_inject(self) -> None:
+    def inject_faults(self) -> None:
         faults = self.faults
         for process in [*self.frontends, *self.gateways]:
             if process.paused:
@@ -337,7 +337,7 @@ class SessionWorld:
             self.fate(index, gateway)
         if len(self.gateways) == GROUPS and faults.should_inject("namesake", 0.004):
             self.gateways.append(Gateway("group0", self.born(), self.now, lives=faults.random.randrange(20, 200)))
-        self.network.should_inject(self.now, [each.name for each in self.gateways[:GROUPS]])
+        self.network.inject_faults(self.now, [each.name for each in self.gateways[:GROUPS]])
 
     def fate(self, index: int, gateway: Gateway) -> None:
         faults = self.faults

@@ -114,9 +114,11 @@ def test_a_page_number_written_after_the_kv_is_noticed(monkeypatch):
     assert_bug_is_detected(device_pool_world.simulate, "has not the KV")
 
 
-def test_a_hash_with_a_stale_page_number_is_noticed(monkeypatch):
-    monkeypatch.setattr(PageHashTable, "begin", lambda table, pages, numbers: table.forget(pages))
-    monkeypatch.setattr(PageHashTable, "compare", lambda table, numbers: None)
+def test_a_stale_hash_with_a_new_page_number_is_noticed(monkeypatch):
+    def begin_without_clearing(table, pages, numbers):
+        table._allocated[pages] = numbers
+
+    monkeypatch.setattr(PageHashTable, "begin", begin_without_clearing)
     assert_bug_is_detected(device_pool_world.simulate, "has not the KV|trees differ")
 
 

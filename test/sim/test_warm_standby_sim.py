@@ -129,10 +129,7 @@ def test_a_failed_standby_that_ends_the_serving_epoch_is_noticed():
             if ours:
                 self._end_epoch(EpochEnd(how))
 
-        def _why_not_promotable(self) -> str:
-            return "it is"
-
-    caught("serve in time|still|nobody knows|does not take over", Alarmed)
+    caught("a healthy serving epoch ends", Alarmed)
 
 
 def test_a_slowly_exiting_standby_that_ends_the_serving_epoch_is_noticed():

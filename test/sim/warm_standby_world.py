@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 
 from faults import Faults, play
-from group_world import QUIT_WITHIN, SEATS, FakeForkServer, GroupProcess, GroupWorld, Supervisor
+from group_world import FENCE, QUIT_WITHIN, RESTART, SEATS, FakeForkServer, GroupProcess, GroupWorld, Supervisor
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd
@@ -92,7 +92,7 @@ class Process(GroupProcess):
             self.die(by_itself=True)
         elif self.world.faults.should_inject("start hangs", 0.04):
             self.hung = True
-            self.world.should_inject(self)
+            self.world.on_fault(self)
         else:
             self.state = "serving"
             self.outbox.append({"status": "ready"})
@@ -169,6 +169,9 @@ class World(GroupWorld):
 
     def on_end(self, served: bool, end: EpochEnd) -> None:
         assert end.cause != "SIGQUIT" or self.overdue.asked, "an epoch ends because one that waited could not start"
+        is_healthy = all(p.alive and not p.halted and not p.hung for p in self.controller._members.values())
+        was_asked = end.cause in ("SIGQUIT", FENCE, RESTART)
+        assert was_asked or not (served and is_healthy), f"a healthy serving epoch ends: {end.cause}"
         waits = self.controller._standby
         well = waits.is_complete and not any(p.halted or not p.alive for p in waits.members.values())
         well &= served and not end.planned and self.takeovers_work and self.something_is_left
@@ -197,8 +200,8 @@ class World(GroupWorld):
         process.die(by_itself=self.faults.random.random() < 0.3)
         return True
 
-    def should_inject(self, process: Process) -> None:
-        super().should_inject(process)
+    def on_fault(self, process: Process) -> None:
+        super().on_fault(process)
         self.struck_in_start()
 
     def struck_in_start(self) -> None:
