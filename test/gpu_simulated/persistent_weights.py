@@ -17,7 +17,7 @@ from sglang_kevlar.weights.rank import persistent_gpu
 from sglang_kevlar.weights.rank.loader import StartWeights
 
 #: what each rank corrupts before it exits: nothing, one value, or the order of two rows
-PARCEL_FAULTS = ("", "", "value", "places", "")
+WEIGHT_FAULTS = ("", "", "value", "places", "")
 
 
 def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
@@ -49,7 +49,7 @@ def serve(model: str, run_dir: str, harm: str, pipe: int) -> None:
 def main() -> None:
     ranks = []
     with persistent_gpu_memory() as run_dir:
-        for harm in PARCEL_FAULTS:
+        for harm in WEIGHT_FAULTS:
             lines = child(serve, sys.argv[1], run_dir, harm)
             said = {what: rest[0] for what, *rest in lines if what != "tokens"}
             ranks.append({**said, "tokens": [rest for what, *rest in lines if what == "tokens"]})

@@ -88,14 +88,14 @@ def test_a_missing_fence_is_noticed(monkeypatch):
         entry = self._entries.get(wire_rid.split("~")[0])
         return entry if entry is not None and entry.attempt is not None else None
 
-    monkeypatch.setattr(Journal, "accept", accept)
+    monkeypatch.setattr(Journal, "entry_of_attempt", accept)
     caught("fenced attempt|other tokens|which ended|other text|that nobody has|ends unasked|could go on")
 
 
 def test_a_message_handled_twice_is_noticed(monkeypatch):
     class Twice(FakeChannel):
-        def drain(self) -> list[Any]:
-            return [message for message in super().drain() for _ in range(2)]
+        def take_all(self) -> list[Any]:
+            return [message for message in super().take_all() for _ in range(2)]
 
     real = SglangFailover._fail_over
 
@@ -266,7 +266,7 @@ FAST_PATH_BUGS = {
     "tokens not journaled": (
         FastPathWriter,
         "write",
-        "self._journal.deliver(entry, tokens)",
+        "self._journal.append_tokens(entry, tokens)",
         "pass",
         "token ids differ|not continued where",
     ),

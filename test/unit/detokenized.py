@@ -169,7 +169,7 @@ def client_text(
             continue
         tokens, new, ended = sent
         text += request.new_text(new, text)
-        journal.deliver(entry, tokens)
+        journal.append_tokens(entry, tokens)
         delivered += len(tokens)
         if ended:
             return text

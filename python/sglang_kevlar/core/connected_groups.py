@@ -56,9 +56,9 @@ class ConnectedGroups:
         """An epoch has ended. The group gets no more requests, and is fenced soon."""
         lifecycle = channel.lifecycle
         # Noted now, because the hooks forget this group at the next change.
-        lifecycle.preferred_group = self.replica_holder(lifecycle.group)
-        if lifecycle.preferred_group is not None:
-            self.router.transfer_affinity(lifecycle.group, lifecycle.preferred_group)
+        lifecycle.shadow_holder = self.shadow_holder(lifecycle.group)
+        if lifecycle.shadow_holder is not None:
+            self.router.transfer_affinity(lifecycle.group, lifecycle.shadow_holder)
         self._metrics.group(lifecycle.group, ready=False, epoch=lifecycle.epoch)
 
     def close(self, channel: Channel, left: bool = False) -> None:
@@ -105,9 +105,9 @@ class ConnectedGroups:
         self.flushing = flushing
         self.notify_hooks()
 
-    def replica_holder(self, group: int) -> int | None:
+    def shadow_holder(self, group: int) -> int | None:
         """The group that has a replica of this group's KV."""
-        holders = (hook.replica_holder(group) for hook in self._hooks)
+        holders = (hook.shadow_holder(group) for hook in self._hooks)
         return next((holder for holder in holders if holder is not None), None)
 
     def notify_hooks(self) -> None:

@@ -22,7 +22,7 @@ from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.interfaces import Abort, Clients, MakeAbort, RequestEvents, RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
-from sglang_kevlar.core.loop_budget import PerTickLimiter
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.poison_cache import PoisonCache
 from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.settings import FailoverSettings
@@ -82,7 +82,7 @@ class Dispatcher(Generic[RequestT]):
         #: whether `_pump_rest` is running
         self._pumping = False
         #: paces requests that end together: those that are held, and the sub-requests of a batch
-        self._endings = PerTickLimiter(ABORTS_PER_ITERATION)
+        self._endings = PerIterationLimiter(ABORTS_PER_ITERATION)
 
     # ---- new requests --------------------------------------------------------------------------------------------
 
@@ -118,7 +118,7 @@ class Dispatcher(Generic[RequestT]):
 
     def find(self, wire_rid: str, channel: Channel) -> RequestT | None:
         """The request that a message on this channel is about; None if that attempt has ended."""
-        entry = self.journal.accept(wire_rid, channel.group, channel.epoch)
+        entry = self.journal.entry_of_attempt(wire_rid, channel.group, channel.epoch)
         return None if entry is None else self.in_flight[entry.rid]
 
     def place(self, request: RequestT, pinned_group: int | None = None) -> None:
@@ -419,8 +419,7 @@ class Dispatcher(Generic[RequestT]):
         self.journal.end_for_migration(entry)
 
     def abort_attempt(self, request: RequestT) -> None:
-        """Tell the group to stop a request. Its further outputs have a wire id that the journal no longer knows by
-        then."""
+        """Tell the group to stop a request. The caller ends the attempt in the journal, which fences its outputs."""
         attempt = request.entry.attempt
         assert attempt is not None
         self._groups.send(self._groups.channels[attempt.group], self._make_abort(rid=attempt.wire_rid))

@@ -81,7 +81,7 @@ class Drainer:
                 dispatcher.abort_attempt(dispatcher.in_flight[entry.rid])
                 dispatcher.end_for_migration(entry)
             kind: LossKind = "left" if channel.lifecycle.is_exiting else "operator"
-            dispatcher.migrate_all(channel, going, self._groups.replica_holder(group), cause, kind)
+            dispatcher.migrate_all(channel, going, self._groups.shadow_holder(group), cause, kind)
             dispatcher.pump()
             return len(entries) - len(going)
 

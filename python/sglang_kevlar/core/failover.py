@@ -32,7 +32,7 @@ from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.interfaces import Abort, Clients, GroupMetrics, MakeAbort, RequestEvents, RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.kv_discards import KvDiscards
-from sglang_kevlar.core.loop_budget import PerTickLimiter
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.core.outages import Outages
 from sglang_kevlar.core.retry import Retries
@@ -86,7 +86,7 @@ class Failover(ABC, Generic[RequestT]):
         self.hooks: list[RequestHooks] = []
         #: None only wakes the loop
         self._inbox: asyncio.Queue[Event | BaseException | None] = asyncio.Queue()
-        self._message_budget = PerTickLimiter(MESSAGES_PER_ITERATION)
+        self._message_budget = PerIterationLimiter(MESSAGES_PER_ITERATION)
         self._first_group_serves = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self.outages = Outages()
@@ -106,7 +106,10 @@ class Failover(ABC, Generic[RequestT]):
 
     @abstractmethod
     def token_sink(self, channel: Channel, wire_rid: str) -> TokenSink | None:
-        """The fast path for the tokens of an attempt, if it has one."""
+        """The fast path of an attempt, for the channels of external workers, which write tokens themselves.
+
+        The tokens of other groups reach the fast path through `handle_message`.
+        """
 
     # ---- the main loop -------------------------------------------------------------------------------------------
 
@@ -233,7 +236,7 @@ class Failover(ABC, Generic[RequestT]):
             self.outages.forget(event.group)  # another worker may get its id
         else:
             self.outages.lost(event.group, time.monotonic() - event.detect_s)
-        for message in channel.drain():
+        for message in channel.take_all():
             await self.handle_message(channel, message)
         self.groups.close(channel, left=event.kind == "left")
         self._clients.group_lost(event.group, event.epoch)
@@ -246,7 +249,7 @@ class Failover(ABC, Generic[RequestT]):
         innocent = on_purpose or event.kind == "network" or lifecycle.poison_found
         entries = self.journal.fence(event.group, event.epoch, innocent, crashed_at, counted=not on_purpose)
         if entries or (lifecycle.has_joined and not removed):
-            preferred = lifecycle.preferred_group
+            preferred = lifecycle.shadow_holder
             self.dispatcher.migrate_all(channel, entries, preferred, event.cause, event.kind, event.detect_s)
         elif not removed:  # the group never served, so this is no failover
             logger.error("%s was lost before it served: %s", lifecycle, event.cause)

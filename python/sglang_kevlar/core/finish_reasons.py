@@ -1,4 +1,4 @@
-"""Classifies why a scheduler ended a request: the group may be at fault, or it may have run out of KV memory."""
+"""Classifies why a scheduler ended a request: an internal error, NaN logits, a refused resume or a poison request."""
 
 from __future__ import annotations
 

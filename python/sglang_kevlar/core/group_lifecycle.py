@@ -53,13 +53,13 @@ class GroupLifecycle:
         #: name of the group's weights; `CHANGING` during an update, or if they are unknown
         self.weights = CHANGING
         #: whether the group has every update in `weights.update_log`, so that the next frontend need not replay them
-        self.has_changes = False
+        self.has_all_updates = False
         #: how many requests of other frontends or clients the group reports
         self.foreign_requests = 0
         #: whether the group is being drained for a rolling weight update
         self.is_updating_weights = False
-        #: the group that had the replica of this epoch's KV when the epoch ended
-        self.preferred_group: int | None = None
+        #: the group that had the shadow of this epoch's KV when the epoch ended
+        self.shadow_holder: int | None = None
         #: whether a client has got a token from this epoch
         self.has_delivered = False
         #: whether the group has identified the poison request that crashed it, so that no other request is suspected

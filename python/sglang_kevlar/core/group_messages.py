@@ -82,7 +82,7 @@ class GroupReportMessage(msgspec.Struct, frozen=True, kw_only=True, tag="report"
 
 
 class KillGroupMessage(msgspec.Struct, frozen=True, tag="kill"):
-    """Frontend to supervisor: kill this epoch and start the next one. The frontend has fenced the epoch.
+    """Frontend to supervisor: kill this epoch and start the next one. The frontend has declared it lost.
 
     The supervisor ignores the order if ``epoch`` is not the current one. ``planned``: an operator wants this restart,
     so the supervisor does not back off, and closes its circuit breakers. ``urgent``: requests are held, no other group

@@ -98,7 +98,7 @@ class Channel:
         return True
 
     async def arrival(self) -> None:
-        """Wait for a message. It stays in the channel, where `drain` finds it as well.
+        """Wait for a message. It stays in the channel, where `take_all` finds it as well.
         So no message overtakes another."""
         raise NotImplementedError
 
@@ -106,7 +106,7 @@ class Channel:
         """Return the message for which `arrival` waited."""
         raise NotImplementedError
 
-    def drain(self) -> list[Any]:
+    def take_all(self) -> list[Any]:
         """Return all messages that have arrived, so that the tokens from just before a crash are not lost."""
         raise NotImplementedError
 
@@ -145,7 +145,7 @@ class QueuedChannel(Channel):
     def take(self) -> Any:
         return self._waiting.popleft()
 
-    def drain(self) -> list[Any]:
+    def take_all(self) -> list[Any]:
         arrived = list(self._waiting)
         self._waiting.clear()
         return arrived

@@ -25,7 +25,7 @@ class Phase(IntEnum):
     STARTING = 0  # imports, weights, graph capture: only start_timeout limits this phase
     IDLE = 1  # a scheduler's loop finds nothing to do; it writes a beat every iteration, and sleeps a second at most
     FORWARD = 2  # from the start of run_batch until its result is processed; `tokens` is the size of the batch
-    CONTROL = 3  # a control request (weight update, flush, LoRA load): only control_timeout limits this phase
+    CONTROL = 3  # a control request (weight update, flush, LoRA load): its deadline is twice control_timeout
     DETOKENIZE = 4
     WAITING = 5  # until another process sends something: this phase has no deadline
     LISTENING = 6  # as IDLE, but this process waits for no other one: its loop runs whatever they do

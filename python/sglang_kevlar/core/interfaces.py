@@ -49,7 +49,7 @@ class RequestHooks:
     async def before_control(self, request: object) -> None:
         """A control request is about to go to the groups. End the feature's own requests, which clients cannot see."""
 
-    def replica_holder(self, group: int) -> int | None:
+    def shadow_holder(self, group: int) -> int | None:
         """Placement hint: the group that has a replica of this group's KV, and so should get its requests."""
         return None
 

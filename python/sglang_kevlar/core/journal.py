@@ -2,7 +2,7 @@
 
 The journal is the truth, and KV only a cache of it. A request is always in one of two places:
 
-* **held**: on no group, because none is ready or has capacity;
+* **held**: on no group, because it is migrating or waits for a suspect's trial, or no group is ready or has capacity;
 * **in an attempt**: on one epoch of one group, under a wire id that no other attempt has.
 
 An attempt ends with the request, or by `fence` when its group is lost. After that the journal no longer knows the wire
@@ -24,11 +24,11 @@ from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 #: Separates the request id from the attempt in a wire id. Wire ids are looked up; only the frontend's prefix and the
-#: `MIGRATED_SUFFIX` suffix are ever parsed.
+#: `MIGRATED_SUFFIX` are ever parsed.
 WIRE_SEPARATOR = "~"
 
 
-def mark_of(frontend: int) -> str:
+def wire_prefix_of(frontend: int) -> str:
     """The prefix of all wire ids of a frontend, if a launch has several. SGLang can abort by prefix."""
     return f"{WIRE_SEPARATOR}{frontend}{WIRE_SEPARATOR}"
 
@@ -86,7 +86,7 @@ class Entry:
     non_resumable_reason: str | None = None
     #: the only group that can run this request, because that one has its session; None if any can
     bound_to: int | None = None
-    #: append-only, and written by `Journal.deliver` alone
+    #: append-only, and written by `Journal.append_tokens` alone
     delivered: array[int] = field(default_factory=lambda: array("q"))
     #: whether the request cannot simply start again, although it has no ``delivered`` tokens (`Journal.forbid_resume`)
     has_begun: bool = False
@@ -153,7 +153,7 @@ class Journal:
     """
 
     def __init__(self, args: FailoverSettings, incarnation: str, mark: str = "") -> None:
-        """``mark``: what all wire ids begin with (`mark_of`)."""
+        """``mark``: what all wire ids begin with (`wire_prefix_of`)."""
         self._args = args
         self._incarnation = incarnation
         self.mark = mark
@@ -214,7 +214,7 @@ class Journal:
     def serves(self, weights: WeightsName) -> bool:
         return weights in (self.weights, self.other_weights)
 
-    def accept(self, wire_rid: str, group: int, epoch: int) -> Entry | None:
+    def entry_of_attempt(self, wire_rid: str, group: int, epoch: int) -> Entry | None:
         """Find the request of a message that came from this epoch of a group; None if that attempt has ended."""
         entry = self._by_wire.get(wire_rid)
         if entry is None:
@@ -229,7 +229,7 @@ class Journal:
         """The request of an attempt that has not ended."""
         return self._by_wire.get(wire_rid)
 
-    def deliver(self, entry: Entry, tokens: Sequence[int], recorded: bool = False) -> None:
+    def append_tokens(self, entry: Entry, tokens: Sequence[int], recorded: bool = False) -> None:
         """Append tokens that are being sent to the client. No other code writes to ``entry.delivered``.
 
         ``recorded``: the tokens come from the record of a failed frontend (`take_over`), not from an attempt.
@@ -285,7 +285,7 @@ class Journal:
         """Another frontend, which was lost, had given ``tokens`` to the client. The request is on no group yet."""
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
         self.note_reported(entry, entry.cached_tokens if entry.delivered else cached_tokens, correct_drafts)
-        self.deliver(entry, tokens, recorded=True)
+        self.append_tokens(entry, tokens, recorded=True)
 
     def end_takeover(self, entry: Entry) -> None:
         """All tokens of the other frontend are taken over. From now on the request counts as migrated."""
@@ -332,10 +332,10 @@ class Journal:
     ) -> list[Entry]:
         """The group is lost: end all its attempts. Returns their requests, those with the longest context first.
 
-        The longest contexts cost most to recompute, so they go first when there is not capacity for all. Requests that
-        the group had scheduled are suspected of the crash. If a process exited by itself (at ``crashed_at``), requests
-        that had just been sent are suspected too. ``innocent``: the cause is known to be none of these requests, so
-        none is suspected. ``counted``: this migration counts for ``--max-redirects``.
+        The longest contexts cost most to recompute, so they get the capacity of the group with the shadow first.
+        Requests that the group had scheduled are suspected of the crash. If a process exited by itself (at
+        ``crashed_at``), requests that had just been sent are suspected too. ``innocent``: the cause is known to be none
+        of these requests, so none is suspected. ``counted``: this migration counts for ``--max-redirects``.
         """
         lost = self.running_on(group, epoch)
         blamed: list[Entry] = []

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 
 
-class PerTickLimiter:
+class PerIterationLimiter:
     """Lets ``per_iteration`` actions run in one loop iteration. The others wait, in arrival order."""
 
     def __init__(self, per_iteration: int) -> None:

@@ -72,7 +72,7 @@ class GroupTrusted(msgspec.Struct, frozen=True):
 
 
 class GroupChanged(msgspec.Struct, frozen=True):
-    """This frontend has gained or lost the right to update the group."""
+    """Routing must be decided again: this frontend's right to update the group, or its PD partners, have changed."""
 
     group: int
     epoch: int

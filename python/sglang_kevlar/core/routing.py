@@ -111,7 +111,8 @@ class RequestRouter:
 
     def with_weights(self, weights: WeightsName, role: PdRole | None = None) -> dict[int, GroupLoad]:
         """The groups that serve ``weights``, and do the work of ``role`` if one is given.
-        The first are all of them, except during a rolling update (`weights.rolling_plan`)."""
+
+        All serving groups have the same weights, except during a rolling update (`weights.rolling_plan`)."""
         loads = self._loads.items()
         groups = {
             group: load for group, load in loads if self._serves(load.lifecycle) and load.lifecycle.weights == weights
@@ -220,7 +221,7 @@ class RequestRouter:
         assert load.requests >= 0 and load.tokens >= 0, f"load of group {group} below zero"
 
     def forget_prefixes(self, group: int) -> None:
-        """The group gets other weights, so its cache is empty."""
+        """Stop routing by this group's prefixes, because it gets other weights or is cordoned."""
         self._loads[group].prompts.blocks.clear()
 
     def has_capacity(self, tokens: int, weights: WeightsName = CHANGING, role: PdRole | None = None) -> bool:
@@ -244,7 +245,7 @@ def much_busier(busy: int, idle: int, args: FailoverSettings) -> bool:
 
 
 def fit_for(role: PdRole, groups: Mapping[int, GroupLoad], roles: Mapping[int, PdRole]) -> dict[int, GroupLoad]:
-    """The groups that do this kind of work. These are all groups if none has this role, or no role at all."""
+    """The groups that have this role or no role. If there are none, all groups."""
     fit = {group: load for group, load in groups.items() if roles.get(group, role) == role}
     return fit or dict(groups)
 

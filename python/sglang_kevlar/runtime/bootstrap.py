@@ -205,8 +205,8 @@ def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
     from sglang_kevlar.upstream import known_warnings, missing_files, patches, saved_args
 
     # SGLang reads this at import. It affects only requests that are sent to a group without streaming, which are those
-    # that no other group could resume (`core.in_flight`). They produce no output until they finish, so they can simply
-    # be retried when their group is lost.
+    # that no other group could resume (`server.in_flight`). They produce no output until they finish, so they can
+    # simply be retried when their group is lost.
     if computes:
         os.environ["SGLANG_FORCE_STREAM_INTERVAL"] = str(_NEVER)
     keep_progress_bars_local()

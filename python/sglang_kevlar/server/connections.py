@@ -16,13 +16,13 @@ from contextvars import ContextVar
 import uvicorn.config
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.loop_budget import PerTickLimiter
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.server.http_protocol import HttpProtocol
 
 #: how many requests are read, or disconnects handled, in one event loop iteration
 MAX_PER_TICK = 16
 
-_limiter = PerTickLimiter(MAX_PER_TICK)
+_limiter = PerIterationLimiter(MAX_PER_TICK)
 _open: set[PacedConnection] = set()
 #: whether the current request's connection was opened after shutdown began
 _opened_in_shutdown: ContextVar[bool] = ContextVar("came_late", default=False)

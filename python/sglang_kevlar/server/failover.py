@@ -92,5 +92,5 @@ class SglangFailover(Failover[SglangRequest]):
         await self.outputs.handle(channel, message)
 
     def token_sink(self, channel: Channel, wire_rid: str) -> TokenSink | None:
-        entry = self.journal.accept(wire_rid, channel.group, channel.epoch)
+        entry = self.journal.entry_of_attempt(wire_rid, channel.group, channel.epoch)
         return None if entry is None else self.dispatcher.in_flight[entry.rid].writer

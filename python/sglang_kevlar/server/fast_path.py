@@ -219,7 +219,7 @@ class FastPathWriter:
             now = time.monotonic()
             if now - since > STALL_MIN_S:  # `OutputProcessor` reports stalls
                 return False
-        self._journal.deliver(entry, tokens)
+        self._journal.append_tokens(entry, tokens)
         stream.texts.append(text)
         stream.write(text)
         self._latency.tokens(now, now - since, new, False, new if request.has_stop_strings else 1)

@@ -1,4 +1,4 @@
-"""SGLang's side of a request in flight: the message for each attempt, and the text that the client has got."""
+"""SGLang's side of a request in flight: the message for each attempt, and the removal of text that is sent again."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class MetaInfoSource(Protocol):
 
 
 class SglangRequest(InFlight):
-    """A tokenized request of SGLang, and the text that its client has got."""
+    """A tokenized request of SGLang. After a failover, `new_text` drops the text that its client already has."""
 
     outcome: RequestOutcome | None
 
@@ -49,7 +49,8 @@ class SglangRequest(InFlight):
         super().__init__(entry, outcome)
         #: the client's stream, if its tokens may bypass SGLang's endpoint
         self.fast_path = None if outcome is None else outcome.fast_path
-        #: writes the current attempt's tokens to ``fast_path``; None until the attempt's first output
+        #: writes the current attempt's tokens to ``fast_path``; None until the attempt's first output, and during a
+        #: text replay or an unsettled retry
         self.writer: FastPathWriter | None = None
         #: when the current group scheduled the request (monotonic time)
         self.begun_at = 0.0
@@ -149,8 +150,8 @@ def _journalled(message: TokenizedRequest, interval: int, continuable: bool) -> 
     SGLang reports a non-streaming request only every 50 tokens, and includes text that may later turn out to be part of
     a stop string. In a stream it holds such text back, so the journal gets only text that stays.
 
-    A request that cannot be resumed stays as it is, and reports nothing before its end (`worker.rank` turns SGLang's
-    interval off). If its group is lost, its client has seen nothing, and the request runs again.
+    A request that cannot be resumed stays as it is, and reports nothing before its end (`runtime.bootstrap` turns
+    SGLang's interval off). If its group is lost, its client has seen nothing, and the request runs again.
     """
     message = copy.copy(message)
     if isinstance(message, TokenizedGenerateReqInput) and not message.stream and continuable:

@@ -12,13 +12,13 @@ import time
 
 from starlette.types import Message, Send
 
-from sglang_kevlar.core.loop_budget import PerTickLimiter
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.server.request_ids import RID_HEADER
 
 #: An outage stalls all streams at once, so the keep-alives of one event loop iteration are limited.
 MAX_PER_TICK = 64
 
-_limiter = PerTickLimiter(MAX_PER_TICK)
+_limiter = PerIterationLimiter(MAX_PER_TICK)
 
 
 def filler_for(start: Message) -> tuple[bytes, bytes] | None:

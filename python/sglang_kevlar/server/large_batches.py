@@ -17,7 +17,7 @@ from typing import Any
 
 from sglang.srt.managers.io_struct import GenerateReqInput
 
-from sglang_kevlar.core.loop_budget import PerTickLimiter
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.upstream.adapter import frontend_api
 
 #: Limit on the sub-requests of one HTTP request: prompts times `n`. Each takes about 10 KB and 0.3 ms.
@@ -28,9 +28,9 @@ CHUNK_SIZE = 128
 MAX_CONCURRENT_PROMPTS = 16
 
 #: paces the cleanup of sub-requests that end together
-endings = PerTickLimiter(CHUNK_SIZE)
+endings = PerIterationLimiter(CHUNK_SIZE)
 #: paces tokenizing, sending and output handling for all sub-requests, at 0.3 ms each
-_limiter = PerTickLimiter(16)
+_limiter = PerIterationLimiter(16)
 
 #: attribute of a request whose states exist already
 _BEGUN = "_kevlar_begun"

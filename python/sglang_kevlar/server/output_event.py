@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import functools
 
-from sglang_kevlar.core.loop_budget import PerTickLimiter
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 
 #: How many endpoints are woken in one event loop iteration, at 0.1 ms each. Ten thousand streams may get a token, or be
 #: aborted, at the same moment.
 MAX_PER_TICK = 64
 
-_limiter = PerTickLimiter(MAX_PER_TICK)
+_limiter = PerIterationLimiter(MAX_PER_TICK)
 
 
 class OutputEvent:

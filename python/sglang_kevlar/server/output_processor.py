@@ -83,7 +83,7 @@ class OutputProcessor:
         failures: list[Callable[[], None]] = []
         now, written = time.monotonic(), 0
         only_text = isinstance(batch, BatchStrOutput) and not batch.spec_correct_drafts_histogram
-        accept, in_flight = self._journal.accept, self._dispatcher.in_flight
+        accept, in_flight = self._journal.entry_of_attempt, self._dispatcher.in_flight
         for i, wire_rid in enumerate(batch.rids):
             batch.rids[i] = SKIPPED_RID
             if (entry := accept(wire_rid, channel.group, channel.epoch)) is None:
@@ -145,9 +145,9 @@ class OutputProcessor:
             stream.close()
         if not isinstance(batch, BatchEmbeddingOutput):
             self._journal_row(request, batch, i, now)
-        # Until a retry has shown the cause of the failure, its outputs have to pass `Retries`.
-        is_watched = request.replaying or (request.retry is not None and not request.retry.settled)
-        if stream is not None and request.writer is None and not is_watched:
+        # The fast path would bypass `new_text` for replayed text, and `Retries` for the outputs of an unsettled retry.
+        needs_inspection = request.replaying or (request.retry is not None and not request.retry.settled)
+        if stream is not None and request.writer is None and not needs_inspection:
             request.writer = FastPathWriter(self._journal, request, stream, self.latency, self._clients.count_tokens)
         if batch.finished_reasons[i] is not None:
             request.ended = True
@@ -170,7 +170,7 @@ class OutputProcessor:
         if request.waits_since is not None and len(tokens):
             self.latency.tokens(now, now - request.waits_since, len(tokens), is_first, steps)
             request.waits_since = now
-        self._journal.deliver(entry, tokens)
+        self._journal.append_tokens(entry, tokens)
         drafts = batch.spec_correct_drafts_histogram
         self._journal.note_reported(entry, cached, drafts[i] if drafts else None)
         if request.outcome is not None and len(tokens):

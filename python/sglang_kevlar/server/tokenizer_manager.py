@@ -42,7 +42,7 @@ from sglang_kevlar.core.failure import Failure, InvalidRequestError
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import Call
-from sglang_kevlar.core.journal import Journal, mark_of
+from sglang_kevlar.core.journal import Journal, wire_prefix_of
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.core.resumability import ModelFacts
 from sglang_kevlar.core.weights_name import AT_START
@@ -184,7 +184,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.groups = WorkerGroups([self._local_groups, *(source for source in sources if source is not None)])
         # Unique among all frontends, because worker groups tell the requests of different frontends apart by it.
         incarnation = f"{os.getpid():x}{uuid.uuid4().hex[:8]}"
-        journal = Journal(plan.kevlar, incarnation, "" if plan.frontends == 1 else mark_of(self.paths.frontend))
+        journal = Journal(plan.kevlar, incarnation, "" if plan.frontends == 1 else wire_prefix_of(self.paths.frontend))
         journal.weights = AT_START
         hooks = [make for plugin in plugins for make in plugin.request_hooks()]
         self.failover = SglangFailover(self, self.groups, plan, journal, FailoverEvents(metrics), metrics, hooks)

@@ -123,11 +123,11 @@ class ReplayingControlRequests(ControlRequests):
         messages = self.update_groups.messages(request, channels.keys())
         if self._changes.is_recent(request):  # the first group has applied it
             for channel in channels.values():
-                channel.lifecycle.has_changes = True
+                channel.lifecycle.has_all_updates = True
             self._changes.save_groups()
         elif self._changes.is_change(request):
             for channel in self._groups.channels.values():
-                channel.lifecycle.has_changes &= (channel.group, channel.epoch) in channels
+                channel.lifecycle.has_all_updates &= (channel.group, channel.epoch) in channels
         try:
             self._changes.record(request)
         except HTTPException:
@@ -222,7 +222,7 @@ class ReplayingControlRequests(ControlRequests):
             return "its weights were being changed when the frontend was lost, and are not known"
         # Each frontend numbers the epochs of remote groups itself, so a previous frontend's numbers mean nothing.
         if not channel.remote and self._changes.has_all(channel.group, channel.epoch):
-            channel.lifecycle.weights, channel.lifecycle.has_changes = self._changes.content, True
+            channel.lifecycle.weights, channel.lifecycle.has_all_updates = self._changes.content, True
             return None  # the group served an earlier frontend, and is up to date
         if (found := channel.lifecycle.weights) in (CHANGING, AT_START):
             return await self._bring_up_to_date(channel, [])
@@ -288,7 +288,7 @@ class ReplayingControlRequests(ControlRequests):
                 channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
                 if rolling is not None and not old:
                     self._changes.proven()
-                channel.lifecycle.has_changes = not old
+                channel.lifecycle.has_all_updates = not old
                 self._changes.save_groups()
                 self._replayed[channel.group, channel.epoch] = [one for one in applied if self._changes.is_recent(one)]
                 return None
@@ -384,7 +384,7 @@ class ReplayingControlRequests(ControlRequests):
         """Roll back a request. No group that stays up to date may have applied it."""
         self._changes.retract(request)
         for channel in self._groups.channels.values():
-            channel.lifecycle.has_changes |= channel.lifecycle.is_up_to_date
+            channel.lifecycle.has_all_updates |= channel.lifecycle.is_up_to_date
         self._changes.save_groups()
         if changes_weights(request):
             self._serve_weights(self._up_to_date().values())

@@ -248,7 +248,7 @@ class UpdateLog:
         having |= {
             group: lifecycle.epoch
             for group, lifecycle in known.items()
-            if lifecycle.has_changes and not lifecycle.is_over
+            if lifecycle.has_all_updates and not lifecycle.is_over
         }
         write_atomically(self._file, pickle.dumps((changes, having, self._doubtful)))
 
@@ -348,7 +348,7 @@ class UpdateLog:
             self._unproven = False
             self._had = {}
             for channel in self.channels.values():
-                channel.lifecycle.has_changes = False
+                channel.lifecycle.has_all_updates = False
             self._doubtful.clear()
             self.save_groups()
 

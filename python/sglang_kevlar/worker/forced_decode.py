@@ -43,10 +43,10 @@ def tokens_to_keep(req: Req, scheduler: Scheduler) -> int | None:
     tokens = array("q", req.origin_input_ids) + req.output_ids
     key = RadixKey(tokens, req.extra_key, cache_salt=req.cache_salt)
     cached, _, _ = scheduler.tree_cache.tree_core.match_full_device_prefix(key)
-    return first_forced(req, cached)
+    return first_forced_position(req, cached)
 
 
-def first_forced(req: Req, with_kv: int) -> int | None:
+def first_forced_position(req: Req, with_kv: int) -> int | None:
     """The position in the output of the first token to force, or None if a prefill is better.
 
     ``with_kv``: the length of the prefix of prompt and output that the radix tree has KV for.

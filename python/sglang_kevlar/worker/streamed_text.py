@@ -43,7 +43,7 @@ class TextDetokenizer(detokenizer_api.Detokenizer):
             unsent = state.decode_ids[state.read_offset :]
             if reasons[row] is not None:
                 to_decode.append(row)
-            elif len(unsent) == 1 and (text := known.get(unsent[0])) is not None:  # the fast path
+            elif len(unsent) == 1 and (text := known.get(unsent[0])) is not None:  # the common case
                 state.decode_ids, state.read_offset, texts[row] = unsent, 1, text
             elif self._texts is not None and (text := self._texts.of(unsent)) is not None:
                 _mark_sent(state)

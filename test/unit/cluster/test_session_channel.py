@@ -33,14 +33,14 @@ def test_messages_are_delivered_in_order_and_none_after_the_fence() -> None:
         outputs = [str_batch((str(i), [i], "", None)) for i in range(3)]
         assert all(c.put(output) for output in outputs)
         await waiting
-        assert c.take() is outputs[0] and c.drain() == outputs[1:]
+        assert c.take() is outputs[0] and c.take_all() == outputs[1:]
         c.send(tokenized("r", [1]))
         assert [wire.decode_request(payload).rid for payload in sent] == ["r"]
         last = asyncio.ensure_future(c.arrival())
         await asyncio.sleep(0)
         c.close()
         await asyncio.wait_for(last, 1)
-        assert not c.put(outputs[0]) and c.drain() == [] and not await c.connected()
+        assert not c.put(outputs[0]) and c.take_all() == [] and not await c.connected()
         c.send(tokenized("s", [1]))
         assert len(sent) == 1
 

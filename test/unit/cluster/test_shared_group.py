@@ -195,7 +195,7 @@ def test_each_frontend_gets_only_the_outputs_of_its_requests(play) -> None:
         assert (await arrived(w.first)).rid == "a~1;"
         w.group.say(1, str_batch(("a~1;", [5], "x", None), ("b~2;", [6], "y", None)))
         await asyncio.sleep(0.2)
-        assert w.first.channel.drain() == w.second.channel.drain() == [], "both requests have ended"
+        assert w.first.channel.take_all() == w.second.channel.take_all() == [], "both requests have ended"
 
     play(script)
 

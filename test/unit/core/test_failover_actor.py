@@ -407,7 +407,7 @@ def in_flight() -> InFlight:
     entry = journal.open("a", 3, 10)
     request = SglangRequest(entry, tokenized("a", [1]), None, 4)
     journal.begin_attempt(entry, 0, 1)
-    journal.deliver(entry, [1, 2])
+    journal.append_tokens(entry, [1, 2])
     journal.fence(0, 1)
     request.for_attempt(journal.begin_attempt(entry, 1, 1))
     return request

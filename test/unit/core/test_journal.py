@@ -53,7 +53,7 @@ def test_misuse_is_an_error(journal):
         journal.begin_attempt(entry, 1, 1)
     journal.fence(0, 1)
     with pytest.raises(AssertionError, match="runs nowhere"):
-        journal.deliver(entry, [1])
+        journal.append_tokens(entry, [1])
     journal.close("a")
     with pytest.raises(AssertionError, match="not open"):
         journal.begin_attempt(entry, 1, 1)
@@ -62,9 +62,9 @@ def test_misuse_is_an_error(journal):
 def test_resume_state_is_what_was_delivered(journal):
     entry = running(journal)
     assert entry.resume_state() is None
-    journal.deliver(entry, [7, 8])
-    journal.deliver(entry, [])
-    journal.deliver(entry, [9])
+    journal.append_tokens(entry, [7, 8])
+    journal.append_tokens(entry, [])
+    journal.append_tokens(entry, [9])
     entry.cached_tokens, entry.input_logprobs_sent = 4, True
     state = entry.resume_state()
     assert (state.output_ids.tolist(), state.cached_tokens, state.input_logprobs_sent) == ([7, 8, 9], 4, True)
@@ -75,10 +75,10 @@ def test_resume_state_is_what_was_delivered(journal):
 def test_reserved_tokens_are_the_context_plus_a_bounded_number_of_new_tokens(journal):
     entry = running(journal, max_new_tokens=20)
     assert entry.attempt.reserved_tokens == 30
-    journal.deliver(entry, [1] * 5)
+    journal.append_tokens(entry, [1] * 5)
     assert entry.reserved_tokens == 30
     assert entry.attempt.reserved_tokens == 30
-    journal.deliver(entry, [1] * 20)  # more than max_new_tokens: the remainder is never negative
+    journal.append_tokens(entry, [1] * 20)  # more than max_new_tokens: the remainder is never negative
     assert entry.reserved_tokens == 35
     assert running(journal, "b", max_new_tokens=10**6).reserved_tokens == 10 + RESERVE_NEW_TOKENS
 
@@ -140,10 +140,10 @@ def test_progress_clears_the_suspicion_and_an_empty_delivery_does_not(journal):
     entry = running(journal)
     lose(journal, entry, 0)
     journal.begin_attempt(entry, 1, 1)
-    journal.deliver(entry, [5])
+    journal.append_tokens(entry, [5])
     assert lose(journal, entry, 1) is None
     journal.begin_attempt(entry, 2, 1)
-    journal.deliver(entry, [])
+    journal.append_tokens(entry, [])
     assert lose(journal, entry, 2).kind == "poison"
 
 
@@ -217,11 +217,11 @@ class JournalMachine(RuleBasedStateMachine):
     def deliver(self, data, count):
         rid = data.draw(st.sampled_from(sorted(rid for rid, model in self.model.items() if model.place)))
         model = self.model[rid]
-        entry = self.journal.accept(model.wire, *model.place)
+        entry = self.journal.entry_of_attempt(model.wire, *model.place)
         assert entry is self.journal.get(rid)
         tokens = list(range(self.tokens, self.tokens + count))
         self.tokens += count
-        self.journal.deliver(entry, tokens)
+        self.journal.append_tokens(entry, tokens)
         model.delivered += tokens
         model.deaths = 0 if tokens else model.deaths
 
@@ -229,7 +229,7 @@ class JournalMachine(RuleBasedStateMachine):
     def accept_anything(self, data, group, epoch):
         wires = sorted(self.retired | {model.wire for model in self.model.values() if model.wire} | {"", *RIDS})
         wire = data.draw(st.sampled_from(wires))
-        entry = self.journal.accept(wire, group, epoch)
+        entry = self.journal.entry_of_attempt(wire, group, epoch)
         expected = [rid for rid, model in self.model.items() if model.wire == wire and model.place == (group, epoch)]
         assert [entry.rid] == expected if entry is not None else not expected
 
@@ -297,8 +297,8 @@ class JournalMachine(RuleBasedStateMachine):
                 assert kinds[refusal.kind] and rid in refusal.message
         for wire in self.retired:
             for group, epoch in self.epochs.items():
-                assert self.journal.accept(wire, group, epoch) is None
-                assert self.journal.accept(wire, group, epoch - 1) is None
+                assert self.journal.entry_of_attempt(wire, group, epoch) is None
+                assert self.journal.entry_of_attempt(wire, group, epoch - 1) is None
 
 
 JournalMachine.TestCase.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)

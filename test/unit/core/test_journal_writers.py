@@ -1,4 +1,5 @@
-"""`Journal.deliver` is the only code that writes tokens to `Entry.delivered`, and only the journal writes other fields.
+"""`Journal.append_tokens` is the only code that writes tokens to `Entry.delivered`, and only the journal writes other
+fields.
 
 The check reads the source. It follows local aliases, but not an array that is passed to another function.
 """
@@ -85,7 +86,7 @@ def test_only_journal_deliver_writes_tokens() -> None:
     package = Path(sglang_kevlar.__file__).parent
     sources = {path.relative_to(package).as_posix(): path.read_text() for path in package.rglob("*.py")}
     found = [(path, name) for path, source in sources.items() if "delivered" in source for name in writers(source)]
-    assert found == [("core/journal.py", "deliver")], "write tokens by calling Journal.deliver"
+    assert found == [("core/journal.py", "append_tokens")], "write tokens by calling Journal.append_tokens"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A burst passes a `PerTickLimiter` over several iterations of the event loop."""
+"""A burst passes a `PerIterationLimiter` over several iterations of the event loop."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 
-from sglang_kevlar.core.loop_budget import PerTickLimiter
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 
 
 @pytest.mark.parametrize("left", [0, 300])
 def test_no_loop_iteration_exceeds_the_budget(left) -> None:
     passed: list[int] = []
-    gate = PerTickLimiter(16)
+    gate = PerIterationLimiter(16)
 
     async def come() -> None:
         async def one(number: int) -> None:
@@ -39,7 +39,7 @@ def test_no_loop_iteration_exceeds_the_budget(left) -> None:
 
 def test_actions_within_the_budget_run_at_once() -> None:
     async def come() -> None:
-        gate = PerTickLimiter(16)
+        gate = PerIterationLimiter(16)
         for _ in range(5):
             with pytest.raises(StopIteration):
                 gate.passed().send(None)
@@ -49,7 +49,7 @@ def test_actions_within_the_budget_run_at_once() -> None:
 
 def test_without_an_event_loop_actions_run_at_once() -> None:
     passed: list[int] = []
-    gate = PerTickLimiter(1)
+    gate = PerIterationLimiter(1)
     for number in range(3):
         gate.enter(partial(passed.append, number))
     assert passed == [0, 1, 2]

@@ -80,7 +80,7 @@ def entry(delivered: int = 1, new_tokens: int = 100, group: int = 0) -> Entry:
     journal = Journal(KevlarArgs(), "i")
     made = journal.open("a", 50, new_tokens)
     journal.begin_attempt(made, group, 1)
-    journal.deliver(made, [5] * delivered)
+    journal.append_tokens(made, [5] * delivered)
     return made
 
 

@@ -44,7 +44,7 @@ def test_a_channel_keeps_a_message_until_it_is_taken_and_drains_it_first():
             assert channel.take().rid == "0"
             await channel.arrival()
             await asyncio.sleep(0.2)
-            assert [message.rid for message in channel.drain()] == ["1", "2"]
+            assert [message.rid for message in channel.take_all()] == ["1", "2"]
             waits = asyncio.ensure_future(channel.arrival())
             await asyncio.sleep(0.05)
             channel.close()

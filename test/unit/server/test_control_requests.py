@@ -290,7 +290,7 @@ def test_promoted_standby_with_current_weights_is_not_sent_them_again() -> None:
         for _ in range(2):
             w.answer(0, UpdateWeightVersionReqOutput())
             await steps()
-        assert await preparing is None and w.channels[0].lifecycle.has_changes
+        assert await preparing is None and w.channels[0].lifecycle.has_all_updates
 
     play(script)
 
@@ -538,11 +538,11 @@ def test_a_call_on_a_full_disk_fails_with_its_cause_and_changes_nothing(monkeypa
 
     async def script(w: World) -> None:
         for group in (0, 1):
-            w.channel(group).lifecycle.has_changes = True
+            w.channel(group).lifecycle.has_all_updates = True
         monkeypatch.setattr(w.changes, "_save", full)
         with pytest.raises(HTTPException, match=r"507: .*No space"):
             await w.lora(load())
-        assert not w.sent and all(channel.lifecycle.has_changes for channel in w.channels.values())
+        assert not w.sent and all(channel.lifecycle.has_all_updates for channel in w.channels.values())
 
     play(script)
 
@@ -680,7 +680,7 @@ def test_group_must_be_idle_before_it_gets_new_weights() -> None:
         assert [message for _, message in w.sent[1:]] == [update], "it has the adapter"
         w.answer(0, done())
         assert await taking is None and taken.lifecycle.weights == w.changes.content
-        assert taken.lifecycle.has_changes
+        assert taken.lifecycle.has_all_updates
 
         busy = await begin(w.control.take_new_weights(w.channel(1, up_to_date=False)))
         w.answer(1, FlushCacheReqOutput(success=False, message="Timed out"))
@@ -693,7 +693,9 @@ def test_group_starting_during_a_rolling_update_gets_the_needed_weights() -> Non
     async def script(w: World) -> None:
         update = rolling(w, needed=True)
         old = w.channel(0, up_to_date=False)
-        assert await w.control.prepare(old) is None and old.lifecycle.weights == "0" and not old.lifecycle.has_changes
+        assert (
+            await w.control.prepare(old) is None and old.lifecycle.weights == "0" and not old.lifecycle.has_all_updates
+        )
         w.control.rolling.needed = False
         new = w.channel(1, up_to_date=False)
         preparing = await begin(w.control.prepare(new))
@@ -723,7 +725,7 @@ def test_rolled_back_update_leaves_the_groups_unchanged() -> None:
         update = rolling(w)
         w.control.roll_back(update)
         assert w.changes.content == w.journal.weights == "0" and not w.killed
-        assert all(channel.lifecycle.has_changes for channel in w.channels.values())
+        assert all(channel.lifecycle.has_all_updates for channel in w.channels.values())
 
     play(script)
 

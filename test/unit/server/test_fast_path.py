@@ -202,7 +202,7 @@ def test_token_waits_only_for_earlier_tokens_of_its_own_request() -> None:
     journal = Journal(KevlarArgs(), "i")
     entry = journal.open("r", 3, 9)
     journal.begin_attempt(entry, 0, 1)
-    journal.deliver(entry, [1, 2])
+    journal.append_tokens(entry, [1, 2])
     stream = SimpleNamespace(ends=(None, entry), texts=[], write=written.append)
     request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), has_stop_strings=False)
     line = FastPathWriter(journal, request, stream, RollingLatency(), None)

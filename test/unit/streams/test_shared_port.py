@@ -27,7 +27,7 @@ from lifecycles import lifecycle
 from release_lines import IS_0_5, only_on
 from sglang_kevlar.config import frontend_count
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.journal import Journal, frontend_of, mark_of
+from sglang_kevlar.core.journal import Journal, frontend_of, wire_prefix_of
 from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.streams.peers.startup import start_siblings
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
@@ -51,14 +51,14 @@ def siblings_of(paths: Paths, frontends: int, journal: Any = None) -> SiblingFro
 @pytest.mark.parametrize("rid", ["r", "~1~", "~x", "", "~", "~-1~"])
 @pytest.mark.parametrize("number", [0, 1, 15])
 def test_a_wire_id_names_its_frontend_for_any_client_rid(rid: str, number: int) -> None:
-    journal = Journal(KevlarArgs(), "i", mark_of(number))
+    journal = Journal(KevlarArgs(), "i", wire_prefix_of(number))
     attempt = journal.begin_attempt(journal.open(rid, 1, 1), 0, 1)
-    assert frontend_of(attempt.wire_rid) == number and attempt.wire_rid.startswith(mark_of(number))
+    assert frontend_of(attempt.wire_rid) == number and attempt.wire_rid.startswith(wire_prefix_of(number))
     assert frontend_of(rid if number else None) == (1 if rid == "~1~" and number else 0)
 
 
 def test_a_request_is_poison_when_no_other_frontend_has_a_suspect() -> None:
-    journal = Journal(KevlarArgs(), "i", mark_of(1))
+    journal = Journal(KevlarArgs(), "i", wire_prefix_of(1))
     entry = journal.open("r", 1, 9)
     for epoch in (1, 2, 3):
         journal.begin_attempt(entry, 0, epoch)
@@ -91,7 +91,7 @@ def test_frontends_ask_each_other_for_suspects(
     monkeypatch.setattr(siblings_module, "LOSS_POLL_INTERVAL_S", 0.0)
 
     def frontend(number: int, epoch: int, suspects: int) -> SiblingFrontends:
-        journal = Journal(KevlarArgs(), "i", mark_of(number))
+        journal = Journal(KevlarArgs(), "i", wire_prefix_of(number))
         journal.blamed[0] = epoch, [journal.open(str(rid), 1, 1) for rid in range(suspects)]
         return siblings_of(Paths(str(tmp_path), number), 2, journal)
 
@@ -399,10 +399,10 @@ def test_followers_read_the_changes_that_the_first_frontend_logs(tmp_path: Path)
     assert other.is_empty and not other.reload_from_disk()
     first.channels = {group: SimpleNamespace(remote=False, lifecycle=lifecycle(group, 3)) for group in (0, 1)}
     lives = [channel.lifecycle for channel in first.channels.values()]
-    lives[0].has_changes = lives[1].has_changes = True
+    lives[0].has_all_updates = lives[1].has_all_updates = True
     first.save_groups()
     assert other.reload_from_disk() and other.is_empty and other.has_all(1, 3)
-    lives[1].has_changes = False
+    lives[1].has_all_updates = False
     first.record(UpdateWeightFromDiskReqInput(model_path="m"))
     other.reload_from_disk()
     assert not other.is_empty and other.content == first.content

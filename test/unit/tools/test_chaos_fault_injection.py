@@ -15,7 +15,7 @@ from shadow_world import sequence
 
 from sglang_kevlar.chaos.fault_injection import FaultInjectionServer, InjectedError
 from sglang_kevlar.chaos.processes import InjectionError, send_command
-from sglang_kevlar.chaos.protocol import PARCEL_FAULTS, CorruptFramesCommand, HangCommand, RaiseCommand, ReportCommand
+from sglang_kevlar.chaos.protocol import HARMS, CorruptFramesCommand, HangCommand, RaiseCommand, ReportCommand
 from waiting import eventually
 
 
@@ -76,7 +76,7 @@ def test_a_command_without_a_listening_rank_times_out(endpoint: str, monkeypatch
         send_command(endpoint, RaiseCommand())
 
 
-@pytest.mark.parametrize("harm", [*PARCEL_FAULTS, "any"])
+@pytest.mark.parametrize("harm", [*HARMS, "any"])
 def test_corrupted_frames_never_reach_the_store(
     world: World, endpoint: str, harm: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

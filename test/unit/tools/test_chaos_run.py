@@ -25,7 +25,7 @@ from sglang_kevlar.runtime.processes.process import children
 from waiting import eventually
 
 # each kind of damaged response, by its name in the verdict
-PARCEL_FAULTS = {
+RESPONSE_FAULTS = {
     "changed": "changed",
     "short": "short",
     "doubled": "doubled",
@@ -82,13 +82,13 @@ def test_correct_responses_pass(server: FakeServer, tmp_path: Path) -> None:
     assert verdict["requests"].keys() == {"complete", "left"}
 
 
-@pytest.mark.parametrize("harm", PARCEL_FAULTS)
+@pytest.mark.parametrize("harm", RESPONSE_FAULTS)
 @pytest.mark.parametrize("demanded", ["exact", "whole"])
 def test_every_damaged_response_is_detected(server: FakeServer, tmp_path: Path, harm: str, demanded: str) -> None:
     server.harm = harm  # the baselines are unaffected: requests for logprobs are served correctly
     load = {"hung_after": 0.5} if harm == "hung" else {}
     status, verdict = run(server, tmp_path, load=load, checks={"answers": demanded})
-    end = PARCEL_FAULTS[harm]
+    end = RESPONSE_FAULTS[harm]
     if harm == "changed" and demanded == "whole":
         assert status == 0, verdict  # the response is complete, and its tokens are not checked
     elif harm == "doubled" and demanded == "whole":

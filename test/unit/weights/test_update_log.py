@@ -64,8 +64,8 @@ def after(*requests: Any) -> UpdateLog:
     return changes
 
 
-def has_changes(changes: UpdateLog, channel: Any) -> None:
-    channel.lifecycle.has_changes = True
+def has_all_updates(changes: UpdateLog, channel: Any) -> None:
+    channel.lifecycle.has_all_updates = True
     changes.save_groups()
 
 
@@ -185,7 +185,7 @@ def test_rolling_update_keeps_the_old_and_the_new_state(tmp_path: Path) -> None:
     for request in (first, adapter):
         changes.record(request)
     changes.channels = group = {0: SimpleNamespace(remote=False, lifecycle=lifecycle())}
-    has_changes(changes, group[0])
+    has_all_updates(changes, group[0])
     old = changes.content
     changes.begin_rolling(second)
     assert changes.replay(old=True) == [first, adapter] and changes.replay() == [second, adapter]
@@ -199,8 +199,8 @@ def test_rolling_update_keeps_the_old_and_the_new_state(tmp_path: Path) -> None:
     assert after_a_crash.is_doubtful("0") and not after_a_crash.is_doubtful("0"), "it starts anew once"
 
     changes.proven()
-    assert not group[0].lifecycle.has_changes, "it has the old weights"
-    has_changes(changes, group[0])
+    assert not group[0].lifecycle.has_all_updates, "it has the old weights"
+    has_all_updates(changes, group[0])
     after_a_crash = UpdateLog(frozenset(), str(tmp_path / "changes"))
     assert after_a_crash.replay() == [second, adapter] and after_a_crash.has_all(0, 1)
     assert not after_a_crash.is_doubtful("0") and not after_a_crash.has_all(1, 1)
@@ -223,7 +223,7 @@ def test_group_serves_even_when_the_disk_is_full(tmp_path: Path, monkeypatch: py
 
     with monkeypatch.context() as disk_is_full:
         disk_is_full.setattr(update_log, "write_atomically", full)
-        has_changes(changes, groups[0])
+        has_all_updates(changes, groups[0])
         for change in (changes.record, changes.begin_rolling):
             with pytest.raises(HTTPException, match=r"507: UpdateWeightFromDisk.* No space"):
                 change(disk("/new"))
@@ -232,7 +232,7 @@ def test_group_serves_even_when_the_disk_is_full(tmp_path: Path, monkeypatch: py
         assert changes.paused
         changes.record(ContinueGenerationReqInput())
         assert not changes.paused
-    has_changes(changes, groups[1])
+    has_all_updates(changes, groups[1])
     after_a_crash = UpdateLog(frozenset(), str(tmp_path / "changes"))
     assert after_a_crash.has_all(0, 1) and after_a_crash.has_all(1, 1)
 

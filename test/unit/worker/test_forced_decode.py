@@ -19,7 +19,12 @@ pytest.importorskip("sglang")
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer  # noqa: E402
 from sglang.srt.sampling.sampling_mask import SamplingMaskRows  # noqa: E402
 
-from sglang_kevlar.worker.forced_decode import MAX_FORCED_TOKENS, ForcedDecode, ForcedOutputStreamer, first_forced  # noqa: E402
+from sglang_kevlar.worker.forced_decode import (  # noqa: E402
+    MAX_FORCED_TOKENS,
+    ForcedDecode,
+    ForcedOutputStreamer,
+    first_forced_position,
+)
 
 
 class FakeReq:
@@ -76,7 +81,7 @@ class Worker:
     ],
 )
 def test_forced_decode_starts_at_the_first_token_without_kv(with_kv: int, kept: int | None) -> None:
-    assert first_forced(FakeReq(prompt=10, delivered=40), with_kv) == kept  # type: ignore[arg-type]
+    assert first_forced_position(FakeReq(prompt=10, delivered=40), with_kv) == kept  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("delayed", [False, pytest.param(True, marks=only_on("v0_5", "later releases never delay"))])

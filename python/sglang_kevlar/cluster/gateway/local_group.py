@@ -107,7 +107,7 @@ class LocalGroup:
     def flush(self) -> None:
         """Pass on all messages that have arrived already."""
         if (channel := self._channel) is not None and channel.lifecycle.has_joined:
-            for message in channel.drain():
+            for message in channel.take_all():
                 self._on_message(channel.epoch, message)
 
     def kill(self, epoch: int, cause: str, planned: bool = False) -> None:

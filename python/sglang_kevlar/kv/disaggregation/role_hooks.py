@@ -68,7 +68,7 @@ class PdRoles(RequestHooks):
     def kv_path(self, source: int, target: int) -> KvPath | None:
         """How KV gets from one connected group to another."""
         # Only the frontend that assigns the shadows knows for certain where they are.
-        has_shadow = self._groups.channels[source].assigns_shadow() and self._groups.replica_holder(source) == target
+        has_shadow = self._groups.channels[source].assigns_shadow() and self._groups.shadow_holder(source) == target
         return kv_path(self.ends[source], self.ends[target], has_shadow)
 
     def disable(self, why: str) -> None:

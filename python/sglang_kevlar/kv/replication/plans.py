@@ -79,7 +79,7 @@ class ReplicationHooks(RequestHooks):
         self._groups = groups
         self._plans = ShadowPlans(plan, paths)
 
-    def replica_holder(self, group: int) -> int | None:
+    def shadow_holder(self, group: int) -> int | None:
         return self._plans.targets.get(group)
 
     def on_groups_changed(self) -> None:

@@ -390,6 +390,6 @@ class ExternalWorkerChannel(WorkerChannel):
         if rows:
             self.put(batches.batch_of(rows))
 
-    def drain(self) -> list[Any]:
+    def take_all(self) -> list[Any]:
         self._flush()
-        return super().drain()
+        return super().take_all()

@@ -109,7 +109,7 @@ class GroupChannel(Channel):
     def take(self) -> Any:
         return io_struct.sock_recv(self._outputs, zmq.NOBLOCK)
 
-    def drain(self) -> list[Any]:
+    def take_all(self) -> list[Any]:
         arrived = []
         while self._has_message():
             arrived.append(self.take())
