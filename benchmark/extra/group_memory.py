@@ -58,8 +58,8 @@ def main() -> None:
                 server.wait_ready()
                 wait_for_next_epochs(server)
                 results.append({"groups": groups, "gb": taken(server)})
-                print(f"{groups} group(s): {results[-1]['gb']:.2f} GB", flush=True)
     print(report.describe(machine))
+    print(report.markdown(["groups", "memory, GB"], [[each["groups"], f"{each['gb']:.2f}"] for each in results]))
 
 
 if __name__ == "__main__":
