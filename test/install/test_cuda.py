@@ -14,6 +14,7 @@ import pytest
 
 from install.environments import Environment
 from install.served import answer_of
+from sglang_kevlar.upstream import releases
 
 PROGRAMS = Path(__file__).with_name("programs")
 #: A script that hides the given files and folders from the command after "--".
@@ -71,7 +72,8 @@ def test_kernels_compile_with_pip_packages_alone(wheel: Path, models: Path, tmp_
     environment = WithoutToolkit(tmp_path / "venv", tmp_path / "kernels")
     try:
         assert environment.run("pip", "install", str(wheel), timeout=900).returncode == 0
-        installed = environment.run("sglang-kevlar", "install-engine", "--device", "cuda", timeout=5400)
+        flags = ["--device", "cuda", "--sglang", releases.tested_version()]
+        installed = environment.run("sglang-kevlar", "install-engine", *flags, timeout=5400)
         assert installed.returncode == 0, installed.stderr
         # install-engine has compiled one kernel as a check.
         assert list((tmp_path / "kernels").rglob("*kvcache*.so"))
