@@ -73,6 +73,7 @@ def every_call(model: Path, half: Path, adapter: Path) -> list[Call]:
         ("/get_weights_by_name", [{"name": "model.norm.weight", "truncate_size": 2}, {"name": "nothing"}]),
         ("/hicache/storage-backend/clear", [{}]),
         ("/init_weights_update_group", [{"master_address": "", "master_port": -1, "rank_offset": 1, "world_size": 1}]),
+        ("/kevlar/audit", [{}]),
         ("/kevlar/groups/0/drain?grace=0", [{}]),
         ("/kevlar/groups/0/undrain", [{}]),
         ("/kevlar/groups/1/drain?grace=0", [{}]),
