@@ -22,20 +22,20 @@ Identity kind name host instance url
 Configuration version upstream model model_digest tp pp dtype quantization kv_cache_dtype page_size context_length other
 GroupState epoch phase init_info cause kind primary suspicions pids role loads shadow shadow_endpoints shadow_ranks busy
 Setup argv kevlar
-AskMessage session version
-ToldMessage session setup
-AskWeightsMessage session rank
-WeightsAtMessage session endpoints
-JoinMessage session version identity configuration state
-WelcomeMessage session frontend identity lease
-RefusedMessage session reason retry_s
-StateMessage session number state
-RequestsMessage session number epoch payload more
-OutputsMessage session number epoch payload
-KillMessage session number epoch cause planned
-BeatMessage session number seen
-LeaveMessage session number reason
-OverMessage session reason
+ask session version
+told session setup
+ask_weights session rank
+weights_at session endpoints
+join session version identity configuration state
+welcome session frontend identity lease
+refused session reason retry_s
+state session number state
+requests session number epoch payload more
+outputs session number epoch payload
+kill session number epoch cause planned
+beat session number seen
+leave session number reason
+over session reason
 """
 BY_POSITION = """
 ResumedGenerateReqInput resume
@@ -59,9 +59,14 @@ def listed(text: str) -> dict[str, list[str]]:
 
 
 def messages_by_name() -> dict[str, list[str]]:
+    """Messages by their wire tags. A struct that is sent only inside a message has no tag, and is listed by class."""
     kinds = [kind for kind in vars(protocol).values() if isinstance(kind, type) and issubclass(kind, msgspec.Struct)]
     kinds += [shadow.ShadowCounters]
-    return {kind.__name__: list(kind.__struct_fields__) for kind in kinds if not kind.__name__.startswith("_")}
+    return {
+        kind.__struct_config__.tag or kind.__name__: list(kind.__struct_fields__)
+        for kind in kinds
+        if not kind.__name__.startswith("_")
+    }
 
 
 def messages_by_position() -> dict[str, list[str]]:
