@@ -61,15 +61,15 @@ class GroupLoad:
 class RequestRouter:
     """Chooses among the groups that serve. The caller adds a group when it is ready, and removes it when it is gone."""
 
-    def __init__(self, args: FailoverSettings, draw: Random | None = None, is_prefill: bool = False) -> None:
-        """``draw``: the source of random choices. ``is_prefill``: choose among external prefill workers, and not among
+    def __init__(self, args: FailoverSettings, rng: Random | None = None, is_prefill: bool = False) -> None:
+        """``rng``: the source of random choices. ``is_prefill``: choose among external prefill workers, and not among
         all other groups."""
         self._args = args
         self._policy = (args.prefill_policy if is_prefill else args.decode_policy) or args.policy
         if is_prefill and self._policy == "session_aware":
             self._policy = "cache_aware"  # no routing key comes here, but a session's prompts share their prefix
         self._is_prefill = is_prefill
-        self._random = draw or Random()
+        self._random = rng or Random()
         self._loads: dict[int, GroupLoad] = {}
         #: The mean tokens of this frontend's requests. Those of other clients are assumed to be alike.
         self._mean_tokens = 1.0

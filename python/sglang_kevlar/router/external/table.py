@@ -96,13 +96,8 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
 
     def answers(self, g: ExternalWorker, capacity: int, now: float, worker_type: WorkerType = "") -> list[Event]:
         """Begin an epoch for a worker that passed its probe. ``capacity``: the size of its KV cache in tokens."""
-        g.role, g.unreachable_since, g.unfit, g.needs_token_check, g.worker_type = (
-            "active",
-            None,
-            "",
-            False,
-            worker_type,
-        )
+        g.role, g.worker_type = "active", worker_type
+        g.unreachable_since, g.unfit, g.needs_token_check = None, "", False
         return self.begins(g, {"max_total_num_tokens": capacity}, now)
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
