@@ -1,8 +1,8 @@
 """The RL frameworks' real rollout clients, each imported from a checkout named by a variable such as KEVLAR_SLIME.
 
 Mocks stand in for packages that are not installed and that a rollout does not need, such as Ray. AReaL needs some more:
-aiofiles, colorlog, flask, hydra-core, lark, tabulate, tenacity, torchdata. verl needs cachetools, cloudpickle,
-codetiming, hydra-core, ray, tensordict, torchdata.
+aiofiles, colorlog, flask, hydra-core, lark, orjson, tabulate, tenacity, torchdata. verl needs cachetools, cloudpickle,
+codetiming, hydra-core, orjson, ray, tensordict, torchdata.
 """
 
 from __future__ import annotations
