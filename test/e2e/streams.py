@@ -88,6 +88,10 @@ class Streams:
             assert time.monotonic() < deadline, f"streams stand still behind {counts} tokens"
             time.sleep(0.01)
 
+    def token_counts(self) -> list[int]:
+        """The number of tokens that each stream has received."""
+        return [_tokens(events) for _, events in self._streams]
+
     def moved(self) -> int:
         """The number of streams that have received a token from a second group."""
         return sum(bool(events and events[-1]["meta_info"].get("kevlar")) for _, events in self._streams)

@@ -16,7 +16,7 @@ import pytest
 from cases import FLAGS, LONG_PROMPT, Answer, Case, answered, catalogue, check, native
 from leftovers import Leftovers
 from server import Server
-from streams import through_a_kill
+from streams import Streams, through_a_kill
 
 from debugger import stopped_by_a_debugger
 
@@ -96,23 +96,26 @@ def with_suppress_kill(pid: int, sig: int) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("fraction", [0.02, 0.3, 0.95])
-def test_failover_is_exact_in_every_phase_of_a_request(server: Server, fraction: float) -> None:
-    """Queued, in chunked prefill, before the first token, in decode, at the last token: the same response."""
-    case = native("long", prompt=LONG_PROMPT, sampling={"max_new_tokens": 48})
+@pytest.mark.parametrize(
+    "tokens", [0, 1, 40], ids=["queued or in chunked prefill", "after the first token", "in decode"]
+)
+def test_failover_is_exact_in_every_phase_of_a_request(server: Server, tokens: int) -> None:
+    # With a cache salt of its own, each prompt takes several chunks, and later requests wait in the queue.
+    cases = [
+        native("long", prompt=LONG_PROMPT, sampling={"max_new_tokens": 200}, cache_salt=f"phase {tokens}.{number}")
+        for number in range(9)
+    ]
     server.wait_ready()
-    started = time.monotonic()
-    expected = case.run(server.url)
-    duration = time.monotonic() - started
-    # Upstream flushes an idle group only, and the last request may just have ended.
-    httpx.post(f"{server.url}/flush_cache", params={"timeout": 30}, timeout=60).raise_for_status()
-    with ThreadPoolExecutor(24) as pool:
-        # More than --max-running-requests of one group, so that some wait in its queue.
-        running = [pool.submit(case.run, server.url) for _ in range(24)]
-        time.sleep(duration * fraction)
-        server.kill(server.serving_group())
-        answers = [one.result() for one in running]
-    assert [expected.difference(answer) for answer in answers] == [None] * 24
+    expected = cases.pop().run(server.url)
+    streams = Streams(server, cases)
+    streams.wait(tokens)
+    server.kill(server.serving_group())
+    received = streams.token_counts()
+    answers = streams.answers()
+    assert [expected.difference(answer) for answer in answers] == [None] * len(cases)
+    migrated_at = [count for count, answer in zip(received, answers, strict=True) if answer.redirects]
+    assert migrated_at, "the kill met no request"
+    assert (min(migrated_at) == 0) == (tokens == 0), migrated_at
 
 
 @pytest.mark.timeout(600)

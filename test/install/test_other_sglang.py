@@ -16,7 +16,7 @@ from sglang_kevlar.upstream.releases import tested_version
 PROGRAMS = Path(__file__).with_name("programs")
 INSTALLED = tested_version()
 VERSION = PROGRAMS / "print_tested_version.py"
-TEST = "test/e2e/test_failover.py::test_failover_is_exact_in_every_phase_of_a_request[0.3]"
+TEST = "test/e2e/test_failover.py::test_failover_is_exact_in_every_phase_of_a_request[in decode]"
 
 
 @pytest.fixture(scope="module", params=[version for version in pins.versions() if version != INSTALLED])
