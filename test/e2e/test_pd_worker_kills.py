@@ -100,5 +100,7 @@ def test_responses_survive_prefill_and_decode_worker_crashes(
     print("\n".join(clients.problems))
     assert status["mode"]["requests"][mode] >= clients.results["right"] > 0
     assert not clients.results["wrong"]
+    # Only a request that meets several crashes during its prefill may end with an error.
+    assert all("prefill workers crashed on this prompt" in problem for problem in clients.problems), clients.problems
     assert clients.results["error"] <= clients.results.total() / 20
     assert clients.silence < TIMEOUT_S
