@@ -11,6 +11,7 @@ import functools
 import json
 import re
 import sys
+import traceback
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
@@ -113,10 +114,19 @@ def with_short_errors(handler: _Handler) -> _Handler:
     """Wrap SGLang's handler of validation errors, which would repeat a long body hundreds of times."""
 
     async def handle(request: Any, error: RequestValidationError) -> Response:
+        _break_cycles(error)
         # A new error, because the original also names the location in SGLang's code.
         return await handler(request, RequestValidationError(list(_shortened(error.errors()[:_MAX_ERRORS]))))
 
     return handle
+
+
+def _break_cycles(error: RequestValidationError) -> None:
+    """FastAPI's frames refer to the errors whose tracebacks refer to these frames, which would retain the body."""
+    traceback.clear_frames(error.__traceback__)
+    for each in error.errors():
+        if isinstance(raised := each.get("ctx", {}).get("error"), Exception):  # by a validator
+            raised.__traceback__ = None
 
 
 def _shortened(errors: Sequence[Any]) -> Iterator[Any]:

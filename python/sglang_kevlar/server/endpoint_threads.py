@@ -11,7 +11,6 @@ import asyncio
 import copy
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import Future
 from typing import Any, NoReturn, TypeAlias
 
 from sglang.srt.entrypoints.anthropic.serving import AnthropicServing
@@ -107,7 +106,7 @@ async def _handle_request(original: Method, serving: Any, request: Any, raw_requ
             return await _respond(serving, request, raw_request)
         except Exception as error:  # SGLang turns it into an error response
             serving = copy.copy(serving)
-            serving._convert_to_internal_request = functools.partial(_raise, error)
+            serving._convert_to_internal_request = _raises_once(error)
     return await original(serving, request, raw_request)
 
 
@@ -121,23 +120,32 @@ async def _respond(serving: Any, request: Any, raw_request: Any) -> Any:
     return await respond(adapted, request, raw_request)
 
 
-def _raise(error: Exception, *_: Any) -> NoReturn:
-    raise error
+def _raises_once(error: Exception) -> Callable[..., NoReturn]:
+    """A function that raises ``error`` and forgets it.
+
+    The error's traceback refers to the function's callers, so keeping the error would make a reference cycle that
+    retains the whole request.
+    """
+    errors = [error]
+
+    def raise_error(*_: Any) -> NoReturn:
+        raise errors.pop()
+
+    return raise_error
 
 
 async def _converted(serving: Any, request: Any, raw_request: Any) -> Any:
     """A copy of ``serving`` that has cached the validation and conversion of this request, or their error."""
     problem = serving._validate_request(request)
-    conversion: Future[Any] = Future()
+    cached = copy.copy(serving)
+    cached._validate_request = lambda *_: problem
     if not problem:
         try:
-            conversion.set_result(serving._convert_to_internal_request(request, raw_request))
+            conversion = serving._convert_to_internal_request(request, raw_request)
+            cached._convert_to_internal_request = lambda *_: conversion
         except Exception as error:
-            conversion.set_exception(error)
-    serving = copy.copy(serving)
-    serving._validate_request = lambda *_: problem
-    serving._convert_to_internal_request = lambda *_: conversion.result()
-    return serving
+            cached._convert_to_internal_request = _raises_once(error)
+    return cached
 
 
 async def _tokenize(original: Method, serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
@@ -163,14 +171,14 @@ async def _respond_non_streaming(original: Method, serving: Any, adapted: Any, r
     prompts, choices = batch_shape(adapted)
     if prompts * choices <= CHUNK_SIZE or not isinstance(getattr(manager, "long_prompts", None), LongPrompts):
         return await original(serving, adapted, request, raw_request)
-    given: Future[Any] = Future()
+    raise_error = None
     try:
-        given.set_result(await anext(manager.generate_request(adapted, raw_request)))
+        output = await anext(manager.generate_request(adapted, raw_request))
     except ValueError as error:
-        given.set_exception(error)  # SGLang turns it into an error response
+        raise_error = _raises_once(error)  # SGLang turns it into an error response
 
     async def replay_output(*_: Any) -> AsyncIterator[Any]:
-        yield given.result()
+        yield output if raise_error is None else raise_error()
 
     async def rendered() -> Response:
         return _rendered(await original(replaying, adapted, request, raw_request))

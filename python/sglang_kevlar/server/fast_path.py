@@ -89,9 +89,10 @@ class ClientConnections:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        connection = scope[SCOPE_KEY] = ClientConnection(send, self._keep_alive_s)
+        connection = ClientConnection(send, self._keep_alive_s)
         try:
-            await self._app(scope, receive, connection.send)
+            # A copy of the scope, because the connection refers to the original: together they would be a cycle.
+            await self._app({**scope, SCOPE_KEY: connection}, receive, connection.send)
         finally:
             connection.keep_alive.stop()
 

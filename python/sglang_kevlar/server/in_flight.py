@@ -118,6 +118,7 @@ class SglangRequest(InFlight):
     def close(self) -> None:
         if self.fast_path is not None:
             self.fast_path.close()
+        self.writer = None  # break a reference cycle that retains the prompt and the output
 
     def avoid_cached_kv(self) -> None:
         """Let later attempts find no KV but their own, in any radix tree, pool or shadow."""

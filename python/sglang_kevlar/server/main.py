@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 #: With Python's default threshold, nearly every decode step of 4,000 streams triggers a collection, which takes a third
 #: of the CPU time. The second number keeps each collection small, because all streams stall meanwhile: 0.3 s for a
-#: million objects.
+#: million objects. Thousands of requests pass between two collections, so a request must leave no reference cycle.
 GC_THRESHOLD = (200_000, 1, 2000)
 
 #: Size of the default executor, whose threads wait for trainers, network disks and DNS. Python's default is 6 on two

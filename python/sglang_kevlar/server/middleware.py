@@ -108,7 +108,7 @@ class OutcomeMiddleware:
             del _running[limit]
             outcome.has_ended = True
             response.stop_listening()
-            outcome.end_with_client = None  # break a reference cycle that retains the whole request
+            outcome.end_with_client = outcome.cause = None  # break reference cycles that retain the whole request
         await response.finish()
 
 
@@ -200,15 +200,8 @@ class _GuardedResponse:
     def end_with_client(self) -> None:
         """See `RequestOutcome`."""
         if self._listener is None:
-            self._listener = asyncio.create_task(self._cancel_on_disconnect())
-
-    async def _cancel_on_disconnect(self) -> None:
-        """Wait for a disconnect, which the server also reports once a response, such as an error, is complete."""
-        while (await self._receive())["type"] != "http.disconnect":
-            pass
-        self._outcome.left = True
-        assert self._endpoint is not None
-        self._endpoint.cancel()
+            assert self._endpoint is not None
+            self._listener = asyncio.create_task(_cancel_on_disconnect(self._endpoint, self._receive, self._outcome))
 
     def stop_listening(self) -> None:
         if self._listener is not None:
@@ -235,6 +228,17 @@ class _GuardedResponse:
         self._held = []
         self._outcome.delivered = True
         await self._response.fail(failure)
+
+
+async def _cancel_on_disconnect(endpoint: asyncio.Task[Any], receive: Receive, outcome: RequestOutcome) -> None:
+    """Wait for a disconnect, which the server also reports once a response, such as an error, is complete.
+
+    This is no method of `_GuardedResponse`: a cancelled task keeps its frame, so the two would be a reference cycle.
+    """
+    while (await receive())["type"] != "http.disconnect":
+        pass
+    outcome.left = True
+    endpoint.cancel()
 
 
 def _with_retry_header(start: Message) -> Message:

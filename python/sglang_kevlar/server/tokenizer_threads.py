@@ -124,7 +124,10 @@ class TokenizerThreads:
         call = functools.partial(contextvars.copy_context().run, self._call, check_length, function, *args)
         future = self._pool.submit(call)
         future.add_done_callback(functools.partial(self._done, characters))
-        return await asyncio.wrap_future(future)
+        try:
+            return await asyncio.wrap_future(future)
+        finally:
+            del future  # its exception refers to this frame: a reference cycle that would retain the text
 
     async def finish(
         self, function: Callable[..., Coroutine[Any, Any, Result]], *args: Any, characters: int, **options: Any

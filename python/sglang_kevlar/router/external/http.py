@@ -67,13 +67,13 @@ class ServerConnection(asyncio.Protocol):
     async def ask(self, request: bytes) -> int:
         """Send a request. Returns the response's status. Raises ConnectionError."""
         loop = asyncio.get_running_loop()
-        self._parser = httptools.HttpResponseParser(self)
         self._began, self._ended = loop.create_future(), loop.create_future()
         self._consumer, self._buffered, self.headers = None, [], []
         self.is_complete = self.is_reusable = False
         self._has_no_length = True
         if self.is_lost:
             raise ConnectionResetError("the worker closed the connection")
+        self._parser = httptools.HttpResponseParser(self)
         self._transport.write(request)
         return await self._began
 
@@ -137,6 +137,7 @@ class ServerConnection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self.is_lost, self.is_reusable = True, False
+        del self._parser  # break a reference cycle, since the parser refers to this object
         if error is None and self._has_no_length and hasattr(self, "_began") and self._began.done():
             self.on_message_complete()
             return

@@ -4,7 +4,7 @@ retracted."""
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -73,7 +73,8 @@ class WorkerResponse:
         #: The prefill worker's ``meta_info``, with PD disaggregation.
         self.prefill_meta: Meta | None = None
         self._constrained = any(getattr(params, name) for name in GRAMMARS)
-        self._special = not params.skip_special_tokens
+        #: Not a method: the decoders that keep it would form a reference cycle with this object.
+        self._decode: Callable[[Sequence[int]], str] = lambda ids: model.decode(ids, not params.skip_special_tokens)
         self._stop_regexes = text.StopRegexes(params, self._decode)
         #: Whether this is a text-only stream, whose events carry nothing but tokens and text.
         self._is_text_only = message.stream and not self._logprobs_wanted and not params.stop_regex_strs
@@ -92,9 +93,6 @@ class WorkerResponse:
             if text.may_end_mid_character(tokens, self._decode):
                 self._local_decoder = text.ResumedDecoder(tokens, end, self._decode)
         self._text, self._repeated_characters = existing[self._characters :], max(0, self._characters - len(existing))
-
-    def _decode(self, tokens: Sequence[int]) -> str:
-        return self._model.decode(tokens, self._special)
 
     @property
     def lacks_input_logprobs(self) -> bool:
