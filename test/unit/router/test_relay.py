@@ -28,6 +28,7 @@ from relay_world import (
 )
 from scripted_http import CHUNKED, ReceivedRequest, Write, chunk, dead_url, head
 
+from sglang_kevlar.router.external.table import MAX_POLL_GAP_S
 from sglang_kevlar.router.relay import (
     attempt,
     client_response,
@@ -377,7 +378,9 @@ def test_requests_on_a_hung_worker_resume_once_the_worker_is_declared_lost():
 def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
     async def main() -> None:
         flags = {"hang_timeout": 0.5, "hang_per_ktoken": 0.0, **IN_ORDER}
-        async with worker(counting(2, hang)) as a, worker(counting()) as b, router(a, b, **flags) as ours:
+        # The workers share this process, so its pauses silence the healthy one too, for up to MAX_POLL_GAP_S.
+        patient = flags | {"hang_timeout": MAX_POLL_GAP_S + 1.5}
+        async with worker(counting(2, hang)) as a, worker(counting()) as b, router(a, b, **patient) as ours:
             assert tokens_of(await ours.ask("/generate", count_to(5))) == [1, 2, 3, 4, 5]
             assert [each["kind"] for each in ours.core.kevlar_status()["failovers"]] == ["hang"]
 
