@@ -128,7 +128,6 @@ def features(facts: Facts) -> list[Feature]:
     called = (
         r'<tool_call>\n\{"name": "lookup", "arguments": \{"words": \[("[a-z]{3,8}", ){40,40}"end"\]\}\}\n</tool_call>'
     )
-    only_choice = {"tools": TOOLS, "tool_choice": "required"}
     schema = {"type": "json_schema", "json_schema": {"name": "list", "schema": SCHEMA}}
     listed = [
         _native("greedy"),
@@ -164,8 +163,8 @@ def features(facts: Facts) -> list[Feature]:
         _chat("log-probs", logprobs=True, top_logprobs=2),
         _chat("JSON schema", response_format=schema),
         _chat("n = 2", n=2),
-        _chat("tool call, required", **only_choice),
-        _chat("tool call, parsed from text", tools=TOOLS, regex=called),
+        _chat("tool call, required", **REQUIRED_CALL),
+        _chat("tool call, parsed from text", tools=_TOOLS, regex=called),
         _chat("reasoning, parsed from text", regex=thought),
         Feature("greedy, usage", "/v1/messages", _MESSAGES | {"stream": True}),
         Feature("greedy, usage", "/v1/responses", _RESPONSES | {"stream": True}),
@@ -176,7 +175,7 @@ def features(facts: Facts) -> list[Feature]:
         _native("JSON schema", stream=False, sampling={"json_schema": json.dumps(SCHEMA)}),
         _native("n = 2", stream=False, sampling={"n": 2}),
         _completions("greedy, usage", stream=False),
-        _chat("tool call, required", stream=False, **only_choice),
+        _chat("tool call, required", stream=False, **REQUIRED_CALL),
         _chat("reasoning, parsed from text", stream=False, regex=thought),
         Feature("greedy, usage", "/v1/messages", _MESSAGES | {"stream": False}),
         Feature("greedy, usage", "/v1/responses", _RESPONSES | {"stream": False}),
@@ -248,7 +247,7 @@ SCHEMA = {
     "required": ["size", "words"],
     "additionalProperties": False,
 }
-TOOLS = [
+_TOOLS = [
     {
         "type": "function",
         "function": {
@@ -263,6 +262,13 @@ TOOLS = [
         },
     }
 ]
+_FIXED_ARGUMENTS = {"type": "object", "const": {"words": [f"word{number}" for number in range(TOKENS // 3)]}}
+#: A tool call that outlasts the token limit. Its arguments are fixed, because a model with random weights would write
+#: whitespace or a number beyond the range of floats. How much of such a number SGLang streams depends on timing.
+REQUIRED_CALL = {
+    "tools": [{"type": "function", "function": {"name": "lookup", "parameters": _FIXED_ARGUMENTS, "strict": True}}],
+    "tool_choice": "required",
+}
 _MESSAGES = {"messages": CHAT, "temperature": 0, "max_tokens": TOKENS}
 _RESPONSES = {"input": "Sort a list.", "temperature": 0, "max_output_tokens": TOKENS}
 _OLLAMA = {"prompt": PROMPT, "options": {"temperature": 0, "num_predict": TOKENS}}

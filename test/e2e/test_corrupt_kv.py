@@ -13,6 +13,7 @@ import httpx
 import pytest
 from cases import Case, answered, check, native
 from corruption import inject
+from features import REQUIRED_CALL
 from safetensors.torch import load_file, save_file
 from server import Server
 from streams import Streams
@@ -23,8 +24,7 @@ from sglang_kevlar.chaos.protocol import CorruptKVCommand
 
 PREFIX = "def main():\n    return the value of a list\n" * 40
 SCHEMA = {"type": "object", "properties": {"a": {"type": "string", "minLength": 400}}, "required": ["a"]}
-TOOLS = [{"type": "function", "function": {"name": "f", "parameters": SCHEMA}}]
-TOOL_CALL = {"tools": TOOLS, "tool_choice": "required", "temperature": 0, "max_tokens": 120, "stream": True}
+TOOL_CALL = REQUIRED_CALL | {"temperature": 0, "max_tokens": 120, "stream": True}
 KINDS: list[dict] = [
     {},
     {"sampling": {"json_schema": json.dumps(SCHEMA)}},

@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 from client import Answer, ask
-from features import TOOLS, Feature
+from features import REQUIRED_CALL, Feature
 from server import Server
 from verdict import Verdict, judge
 from worker_pool import PARSERS, TIMEOUT_S, Hit, WorkerPool, redirected
@@ -24,7 +24,7 @@ _GREEDY = {"model": "m", "temperature": 0, "stream": True}
 _OPENAI = _GREEDY | {"max_tokens": TOKENS, "ignore_eos": True, "stream_options": {"include_usage": True}}
 _MESSAGES = [{"role": "user", "content": "Sort a list."}]
 _SAMPLING = {"temperature": 0, "max_new_tokens": TOKENS, "ignore_eos": True}
-_ONE_CALL = {"tools": TOOLS, "tool_choice": "required", "chat_template_kwargs": {"enable_thinking": False}}
+_ONE_CALL = REQUIRED_CALL | {"chat_template_kwargs": {"enable_thinking": False}}
 
 GENERATE = Feature("text", "/generate", {"text": "def parse(", "sampling_params": _SAMPLING, "stream": True})
 COMPLETION = Feature("text", "/v1/completions", _OPENAI | {"prompt": "def parse("})
