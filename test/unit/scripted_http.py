@@ -71,10 +71,11 @@ class ScriptedHttpServer:
             answering = asyncio.ensure_future(self.answer(self.asked[-1], write))
             leaving = asyncio.ensure_future(reader.read(1))
             await asyncio.wait((answering, leaving), return_when=asyncio.FIRST_COMPLETED)
-            if not answering.done():
+            if answering.done():
+                answering.result()
+            else:
                 self.left.set()
                 answering.cancel()
-            answering.result()
         except (asyncio.IncompleteReadError, asyncio.CancelledError, ConnectionError):
             writer.transport.abort()
         finally:
