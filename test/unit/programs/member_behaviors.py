@@ -1,11 +1,14 @@
 """What a fake rank or detokenizer does when it loads, starts an epoch or serves. See fake_member.py."""
 
+import ctypes
 import gc
 import json
 import os
+import platform
 import signal
 import subprocess
 import sys
+import threading
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -213,3 +216,12 @@ def hang_in_forward_pass(member: Member) -> None:
         time.sleep(0.01)
     page.forward(0)
     time.sleep(1000)
+
+
+def exit_slowly_in_first_epoch(member: Member, file: str, status: int) -> None:
+    """Once ``file`` exists, exit the main thread only. The exit stays incomplete, as while much memory is freed."""
+    if member.epoch == 1:
+        wait_for_file(member, file)
+        threading.Thread(target=time.sleep, args=(1000,)).start()
+        exit_thread = {"x86_64": 60, "aarch64": 93}[platform.machine()]
+        ctypes.CDLL(None).syscall(exit_thread, status)

@@ -160,6 +160,18 @@ def test_crash_of_the_weight_cache_daemon_is_reported_as_the_cause(group: Group)
     assert group.ready(after=1).formed == ("warm" if group.warm else "cold")
 
 
+def test_a_slow_exit_that_the_frontend_sees_first_is_reported_with_its_status(group: Group) -> None:
+    group.behave("rank1.serve", member_behaviors.exit_slowly_in_first_epoch, "exit", EXIT_WEIGHTS_GONE)
+    group.start()
+    rank = pid_of(group.ready(), "rank1")
+    (group.run_dir / "exit").touch()
+    eventually(lambda: not alive(rank))
+    group.kill_group(epoch=1, kind="exit")
+    cause = group.report(lambda r: r.phase == "down").cause
+    assert cause == f"rank1 (pid {rank}) exited because the weight cache daemon that held its weights crashed"
+    group.ready(after=1)
+
+
 def test_kill_from_the_frontend_applies_only_to_the_named_epoch(group: Group) -> None:
     group.start()
     first = group.ready()

@@ -13,6 +13,7 @@ thread, because the kernel kills children when the thread that started them exit
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import os
 import signal
 import socket
@@ -48,7 +49,7 @@ from sglang_kevlar.runtime.processes.run_dir import end_recorded
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor import group_files
 from sglang_kevlar.runtime.supervisor.commands import Commands, engine_commands, meeting_port
-from sglang_kevlar.runtime.supervisor.controller import EpochController
+from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd
 from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
 from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member
 from sglang_kevlar.runtime.supervisor.orders import Order, Rendezvous
@@ -257,6 +258,15 @@ class Supervisor(EpochController[Member]):
         self._read_status(member)
         status = member.process.early_status()
         self._on_ending(member, member.describe_exit(status), by_itself=_by_itself(status))
+
+    def _given_up(self, cause: str) -> EpochEnd:
+        end = super()._given_up(cause)
+        # The exit of a process with much memory outlasts the wait for it, but its exit status is known already.
+        for member in self._members.values():
+            if member.process.ending():
+                status = member.process.early_status()
+                return dataclasses.replace(end, cause=member.describe_exit(status), by_itself=_by_itself(status))
+        return end
 
     def _report_first(self) -> None:
         self._report()
