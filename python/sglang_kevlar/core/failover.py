@@ -105,7 +105,7 @@ class Failover(ABC, Generic[RequestT]):
         """Journal and deliver one message of a group. The lock is held."""
 
     @abstractmethod
-    def token_sink(self, channel: Channel, wire_rid: str) -> TokenSink | None:
+    def token_sink(self, group: int, epoch: int, wire_rid: str) -> TokenSink | None:
         """The fast path of an attempt, for the channels of external workers, which write tokens themselves.
 
         The tokens of other groups reach the fast path through `handle_message`.
@@ -187,7 +187,7 @@ class Failover(ABC, Generic[RequestT]):
             return
         if channel.closed:
             return
-        channel.token_sink = partial(self.token_sink, channel)
+        channel.token_sink = partial(self.token_sink, channel.group, channel.epoch)
         self.spawn(self._receive(channel))
         # The group may still run requests of a frontend that crashed. Their clients are gone.
         self.groups.send(channel, self.dispatcher.abort_of_all(self.make_abort(abort_all=True)))

@@ -91,6 +91,6 @@ class SglangFailover(Failover[SglangRequest]):
     async def handle_message(self, channel: Channel, message: Any) -> None:
         await self.outputs.handle(channel, message)
 
-    def token_sink(self, channel: Channel, wire_rid: str) -> TokenSink | None:
-        entry = self.journal.entry_of_attempt(wire_rid, channel.group, channel.epoch)
+    def token_sink(self, group: int, epoch: int, wire_rid: str) -> TokenSink | None:
+        entry = self.journal.entry_of_attempt(wire_rid, group, epoch)
         return None if entry is None else self.dispatcher.in_flight[entry.rid].writer

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
+import weakref
 from array import array
 from typing import Any
 
@@ -105,6 +107,21 @@ def test_requests_of_a_lost_group_resume_after_their_last_token():
         assert (record["group"], record["redirected"], record["recomputed_tokens"]) == (group, 1, 5)
 
     play(script)
+
+
+def test_the_channel_of_a_lost_group_is_freed_without_the_garbage_collector():
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        channel = weakref.ref(w.actor.groups.channels[0])
+        w.lose(0)
+        await asyncio.sleep(0.01)
+        assert channel() is None
+
+    gc.disable()
+    try:
+        play(script)
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize(("stop", "stood_still"), [([], 9.0), (["stop"], 1.8)])

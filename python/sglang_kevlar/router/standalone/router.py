@@ -39,7 +39,7 @@ class _RelayFailover(Failover[RelayedRequest]):
     async def handle_message(self, channel: Channel, message: Any) -> None:
         raise AssertionError(f"unexpected message {message!r}")
 
-    def token_sink(self, channel: Channel, wire_rid: str) -> None:
+    def token_sink(self, group: int, epoch: int, wire_rid: str) -> None:
         return None
 
 
