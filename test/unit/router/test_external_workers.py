@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from external_worker_world import ExternalWorkerWorld, play
+from scripted_http import HANG_TIMEOUT_S
 
 from frontend_fakes import AbortReq
 from mock_worker import Letters, StandIn, answer
@@ -96,7 +97,7 @@ def test_restarted_worker_serves_again(tmp_path, monkeypatch) -> None:
     play(script, tmp_path)
 
 
-@pytest.mark.parametrize(("silent", "flags"), [(True, {"lease": 1.0}), (False, {"hang_timeout": 2.0})])
+@pytest.mark.parametrize(("silent", "flags"), [(True, {"lease": 1.0}), (False, {"hang_timeout": HANG_TIMEOUT_S})])
 def test_hung_worker_is_fenced_and_serves_again(tmp_path, silent, flags) -> None:
     """The worker's HTTP process may keep responding."""
 
@@ -127,7 +128,7 @@ def test_queued_prompts_do_not_hide_a_hang(tmp_path, monkeypatch) -> None:
             assert right(client, 5)
 
     monkeypatch.setattr(source, "PREFILL_BATCH_TOKENS", 0)
-    play(script, tmp_path, hang_timeout=1.0, hang_per_ktoken=10.0)
+    play(script, tmp_path, hang_timeout=HANG_TIMEOUT_S, hang_per_ktoken=10.0)
 
 
 def test_worker_that_shuts_down_gets_no_new_requests(tmp_path) -> None:
@@ -156,7 +157,7 @@ def test_long_prefill_is_not_a_hang(tmp_path) -> None:
         await world.until(client.ended.is_set, 60)
         assert right(client, 10) and not world.events.history()
 
-    play(script, tmp_path, count=1, hang_timeout=0.5, hang_per_ktoken=10.0, how={"per_token": 0.001})
+    play(script, tmp_path, count=1, hang_timeout=HANG_TIMEOUT_S, hang_per_ktoken=10.0, how={"per_token": 0.0025})
 
 
 async def _serves(world: ExternalWorkerWorld, servers) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from external_worker_world import ExternalWorkerWorld, play
+from scripted_http import HANG_TIMEOUT_S
 from test_workers import Calls
 
 from asgi_exchange import Exchange
@@ -145,7 +146,7 @@ def test_hung_prefill_worker_is_declared_lost_but_its_decode_worker_is_not(tmp_p
         (lost,) = world.events.history()
         assert (lost["kind"], lost["group"]) == ("hang", servers.index(hangs))
 
-    play(script, tmp_path, how=[{**PREFILL, "per_token": 0.005}] * 2 + [DECODE], hang_timeout=1.0)
+    play(script, tmp_path, how=[{**PREFILL, "per_token": 0.005}] * 2 + [DECODE], hang_timeout=HANG_TIMEOUT_S)
 
 
 def test_clients_dp_rank_applies_to_the_decode_worker(tmp_path) -> None:

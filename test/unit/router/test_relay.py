@@ -26,9 +26,8 @@ from relay_world import (
     tokens_of,
     worker,
 )
-from scripted_http import CHUNKED, ReceivedRequest, Write, chunk, dead_url, head
+from scripted_http import CHUNKED, HANG_TIMEOUT_S, ReceivedRequest, Write, chunk, dead_url, head
 
-from sglang_kevlar.router.external.table import MAX_POLL_GAP_S
 from sglang_kevlar.router.relay import (
     attempt,
     client_response,
@@ -143,11 +142,11 @@ def test_slow_client_causes_backpressure_on_its_worker_and_loses_no_event():
                 written += 1
             await write(chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
 
-        async with worker(flood) as server, router(server, hang_timeout=0.1) as ours:
+        async with worker(flood) as server, router(server, hang_timeout=HANG_TIMEOUT_S) as ours:
             exchange = ours.begin("/v1/chat/completions", {"messages": MESSAGES, "stream": True}, read=1)
             (channel,) = ours.relay.serving()
             await eventually(lambda: channel.paused)
-            await asyncio.sleep(2.5)  # two polls of the hang detector
+            await asyncio.sleep(HANG_TIMEOUT_S + 2.5)  # and two polls of the hang detector
             (request,) = ours.core.failover.dispatcher.in_flight.values()
             assert written < 500 and request.response._backlog_bytes < 20 * client_response.MAX_BACKLOG_BYTES
             assert ours.workers[0].shown == "ready"
@@ -378,8 +377,7 @@ def test_requests_on_a_hung_worker_resume_once_the_worker_is_declared_lost():
 def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
     async def main() -> None:
         flags = {"hang_timeout": 0.5, "hang_per_ktoken": 0.0, **IN_ORDER}
-        # The workers share this process, so its pauses silence the healthy one too, for up to MAX_POLL_GAP_S.
-        patient = flags | {"hang_timeout": MAX_POLL_GAP_S + 1.5}
+        patient = flags | {"hang_timeout": HANG_TIMEOUT_S}
         async with worker(counting(2, hang)) as a, worker(counting()) as b, router(a, b, **patient) as ours:
             assert tokens_of(await ours.ask("/generate", count_to(5))) == [1, 2, 3, 4, 5]
             assert [each["kind"] for each in ours.core.kevlar_status()["failovers"]] == ["hang"]
