@@ -8,6 +8,7 @@ from typing import Any
 import simulated_gpu
 import torch
 from sglang.kernels.ops.memory import small_copy
+from sglang.srt.layers import logsumexp
 from sglang.srt.platforms import current_platform
 from sglang.srt.platforms.cuda import CudaDeviceMixin
 
@@ -40,6 +41,13 @@ class _Simulated(TorchCpuPlatform):
         server_args.device = device
 
 
+def _row_logsumexp(logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """The maximum of each row, and the row's logsumexp relative to that maximum."""
+    rows = logits.float()
+    largest = rows.amax(-1, keepdim=True)
+    return largest.squeeze(-1), (rows - largest).logsumexp(-1)
+
+
 def prepare() -> None:
     simulated_gpu.install()
     # SGLang's modules have imported this object by name.
@@ -48,5 +56,7 @@ def prepare() -> None:
     del torch.Tensor.pin_memory
     # Triton kernels do not run here. SGLang falls back to torch operations for this one.
     small_copy.try_small_copy = lambda *_: False
+    # It has no fallback for the log-probs of prompts, which an audit may ask for at any time.
+    logsumexp.row_logsumexp = _row_logsumexp
     # As with CUDA. Without the barrier the scheduler overwrites what a forward pass still reads.
     os.environ["SGLANG_ENABLE_WAR_BARRIER"] = "1"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import os
 import pickle
 import re
@@ -16,6 +17,7 @@ import torch
 import warm
 from cases import Answer, Case
 from server import Server
+from test_audits import ctl
 from test_live_weights import post
 from test_peer_kv_copy import copied_by_the_other
 from test_shadow import flush, request, run_all, tokens, update
@@ -67,6 +69,12 @@ def test_a_group_copies_kv_from_the_gpu_of_another_one(models: Path, tmp_path: P
     env = {warm.BROKEN: "on_simulated_gpu", "KEVLAR_TEST_FULL_GPU": str(tmp_path / "full")}
     with Server(models / "llama-bf16", tmp_path / "log", *flags, env=env) as server:
         copied_by_the_other(server)
+
+        # A background audit may begin during any of these tests, and must pass too.
+        audits = json.loads(ctl(server, "audit", "--json").stdout)
+        assert not server.status()["failovers"]
+        assert [row["result"] for row in audits if row["kind"] == "known_answer"] == ["healthy"] * 2
+        assert {row["result"] for row in audits} <= {"healthy", "inconclusive"}
 
 
 @pytest.mark.timeout(600)
