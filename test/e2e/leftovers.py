@@ -27,6 +27,7 @@ class Leftovers:
         """Stop the server with a request in flight, just after killing a rank, which cannot clean up after itself."""
         case = native("left", sampling={"max_new_tokens": 400})
         server.wait_ready(1)
+        server.wait_idle()
         failovers = len(server.status()["failovers"])
         with ThreadPoolExecutor(1) as pool:
             running = pool.submit(case.run, server.url)

@@ -208,8 +208,12 @@ class Server:
         ]
         return min(found, key=lambda pid: int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]))
 
+    def wait_idle(self) -> None:
+        """No group runs a request. /health returns after the first group's response, while other probes still run."""
+        self.wait(lambda s: not any(g["running"] for g in s["groups"]), "idle groups", 60)
+
     def serving_group(self) -> int:
-        """A group that is running requests."""
+        """A group that is running requests. A health probe counts too, so call `wait_idle` before sending them."""
         status = self.wait(lambda s: any(g["running"] for g in s["groups"]), "running request", 30)
         return max(status["groups"], key=lambda g: g["running"])["id"]
 

@@ -61,6 +61,7 @@ def test_every_feature_survives_the_loss_of_its_group(server, baseline, round_nu
     kind, fault = FAULTS[round_number]
     chance = random.Random(round_number)
     server.wait_ready()
+    server.wait_idle()
     expected = list(baseline)
     chance.shuffle(expected)
     failovers = len(server.status()["failovers"])
@@ -122,6 +123,7 @@ def test_failover_is_exact_in_every_phase_of_a_request(server: Server, tokens: i
 def test_a_debugger_on_a_rank_migrates_its_requests_and_leaves_the_process_alive(server: Server) -> None:
     case = native("debugged", sampling={"max_new_tokens": 150})
     server.wait_ready()
+    server.wait_idle()
     expected = case.run(server.url)
     with ThreadPoolExecutor(4) as pool:
         running = [pool.submit(case.run, server.url) for _ in range(4)]
@@ -179,6 +181,7 @@ def test_requests_wait_and_resume_when_both_groups_crash(server: Server) -> None
     """With no group left requests are held, and resume when a group is back."""
     case = native("both", sampling={"max_new_tokens": 80})
     server.wait_ready()
+    server.wait_idle()
     expected = case.run(server.url)
     with ThreadPoolExecutor(8) as pool:
         running = [pool.submit(case.run, server.url, 300) for _ in range(8)]
@@ -195,6 +198,7 @@ def test_requests_wait_and_resume_when_both_groups_crash(server: Server) -> None
 def test_requests_survive_cascading_crashes_and_a_crash_during_startup(server: Server) -> None:
     """The second group crashes while it runs the first one's requests, and the first again while it starts."""
     server.wait_ready()
+    server.wait_idle()
     case = native("moved twice", sampling={"max_new_tokens": 600})
     expected = case.run(server.url)
     with ThreadPoolExecutor(4) as pool:

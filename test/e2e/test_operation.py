@@ -240,6 +240,7 @@ def test_rolling_update_gives_each_response_one_weight_version(
 def test_without_a_group_requests_wait_and_then_fail_with_a_clear_error(server: Server) -> None:
     """Beyond the hold queue and beyond the hold time: 503 with Retry-After; after the first token no [DONE]."""
     server.wait_ready()
+    server.wait_idle()
     streaming = native("cut", sampling={"max_new_tokens": 3000})
     with ThreadPoolExecutor(16) as pool, contextlib.ExitStack() as outage:
         begun = pool.submit(streaming.run, server.url)
@@ -265,6 +266,7 @@ def test_without_a_group_requests_wait_and_then_fail_with_a_clear_error(server: 
 def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Server) -> None:
     """An invalid request fails alone, also during a failover. No accepted request is lost."""
     server.wait_ready()
+    server.wait_idle()
     failovers = len(server.status()["failovers"])
     expected = CASE.run(server.url)
     fatal = "top_k" if IS_0_5 else "regex"  # later releases clamp top_k

@@ -99,6 +99,7 @@ def test_every_endpoint_resumes_exactly_after_a_disconnect_at_any_point(
 ) -> None:
     for delay in DELAYS if kill else (0.0,):
         server.wait_ready()
+        server.wait_idle()
         failovers = len(server.status()["failovers"])
         with ThreadPoolExecutor(16) as pool:
             runs = [pool.submit(cut_run, case, server.url, number) for number, (case, _) in enumerate(baseline)]

@@ -251,6 +251,7 @@ def test_a_flush_reaches_the_shadow(server: Server) -> None:
     prompt = tokens(600, 5)
     with ThreadPoolExecutor(1) as pool:
         wait_linked(server)
+        server.wait_idle()
         shadowed = [each["shadow"]["shadowed_tokens"] for each in server.status()["groups"]]
         running = pool.submit(request(prompt, 80).run, server.url)
         group = server.serving_group()
