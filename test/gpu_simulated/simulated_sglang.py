@@ -56,7 +56,7 @@ def prepare() -> None:
     del torch.Tensor.pin_memory
     # Triton kernels do not run here. SGLang falls back to torch operations for this one.
     small_copy.try_small_copy = lambda *_: False
-    # It has no fallback for the log-probs of prompts, which an audit may ask for at any time.
+    # SGLang has no fallback for the log-probs of prompts, which an audit may ask for at any time.
     logsumexp.row_logsumexp = _row_logsumexp
     # As with CUDA. Without the barrier the scheduler overwrites what a forward pass still reads.
     os.environ["SGLANG_ENABLE_WAR_BARRIER"] = "1"
