@@ -19,7 +19,7 @@ from urllib.request import Request, urlopen
 import psutil
 
 if TYPE_CHECKING:
-    from net.hosts import Host
+    from kevlar_testing.net.hosts import Host
 
 ROOT = Path(__file__).resolve().parents[1]
 START_TIMEOUT = 300.0

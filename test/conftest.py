@@ -15,10 +15,10 @@ import httpx
 import pytest
 from httpx._transports import default as httpx_transports
 
-REPOSITORY = Path(__file__).parents[1]
-sys.path.insert(0, str(REPOSITORY / "test" / "conformance"))
-sys.path.insert(0, str(REPOSITORY / "test" / "e2e"))
-sys.path.insert(0, str(REPOSITORY / "test"))
+from kevlar_testing.paths import REPOSITORY, TESTS
+
+# The programs that tests start import `kevlar_testing` too.
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TESTS)]))
 
 # SGLang 1.0 then checks in every step that each request is in exactly one of the scheduler's lists.
 os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
@@ -29,8 +29,8 @@ httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
-    pluginmanager.import_plugin("tiers")
-    pluginmanager.import_plugin("resumable_run")
+    pluginmanager.import_plugin("kevlar_testing.plugins.tiers")
+    pluginmanager.import_plugin("kevlar_testing.plugins.resumable_run")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -59,7 +59,7 @@ def pytest_unconfigure() -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
     """For the default and the full tier, which run on two workers. Other runs do not need pytest-xdist."""
-    from two_ends import FromBothEnds
+    from kevlar_testing.plugins.two_ends import FromBothEnds
 
     return FromBothEnds(config, log)
 
@@ -79,7 +79,7 @@ def make_models(directory: Path, *arguments: str) -> None:
 @pytest.fixture(scope="session")
 def models() -> Path:
     """The directory of test models (KEVLAR_TEST_MODELS, or `models` in the repository)."""
-    make_models(DIRECTORY)
+    make_models(DIRECTORY, "--dtype", "float32", "bfloat16")
     return DIRECTORY
 
 

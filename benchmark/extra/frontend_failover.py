@@ -37,7 +37,7 @@ from servers import ROOT, START_TIMEOUT, Server, WorkerGroup, exit_on_sigterm, m
 
 sys.path.insert(0, str(ROOT / "test"))
 
-from net.hosts import Hosts, unavailable
+from kevlar_testing.net.hosts import Hosts, unavailable
 from sglang_kevlar.client import AsyncResumingTransport
 
 FRONTENDS, WORKER, CLIENTS = ("a", "b"), "w", "clients"

@@ -33,8 +33,8 @@ from servers import ROOT, Server, WorkerGroup, exit_on_sigterm, make_model, voca
 
 sys.path.insert(0, str(ROOT / "test"))
 
-from net.hosts import Host, Hosts, unavailable
-from net.link_faults import Faults
+from kevlar_testing.net.hosts import Host, Hosts, unavailable
+from kevlar_testing.net.link_faults import Faults
 
 FRONT, WORKERS = "front", ("w1", "w2")
 #: Faults of a group's processes.

@@ -33,8 +33,8 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "test"))
 
-from net.hosts import Host, Hosts, unavailable
-from net.link_faults import Faults
+from kevlar_testing.net.hosts import Host, Hosts, unavailable
+from kevlar_testing.net.link_faults import Faults
 from options import parse_with_quick
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.config import keys

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import warm
 
-from net.hosts import unavailable
+from kevlar_testing import warm
+from kevlar_testing.net.hosts import unavailable
 from sglang_kevlar.kv import transport
 
 ROOT = Path(__file__).parents[2]
@@ -91,9 +91,6 @@ def run_as_main(program: Path, arguments: Sequence[str], output: Path) -> None:
     sys.stdout, sys.stderr = os.fdopen(1, "w", buffering=1), os.fdopen(2, "w", buffering=1)
     os.environ["KEVLAR_BENCHMARK_RESULTS"] = str(output / "results")
     asyncio.set_event_loop_policy(None)  # importing SGLang has installed uvloop, which a benchmark does not run on
-    # Test helpers of the same names may be imported already.
-    for file in BENCHMARKS.rglob("*.py"):
-        sys.modules.pop(file.stem, None)
     sys.path[:0] = [str(program.parent), str(BENCHMARKS)]
     importlib.import_module("servers").start_process = start_server
     sys.argv = [str(program), *arguments]

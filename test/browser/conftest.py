@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import chromium
 import pytest
-from server import free_port
+
+from kevlar_testing.browser import chromium
+from kevlar_testing.ports import free_port
 
 
 @pytest.fixture(scope="session")

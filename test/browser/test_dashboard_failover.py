@@ -12,11 +12,12 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import chromium
 import pytest
-from cases import native
-from server import Server
-from streams import Repeated
+
+from kevlar_testing.browser import chromium
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Repeated
 
 STREAMS = 6
 TIMEOUT_S = 60.0

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import httpx
 import pytest
-from chromium import Page
-from fake_server import FakeGroups, FakeServer
-from server import free_port
+
+from kevlar_testing.browser.chromium import Page
+from kevlar_testing.browser.fake_server import FakeGroups, FakeServer
+from kevlar_testing.ports import free_port
 
 LIVE = "document.querySelector('#connection').innerText === 'live'"
 HOSTILE = "<img src=x onerror='window.taken=1'><script>window.taken=1</script>\"'&"

@@ -15,10 +15,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
-import openai_programs
 import pytest
-from kills import Watched, assert_same_output_after_kill
-from server import Server, free_port
+
+from kevlar_testing.clients import openai_programs
+from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.ports import free_port
 
 VENV = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
 #: Started as modules, because both packages install a command named `smg`.

@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kills import Kills, Watched
-from server import Server
+
+from kevlar_testing.clients.kills import Kills, Watched
+from kevlar_testing.e2e.server import Server
 
 PROGRAMS = Path(__file__).with_name("programs")
 

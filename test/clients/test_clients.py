@@ -16,12 +16,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import anthropic_programs
-import language_programs
-import openai_programs
 import pytest
-from kills import Watched, assert_same_output_after_kill
-from server import Server
+
+from kevlar_testing.clients import anthropic_programs, language_programs, openai_programs
+from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
+from kevlar_testing.e2e.server import Server
 
 FLAGS = ("--served-model-name", "tiny", "--tool-call-parser", "qwen", "--restart-backoff", "0.1")
 FLAGS += ("--restart-backoff-max", "0.5")

@@ -7,12 +7,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import language_programs
 import pytest
-from kills import Watched, assert_same_output_after_kill
-from language_programs import sgl
-from server import Server
-from worker_pool import WorkerPool
+
+from kevlar_testing.clients import language_programs
+from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
+from kevlar_testing.clients.language_programs import sgl
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.worker_pool import WorkerPool
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import httpx
 import pytest
-from kills import Kills, Watched
-from server import Server
-from trainers import (
+
+from kevlar_testing.clients.kills import Kills, Watched
+from kevlar_testing.clients.trainers import (
     Areal,
     Broadcaster,
     Colocated,
@@ -33,10 +33,11 @@ from trainers import (
     Trainer,
     Verl,
 )
+from kevlar_testing.e2e.server import Server
 
 STEPS = int(os.environ.get("KEVLAR_TRAINER_STEPS", "4"))
 FLAGS = ("--restart-backoff", "0.1", "--restart-backoff-max", "0.5", "--poison-deaths", "5", "--max-redirects", "50")
-HERE = Path(__file__).resolve().parent
+ENGINE_TRAINER = Path(__file__).with_name("programs") / "engine_trainer.py"
 
 
 def run(kind: type[Trainer], models: list[Path], folder: Path, pause: float = 2.0) -> None:
@@ -153,7 +154,7 @@ def test_rollout_clients_of_rl_frameworks_survive_kills(
 ) -> None:
     if f"KEVLAR_{name.upper()}" not in os.environ:
         pytest.skip(f"KEVLAR_{name.upper()} names no checkout of {name}")
-    import own_trainers
+    from kevlar_testing.clients import own_trainers
 
     run(getattr(own_trainers, f"Own{name.title()}"), [models / "llama-f32", other_weights], tmp_path)
 
@@ -162,7 +163,7 @@ def test_rollout_clients_of_rl_frameworks_survive_kills(
 @pytest.mark.timeout(7200)
 def test_samples_of_an_embedded_engine_survive_kills(models: Path, other_weights: Path, tmp_path: Path) -> None:
     checkpoints = [models / "llama-f32", other_weights]
-    command = [sys.executable, str(HERE / "engine_trainer.py"), *map(str, checkpoints), str(STEPS)]
+    command = [sys.executable, str(ENGINE_TRAINER), *map(str, checkpoints), str(STEPS)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "KEVLAR_TEST_TRAINER": str(tmp_path)}
     result = subprocess.run(command, capture_output=True, text=True, timeout=7000, env=environment)
     assert result.returncode == 0, result.stderr[-4000:]

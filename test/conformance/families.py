@@ -19,6 +19,8 @@ import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 from run import table
 from systems import (
     ANSWERS,
@@ -29,11 +31,10 @@ from systems import (
     run_suite,
     update,
 )
-from verdict import Verdict
 from wait_whole import get
 
-sys.path[:0] = [str(ROOT / "test" / "e2e"), str(ROOT / "test")]
-from server import Server  # noqa: E402
+from kevlar_testing.conformance.verdict import Verdict
+from kevlar_testing.e2e.server import Server
 
 BEGIN = "<!-- generated: families -->"
 CHAIN = "--speculative-num-steps 3 --speculative-eagle-topk 1 --speculative-num-draft-tokens 4"

@@ -36,9 +36,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from client import Answer, ask, send_always
-from features import TOKENS, Feature, features, learn, selected
-from verdict import Verdict, first_difference, judge, unusable
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from kevlar_testing.conformance.client import Answer, ask, send_always
+from kevlar_testing.conformance.features import TOKENS, Feature, features, learn, selected
+from kevlar_testing.conformance.verdict import Verdict, first_difference, judge, unusable
 
 ATTEMPTS = 4
 COMMAND_TIMEOUT = 600.0

@@ -31,14 +31,17 @@ from collections.abc import Callable, Mapping
 from importlib.metadata import version
 from pathlib import Path
 
-import results_table
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 from kill_busiest import is_gone
-from results_table import Column
+
+from kevlar_testing.conformance import results_table
+from kevlar_testing.conformance.results_table import Column
+from kevlar_testing.e2e.sglang_worker import SglangWorker
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-sys.path[:0] = [str(ROOT / "test" / "e2e"), str(ROOT / "test")]
-from sglang_worker import SglangWorker  # noqa: E402
+
 
 #: Package name to module. Both packages install a command named `smg`, and the later installation wins.
 ROUTERS = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}

@@ -11,7 +11,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pytest
-from client import Answer, Choice, ask
+
+from kevlar_testing.conformance.client import Answer, Choice, ask
 
 DONE = "data: [DONE]"
 

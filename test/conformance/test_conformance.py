@@ -13,7 +13,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from verdict import Verdict
+
+from kevlar_testing.conformance.verdict import Verdict
 
 HERE = Path(__file__).resolve().parent
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import results_table
 import systems
-from verdict import Verdict
+
+from kevlar_testing.conformance import results_table
+from kevlar_testing.conformance.verdict import Verdict
 
 DOCUMENT = systems.ROOT / "docs/reference/conformance.md"
 

@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from features import Feature
 from run import Suite, rounds, rows, table
-from verdict import Verdict
+
+from kevlar_testing.conformance.features import Feature
+from kevlar_testing.conformance.verdict import Verdict
 
 TOKENS = 40
 

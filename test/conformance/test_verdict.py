@@ -6,8 +6,9 @@ import copy
 from typing import Any
 
 import pytest
-from client import Answer, Choice
-from verdict import Verdict, first_difference, judge
+
+from kevlar_testing.conformance.client import Answer, Choice
+from kevlar_testing.conformance.verdict import Verdict, first_difference, judge
 
 
 def whole(**changes: Any) -> Answer:

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-import warm
 
 import sglang_cpu
+from kevlar_testing import warm
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
 from sglang_cpu import activate, threads, torchvision_shim
-from tiers import NOT_APPLICABLE
 
 PROGRAMS = Path(__file__).with_name("programs")
 

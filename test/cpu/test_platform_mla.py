@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import torch
-import warm
 from torch.nn.functional import scaled_dot_product_attention
 
+from kevlar_testing import warm
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

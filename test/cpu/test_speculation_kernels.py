@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def test_draft_trees_and_slots_match_the_gpu_kernels() -> None:
-    program = Path(__file__).with_name("interpreted_kernels.py")
+    program = Path(__file__).with_name("programs") / "interpreted_kernels.py"
     environment = os.environ | {"TRITON_INTERPRET": "1", "SGLANG_KEVLAR": ""}
     ended = subprocess.run([sys.executable, program], env=environment, capture_output=True, text=True, timeout=300)
     assert ended.returncode == 0, ended.stderr

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import httpx
-from server import Server
 
-from release_lines import only_on
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.release_lines import only_on
 from sglang_kevlar.upstream import state
 
 pytestmark = only_on("v1_0", "SGLang 0.5 has no rule for admin keys, and none of the refused routes")

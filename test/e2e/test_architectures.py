@@ -6,15 +6,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from architectures import KNOWN, REMOTE
-from cases import Answer
-from family import NEW_TOKENS, reference
-from resume_cases import prompt
-from server import Server
-from streams import through_a_kill
-from test_shadow import assert_same, flush, request, run_all
 
 from by_transformers import COMMON, make_model
+from kevlar_testing.e2e.architectures import KNOWN, REMOTE
+from kevlar_testing.e2e.cases import Answer
+from kevlar_testing.e2e.family import NEW_TOKENS, reference
+from kevlar_testing.e2e.resume_cases import prompt
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import through_a_kill
+from kevlar_testing.e2e.token_requests import assert_same, flush, request, run_all
 from model_parts import copy_tokenizer, write_json
 
 LENGTHS = (20, 90, 300, 600)

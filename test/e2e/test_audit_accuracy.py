@@ -18,12 +18,20 @@ import httpx
 import numpy as np
 import pytest
 import torch
-from corruption import CachedKv, Clients, audit, findings, generate, wait_repaired, zero_shared_weights
-from server import Server
-from test_audits import ctl, flush, one_of_three_workers_is_named
-from test_shadow import tokens
 from transformers import AutoTokenizer
 
+from kevlar_testing.e2e.audits import ctl, flush, one_of_three_workers_is_named
+from kevlar_testing.e2e.corruption import (
+    CachedKv,
+    Clients,
+    audit,
+    findings,
+    generate,
+    wait_repaired,
+    zero_shared_weights,
+)
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import tokens
 from sglang_kevlar.integrity.scores import HALF_FLOOR
 
 REPOSITORY = Path(__file__).parents[2]

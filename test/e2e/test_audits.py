@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -14,7 +11,10 @@ from pathlib import Path
 import httpx
 import pytest
 import torch
-from corruption import (
+
+from kevlar_testing.e2e.audits import ctl, flush, one_of_three_workers_is_named
+from kevlar_testing.e2e.chaos import run_chaos
+from kevlar_testing.e2e.corruption import (
     CachedKv,
     Clients,
     Response,
@@ -26,13 +26,9 @@ from corruption import (
     wait_repaired,
     zero_shared_weights,
 )
-from joined import Cluster
-from safetensors.torch import load_file, save_file
-from server import Server, free_port
-from sglang_worker import SglangWorker
-from test_chaos import run_chaos
-from test_shadow import tokens, wait_linked
-
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import tokens, wait_linked
 from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
 
 PREFIX = tokens(400, 1)
@@ -53,11 +49,6 @@ def is_healthy(response: Response, expected: list[Response]) -> bool:
     return response.output_ids == baseline.output_ids and response.logprobs == pytest.approx(
         baseline.logprobs, abs=1e-3
     )
-
-
-def ctl(server: Server, *arguments: str) -> subprocess.CompletedProcess:
-    command = [sys.executable, "-m", "sglang_kevlar.ctl", *arguments, "--url", server.url]
-    return subprocess.run(command, capture_output=True, text=True, timeout=300)
 
 
 def metric(server: Server, name: str, *labels: str) -> float:
@@ -96,10 +87,6 @@ def two_groups(models: Path, tmp_path_factory):
     flags += ["--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16"]
     with Server(models / "llama-f32", tmp_path_factory.mktemp("audits") / "log", *flags) as server:
         yield server
-
-
-def flush(server: Server) -> None:
-    assert httpx.post(f"{server.url}/flush_cache", params={"timeout": 30}, timeout=60).status_code == 200
 
 
 def test_an_audit_leaves_no_trace_in_cache_metrics_or_request_log(two_groups: Server) -> None:
@@ -261,37 +248,6 @@ def test_noise_in_a_remote_group_is_repaired(models: Path, tmp_path: Path) -> No
 def test_the_chaos_scenario_writes_noise_and_sees_its_repair(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--allow-chaos") as server:
         assert run_chaos(server, "silent", tmp_path / "out", timeout=400)["faults"] == {"corrupt rank": 1}
-
-
-def with_zero_matrix(model: Path, copy: Path, name: str) -> Path:
-    shutil.copytree(model, copy)
-    for file in copy.glob("*.safetensors"):
-        weights = load_file(file)
-        save_file({key: each * 0 if key.endswith(name) else each for key, each in weights.items()}, file)
-    return copy
-
-
-def one_of_three_workers_is_named(model: Path, matrix: str, dtype: str, tmp_path: Path, *modes: str) -> None:
-    """The workers report the same path, as they would if one host's copy of the files were damaged."""
-    link, damaged = tmp_path / "model", with_zero_matrix(model, tmp_path / "damaged", matrix)
-    with ExitStack() as stack:
-        workers = []
-        for number, files in enumerate([model, damaged, model]):
-            link.unlink(missing_ok=True)
-            link.symlink_to(files)
-            flags = ("--max-total-tokens", "2048")
-            workers.append(SglangWorker(link, free_port(), tmp_path / f"worker{number}", *flags, dtype=dtype, usual=()))
-            stack.callback(workers[-1].kill)
-            workers[-1].wait_ready()
-        for mode in modes:
-            flags = ("--audit-workers", "--router-mode", mode)
-            with Server(None, tmp_path / f"router-{mode}", *flags, behind=[each.url for each in workers]) as router:
-                rows = audit(router)
-                print(mode, rows)
-                assert [row["result"] for row in rows] == ["healthy", "corrupt", "healthy"]
-                [finding] = router.status()["integrity"]["findings"]
-                assert (finding["group"], finding["state"]) == (1, "reported")
-                assert {group["state"] for group in router.status()["groups"]} == {"ready"}
 
 
 @pytest.mark.slow

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import httpx
 import pytest
-from server import Server
-from streams import through_a_kill
-from test_package_order import FEATURES
-from test_shadow import assert_same, request, run_all, tokens
 
 import sglang_kevlar
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import through_a_kill
+from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens
+from kevlar_testing.packages import FEATURES
 
 PROMPT_TOKENS = (40, 300, 100, 200)
 

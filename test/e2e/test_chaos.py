@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import json
 import random
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import httpx
 import pytest
-from server import Server
-from test_shadow import wait_linked
+
+from kevlar_testing.e2e.chaos import run_chaos
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import wait_linked
 
 SCENARIO = """
 description: one fault of each kind that is quick
@@ -49,15 +48,6 @@ def server(models: Path, tmp_path: Path) -> Iterator[Server]:
     with Server(models / "llama-f32", tmp_path / "log", "--allow-chaos", "--chunked-prefill-size", "512") as server:
         wait_linked(server)
         yield server
-
-
-def run_chaos(server: Server, scenario: str, out: Path, *arguments: str, timeout: float) -> dict[str, Any]:
-    """The verdict of a chaos run. Fails with the run's output unless all checks have passed."""
-    command = [sys.executable, "-m", "sglang_kevlar.chaos", scenario, "--url", server.url, "--out", str(out)]
-    ended = subprocess.run([*command, *arguments], capture_output=True, text=True, timeout=timeout)
-    said = "\n".join([*ended.stdout.splitlines()[-60:], ended.stderr])
-    assert ended.returncode == 0, f"{server.log_end()}\n{said}"  # truncated output keeps its end
-    return json.loads((out / "verdict.json").read_text())
 
 
 @contextmanager

@@ -7,13 +7,13 @@ import time
 from pathlib import Path
 
 import pytest
-from cases import native
-from joined import Cluster
-from server import Server
-from streams import Streams
-from test_shadow import request, tokens
 
-from cloud_stand_in import Cloud
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.e2e.token_requests import request, tokens
+from kevlar_testing.fakes.cloud_stand_in import Cloud
 
 ITEM = "GET /computeMetadata/v1/instance/preempted"
 HEADER = ("Metadata-Flavor", "Google")

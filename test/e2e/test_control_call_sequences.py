@@ -15,14 +15,13 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import Answer, Case, native
-from control_calls import LEFT_OUT, Call, afterwards, every_call, sequences
-from field_values import GOOD
-from server import Server
-from streams import Repeated
-from test_field_values import epochs
 
-from tiers import SEED
+from kevlar_testing.e2e.cases import Answer, Case, native
+from kevlar_testing.e2e.control_calls import LEFT_OUT, Call, afterwards, epochs, every_call, sequences
+from kevlar_testing.e2e.field_values import GOOD
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Repeated
+from kevlar_testing.plugins.tiers import SEED
 
 STREAM = native("stream", sampling_params={"temperature": 0, "max_new_tokens": 30, "ignore_eos": True})
 #: how long random sequences are run, in seconds

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import Case, answered, check, native
-from corruption import inject
-from features import REQUIRED_CALL
 from safetensors.torch import load_file, save_file
-from server import Server
-from streams import Streams
-from test_chaos import run_chaos
-from test_shadow import tokens, wait_linked
 
+from kevlar_testing.conformance.features import REQUIRED_CALL
+from kevlar_testing.e2e.cases import Case, answered, check, native
+from kevlar_testing.e2e.chaos import run_chaos
+from kevlar_testing.e2e.corruption import inject
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.e2e.token_requests import tokens, wait_linked
 from sglang_kevlar.chaos.protocol import CorruptKVCommand
 
 PREFIX = "def main():\n    return the value of a list\n" * 40

@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 import httpx
-from server import Server
 
-from clients.kills import Watched
+from kevlar_testing.clients.kills import Watched
+from kevlar_testing.e2e.server import Server
 from sglang_kevlar import demo
 
 QUESTION = {

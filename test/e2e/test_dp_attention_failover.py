@@ -7,13 +7,11 @@ from pathlib import Path
 
 import httpx
 import pytest
-from server import Server
-from test_shadow import CHECKS, flush, request, run_all, tokens
-from test_single_group_recovery import run_through_a_kill
 
-FLAGS = ("--tp-size", "2", "--attn-dp-size", "2", "--ep-size", "2")
-#: enough requests for both DP ranks
-CASES = [request(tokens(length, length), 120) for length in (40, 300, 700, 90, 500, 20)]
+from kevlar_testing.e2e.dp_attention import CASES, FLAGS
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import run_through_a_kill
+from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens
 
 
 @pytest.fixture(scope="module")

@@ -9,12 +9,13 @@ from typing import Any
 
 import httpx
 import pytest
-from server import Server
-from test_peer_kv_copy import check as check_moved
-from test_shadow import CHECKS, flush, request, tokens
-from test_single_group_recovery import check as check_alone
-from test_single_group_recovery import kill
-from test_speculation import ALGORITHMS, command_line
+
+from kevlar_testing.e2e.peer_kv_copy import check as check_moved
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import check as check_alone
+from kevlar_testing.e2e.single_group import kill
+from kevlar_testing.e2e.speculation import ALGORITHMS, command_line
+from kevlar_testing.e2e.token_requests import CHECKS, flush, request, tokens
 
 #: With EAGLE, a page's hash also covers the token that follows the page. So one more page is recomputed.
 MOST = 2

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import LONG_PROMPT, PROMPT
-from server import Server
+
+from kevlar_testing.e2e.cases import LONG_PROMPT, PROMPT
+from kevlar_testing.e2e.server import Server
 
 #: the maximum number of kills. One must hit while requests run, and they take less than a second.
 HITS = 5

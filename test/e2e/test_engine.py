@@ -7,7 +7,8 @@ import os
 from pathlib import Path
 
 import pytest
-import warm
+
+from kevlar_testing import warm
 
 PROGRAMS = Path(__file__).with_name("programs")
 PROGRAM = PROGRAMS / "engine_failover.py"

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from cases import LONG_PROMPT, answered, check, native
-from server import Server
-from streams import through_a_kill
+
+from kevlar_testing.e2e.cases import LONG_PROMPT, answered, check, native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import through_a_kill
 
 GREEDY = [
     native("greedy", sampling={"max_new_tokens": 100}),

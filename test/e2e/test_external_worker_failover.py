@@ -10,12 +10,13 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from cases import Answer, Case, answered, catalogue, native
-from server import Server, free_port
-from sglang_worker import SglangWorker
-from streams import Streams
 
-from release_lines import IS_0_5
+from kevlar_testing.e2e.cases import Answer, Case, answered, catalogue, native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.ports import free_port
+from kevlar_testing.release_lines import IS_0_5
 
 FLAGS = ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen", "--enable-lora", "--max-lora-rank", "16")
 ADMIN = {"Authorization": "Bearer k"}

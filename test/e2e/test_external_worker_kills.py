@@ -8,12 +8,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
-from cases import PROMPT, Case, native
-from closed_loop_clients import ClosedLoopClients
-from server import Server, free_port
-from sglang_worker import USUAL, SglangWorker
 
-from tiers import short_and_soak
+from kevlar_testing.e2e.cases import PROMPT, Case, native
+from kevlar_testing.e2e.closed_loop_clients import ClosedLoopClients
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.sglang_worker import USUAL, SglangWorker
+from kevlar_testing.plugins.tiers import short_and_soak
+from kevlar_testing.ports import free_port
 
 #: range of the delay before a kill, in seconds. Short delays hit a migration, or the restart of the last victim.
 PAUSES = (0.1, 3.0)

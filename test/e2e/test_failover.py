@@ -13,12 +13,12 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import FLAGS, LONG_PROMPT, Answer, Case, answered, catalogue, check, native
-from leftovers import Leftovers
-from server import Server
-from streams import Streams, through_a_kill
 
-from debugger import stopped_by_a_debugger
+from kevlar_testing.debugger import stopped_by_a_debugger
+from kevlar_testing.e2e.cases import FLAGS, LONG_PROMPT, Answer, Case, answered, catalogue, check, native
+from kevlar_testing.e2e.leftovers import Leftovers
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams, through_a_kill
 
 #: the fault of each run over the catalogue: the target process and the signal
 FAULTS = [

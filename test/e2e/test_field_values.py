@@ -11,20 +11,22 @@ from typing import Any
 
 import httpx
 import pytest
-from cases import answered, native
-from field_combinations import every_combination, some_of
-from field_values import CHAT, FieldValue, every_field, sample
-from server import Server
-from streams import Repeated
-from test_traces import Collector
 
-from release_lines import IS_0_5
+from kevlar_testing.e2e.cases import answered, native
+from kevlar_testing.e2e.field_combinations import every_combination, some_of
+from kevlar_testing.e2e.field_values import CHAT, FieldValue, every_field, sample
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Repeated
+from kevlar_testing.e2e.trace_collector import Collector
+from kevlar_testing.plugins.tiers import SEED
+from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
-from tiers import SEED
 
 torchvision_shim.install()
 
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
+
+from kevlar_testing.e2e.control_calls import epochs  # noqa: E402
 
 VOCABULARY, CONTEXT = 2048, 32768
 #: The share of some 17,000 requests that the default tier sends.
@@ -42,10 +44,6 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
         env = {"OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "http/protobuf"}
         with Server(models / "llama-f32", tmp_path_factory.mktemp("server") / "log", *flags, env=env) as server:
             yield server
-
-
-def epochs(server: Server) -> list[int]:
-    return [group["epoch"] for group in server.status()["groups"]]
 
 
 def send(server: Server, request: FieldValue) -> None:

@@ -19,9 +19,11 @@ from typing import Any
 import httpx
 import pytest
 import zmq
-from cases import PROMPT, native
-from server import Server, free_pair, free_port
-from streams import Streams, through_a_kill
+
+from kevlar_testing.e2e.cases import PROMPT, native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams, through_a_kill
+from kevlar_testing.ports import free_pair, free_port
 
 LENGTH = 150
 CASES = [

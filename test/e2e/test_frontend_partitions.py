@@ -13,12 +13,13 @@ from pathlib import Path
 
 import httpx
 import pytest
-from joined import Joined, cluster_key
-from server import Server, free_port
-from test_frontends import greedy, outputs
 
-from net.hosts import Hosts, unavailable
-from net.link_faults import Faults
+from kevlar_testing.e2e.frontends import greedy, outputs
+from kevlar_testing.e2e.joined import Joined, cluster_key
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.net.hosts import Hosts, unavailable
+from kevlar_testing.net.link_faults import Faults
+from kevlar_testing.ports import free_port
 from sglang_kevlar.client import ResumingTransport
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))]

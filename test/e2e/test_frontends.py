@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import signal
@@ -16,15 +15,17 @@ from typing import Any
 
 import httpx
 import pytest
-from cases import FLAGS, PROMPT, Answer, Case, answered, catalogue, check
-from joined import Joined, cluster_key
-from server import Server, free_port
 
+from kevlar_testing.e2e.cases import FLAGS, PROMPT, Answer, Case, answered, catalogue, check
+from kevlar_testing.e2e.joined import Joined, cluster_key
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.plugins.tiers import short_and_soak
+from kevlar_testing.ports import free_port
 from sglang_kevlar.client import ResumingTransport
-from tiers import short_and_soak
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "net"))
-from balancer import Balancer, unavailable
+from kevlar_testing.e2e.frontends import greedy, outputs
+from kevlar_testing.net.balancer import Balancer, unavailable
 
 OWN_FLAGS = ("--max-total-tokens", "20000", "--restart-backoff", "0.1", "--restart-backoff-max", "1")
 OWN_FLAGS += ("--poison-deaths", "5", "--drain-timeout", "0.5")
@@ -113,38 +114,6 @@ def balancer(cluster: Cluster) -> Iterator[Balancer]:
 
 def resuming(**options: Any) -> httpx.Client:
     return httpx.Client(transport=ResumingTransport(attempts=60, patience=90.0, **options), timeout=120)
-
-
-def greedy(number: int, tokens: int) -> dict[str, Any]:
-    return {
-        "text": f"{PROMPT} {number}",
-        "stream": True,
-        "sampling_params": {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True},
-    }
-
-
-def outputs(client: httpx.Client, url: str, body: dict[str, Any], on_event: Any = None) -> dict[str, Any]:
-    """Return the last output of a stream, and assert that each output continues the previous one."""
-    last: dict[str, Any] = {"text": "", "output_ids": []}
-    ended = False
-    with client.stream("POST", f"{url}/generate", json=body) as response:
-        assert response.status_code == 200, response.read()
-        for line in response.iter_lines():
-            if not line.startswith("data: "):
-                continue
-            if line == "data: [DONE]":
-                ended = True
-                continue
-            output = json.loads(line.removeprefix("data: "))
-            assert "error" not in output, output
-            assert output["output_ids"][: len(last["output_ids"])] == last["output_ids"], "another token"
-            assert output["text"].startswith(last["text"]), "another text"
-            assert len(output["output_ids"]) > len(last["output_ids"]), "an output twice"
-            last = output
-            if on_event is not None:
-                on_event(last)
-    assert ended, "no end"
-    return last
 
 
 def test_a_stream_resumes_on_the_other_frontend(whole: Cluster) -> None:

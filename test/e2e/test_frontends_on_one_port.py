@@ -13,9 +13,9 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import Answer, Case, native
-from server import Server
 
+from kevlar_testing.e2e.cases import Answer, Case, native
+from kevlar_testing.e2e.server import Server
 from sglang_kevlar.client import ResumingTransport
 
 FLAGS = ("--tokenizer-worker-num", "2", "--enable-metrics", "--hang-timeout", "10")

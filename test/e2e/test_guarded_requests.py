@@ -13,9 +13,9 @@ import httpx
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from server import Server
 
-from release_lines import only_on
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.release_lines import only_on
 from sglang_cpu import torchvision_shim
 
 PROGRAMS = Path(__file__).with_name("programs")

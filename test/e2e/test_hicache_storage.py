@@ -6,9 +6,10 @@ from pathlib import Path
 
 import httpx
 import pytest
-from server import Server
-from test_shadow import flush, request, tokens
-from test_single_group_recovery import HOST_TIER
+
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import HOST_TIER
+from kevlar_testing.e2e.token_requests import flush, request, tokens
 
 STORAGE = (*HOST_TIER, "--hicache-storage-backend", "file", "--hicache-storage-prefetch-policy", "wait_complete")
 PROMPT = 640

@@ -16,17 +16,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cases import FLAGS, LONG_PROMPT, native
-from joined import Cluster
-from server import Server
-from steady_load import TIMEOUT_S, Expected, SteadyLoad, baseline
-from test_shadow import assert_same, flush, run_all
 
-from net.hosts import Hosts, unavailable
-from net.link_faults import Faults
+from kevlar_testing.e2e.cases import FLAGS, LONG_PROMPT, native
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.steady_load import TIMEOUT_S, Expected, SteadyLoad, baseline
+from kevlar_testing.e2e.token_requests import assert_same, flush, run_all
+from kevlar_testing.net.hosts import Hosts, unavailable
+from kevlar_testing.net.link_faults import Faults
+from kevlar_testing.waiting import eventually, gone
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from waiting import eventually, gone
 
 pytestmark = [
     pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason)),

@@ -13,10 +13,11 @@ from typing import Any
 import httpx
 import pytest
 import torch
-from cases import native
-from server import Server
-from streams import through_a_kill
 from transformers import AutoModel, AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
+
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import through_a_kill
 
 pytestmark = pytest.mark.slow
 

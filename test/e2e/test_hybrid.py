@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from family import check_answers, check_resumes_exactly, engine_of, reference
-from resume_engine import ResumeEngine
-from server import Server
-from test_peer_kv_copy import check as check_moved
-from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens
-from test_single_group_recovery import run_through_a_kill
 
+from kevlar_testing.e2e.family import check_answers, check_resumes_exactly, engine_of, reference
+from kevlar_testing.e2e.peer_kv_copy import check as check_moved
+from kevlar_testing.e2e.resume_engine import ResumeEngine
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import run_through_a_kill
+from kevlar_testing.e2e.token_requests import CHECKS, assert_same, flush, request, run_all, tokens
 from sglang_kevlar.kv.persistent.recurrent_states import SNAPSHOT_INTERVAL_TOKENS
 
 PORT = 33970

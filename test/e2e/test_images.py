@@ -20,45 +20,20 @@ from typing import Any
 import httpx
 import numpy as np
 import pytest
-from cases import Answer, Case, native
-from joined import Cluster
-from PIL import Image
-from server import Server
-from streams import BEFORE, through_a_kill
 
-from release_lines import IS_0_5
-from waiting import gone
+from kevlar_testing.e2e.cases import Answer, Case, native
+from kevlar_testing.e2e.images import about, png, url_of
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import BEFORE, through_a_kill
+from kevlar_testing.release_lines import IS_0_5
+from kevlar_testing.waiting import gone
 
 PYTHONPATH = os.environ.get("PYTHONPATH", "")
-IMAGE = "<|vision_start|><|image_pad|><|vision_end|>"
 #: Its features take 21.5 MiB, and its prefill takes long enough for a kill to land in it.
 LARGE = (1120, 840)
 FLAGS = ("--media-memory", "22", "--chunked-prefill-size", "64")
 FLAGS += () if IS_0_5 else ("--allow-private-media-hosts",)  # for the tests' own file server
-
-
-def png(width: int, height: int, seed: int | None = None) -> bytes:
-    """Noise, or without a ``seed`` one colour."""
-    if seed is None:
-        picture = Image.new("RGB", (width, height), (200, 10, 10))
-    else:
-        noise = np.random.default_rng(seed).integers(0, 255, (height, width, 3), dtype=np.uint8)
-        picture = Image.fromarray(noise)
-    file = io.BytesIO()
-    picture.save(file, "PNG")
-    return file.getvalue()
-
-
-def url_of(image: bytes) -> str:
-    return "data:image/png;base64," + base64.b64encode(image).decode()
-
-
-def about(*images: bytes, tokens: int = 60, **fields: Any) -> Case:
-    prompt = f"<|im_start|>user\n{IMAGE * len(images)}What is it?<|im_end|>\n<|im_start|>assistant\n"
-    sampling = {"max_new_tokens": tokens, **fields.pop("sampling", {})}
-    if images:
-        fields["image_data"] = [url_of(image) for image in images]
-    return native("image", prompt=prompt, sampling=sampling, **fields)
 
 
 def kept(server: Server) -> list[str]:

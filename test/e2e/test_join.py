@@ -16,9 +16,10 @@ from typing import Any
 
 import httpx
 import pytest
-from cases import FLAGS, LONG_PROMPT, Answer, Case, answered, catalogue, check, native
-from joined import Cluster, Joined
-from server import Server
+
+from kevlar_testing.e2e.cases import FLAGS, LONG_PROMPT, Answer, Case, answered, catalogue, check, native
+from kevlar_testing.e2e.joined import Cluster, Joined
+from kevlar_testing.e2e.server import Server
 
 
 class World:

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import Answer, Case, answered, check, native
-from joined import Cluster, Joined
-from server import Server
+
+from kevlar_testing.e2e.cases import Answer, Case, answered, check, native
+from kevlar_testing.e2e.joined import Cluster, Joined
+from kevlar_testing.e2e.server import Server
 
 CASES = [
     native(f"count {count}", prompt=f"for i in range({count}):", sampling={"max_new_tokens": 300}) for count in range(6)

@@ -8,8 +8,10 @@ from pathlib import Path
 
 import httpx
 import pytest
-from server import Server, free_port
-from sglang_worker import SglangWorker
+
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.ports import free_port
 
 
 def cached(url: str, prompt: list[int], **fields: int) -> int:

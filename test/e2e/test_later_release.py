@@ -9,11 +9,11 @@ import shutil
 from pathlib import Path
 
 import pytest
-from cases import native
-from server import Server
-from streams import through_a_kill
 
 import check_upstream
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import through_a_kill
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.releases import tested_version
 

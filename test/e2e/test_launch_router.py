@@ -10,11 +10,13 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import PROMPT, native
-from server import Server, free_port
-from sglang_worker import SglangWorker
-from streams import Streams
-from warm import BROKEN
+
+from kevlar_testing.e2e.cases import PROMPT, native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.ports import free_port
+from kevlar_testing.warm import BROKEN
 
 pytestmark = pytest.mark.slow
 

@@ -15,12 +15,14 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import native
-from joined import Cluster, Joined
-from measured_load import MeasuredLoad
-from server import Server, free_port
 
-NEWER = Path(__file__).parent / "newer"
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.joined import Cluster, Joined
+from kevlar_testing.e2e.measured_load import MeasuredLoad
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.ports import free_port
+
+NEWER = Path(__file__).with_name("programs") / "newer"
 STREAMS = 6
 CASES = [
     native(

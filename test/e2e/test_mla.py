@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import torch
-from resume_cases import cases, check_resumes, prompt
-from resume_engine import Request, ResumeEngine
 
-from tiers import NOT_APPLICABLE
+from kevlar_testing.e2e.resume_cases import cases, check_resumes, prompt
+from kevlar_testing.e2e.resume_engine import Request, ResumeEngine
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
 
 pytestmark = pytest.mark.slow
 

@@ -13,14 +13,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cases import Answer, native
-from joined import Joined
-from server import Server, free_port
-from test_shadow import assert_same, run_all
 
-from net.hosts import Hosts, unavailable
+from kevlar_testing.e2e.cases import Answer, native
+from kevlar_testing.e2e.joined import Joined
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import assert_same, run_all
+from kevlar_testing.net.hosts import Hosts, unavailable
+from kevlar_testing.ports import free_port
+from kevlar_testing.waiting import gone
 from sglang_kevlar.config import keys
-from waiting import gone
 
 pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
 

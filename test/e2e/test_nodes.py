@@ -15,14 +15,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cases import Case, native
-from joined import Cluster, Joined
-from server import Server, free_port
-from test_shadow import run_all
 
-from debugger import stopped_by_a_debugger
-from net.hosts import Hosts, unavailable
-from waiting import eventually, gone
+from kevlar_testing.debugger import stopped_by_a_debugger
+from kevlar_testing.e2e.cases import Case, native
+from kevlar_testing.e2e.joined import Cluster, Joined
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import run_all
+from kevlar_testing.net.hosts import Hosts, unavailable
+from kevlar_testing.ports import free_port
+from kevlar_testing.waiting import eventually, gone
 
 pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
 

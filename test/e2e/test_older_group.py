@@ -9,12 +9,12 @@ from pathlib import Path
 
 import httpx
 import pytest
-from joined import Cluster
-from server import Server
-from streams import Streams
-from test_shadow import assert_same, request, run_all, tokens
 
-from release_lines import only_on
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens
+from kevlar_testing.release_lines import only_on
 
 #: the last commit of 0.1.0, before the packages and classes had their present names
 OLD_COMMIT = "b1a0a0e19631ccb0fa1e10afe7b06c5b139d694e"

@@ -16,16 +16,16 @@ from pathlib import Path
 
 import httpx
 import pytest
-import warm
-from cases import LONG_PROMPT, PROMPT, Answer, native
-from leftovers import Leftovers
-from measured_load import MeasuredLoad
-from server import Server, free_port
-from streams import Streams
-from test_shadow import request, tokens
 
-import monitoring
-from release_lines import IS_0_5
+from kevlar_testing import monitoring, warm
+from kevlar_testing.e2e.cases import LONG_PROMPT, PROMPT, Answer, native
+from kevlar_testing.e2e.leftovers import Leftovers
+from kevlar_testing.e2e.measured_load import MeasuredLoad
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.e2e.token_requests import request, tokens
+from kevlar_testing.ports import free_port
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.ctl.__main__ import main as run_ctl
 
 

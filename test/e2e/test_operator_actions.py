@@ -18,14 +18,14 @@ from pathlib import Path
 
 import httpx
 import pytest
-import warm
-from cases import native
-from measured_load import MeasuredLoad
-from server import Server
 
-from debugger import stopped_by_a_debugger
+from kevlar_testing import warm
+from kevlar_testing.debugger import stopped_by_a_debugger
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.measured_load import MeasuredLoad
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG
-from waiting import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,8 @@ import json
 from pathlib import Path
 
 import pytest
-import warm
+
+from kevlar_testing import warm
 
 PROGRAM = Path(__file__).with_name("programs") / "engine_with_failing_steps.py"
 

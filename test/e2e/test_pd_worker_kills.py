@@ -11,14 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cases import Case
-from closed_loop_clients import ClosedLoopClients
-from server import Server, free_port
-from sglang_worker import SglangWorker
-from test_shadow import request, tokens
 
+from kevlar_testing.e2e.cases import Case
+from kevlar_testing.e2e.closed_loop_clients import ClosedLoopClients
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.e2e.token_requests import request, tokens
+from kevlar_testing.plugins.tiers import short_and_soak
+from kevlar_testing.ports import free_port
 from sglang_kevlar.kv import transport
-from tiers import short_and_soak
 
 #: seconds within which a response must resume or end after a server has crashed
 TIMEOUT_S = 10.0

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import native
-from server import Server
-from test_images import IMAGE, png, url_of
+
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.images import IMAGE, png, url_of
+from kevlar_testing.e2e.server import Server
 
 
 @pytest.mark.parametrize(

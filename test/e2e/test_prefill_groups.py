@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
 import pytest
-from cases import Answer, Case, native
-from server import Server
-from test_shadow import CHECKS, assert_same, flush, request, run_all, tokens
 
+from kevlar_testing.e2e.cases import Answer, Case, native
+from kevlar_testing.e2e.handoffs import LONG, TRANSFER, check_handed_over, kill_after_handoff
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens
 from sglang_kevlar.kv import transport
 
 PREFILL, DECODE = 0, 1
 
-#: as on a GPU, where groups cannot read each other's memory
-TRANSFER = ("--disaggregation-transfer-backend", "mooncake_tcp", "--keep-kv", "off", "--shadow-memory", "0")
 EAGLE = (
     "--speculative-algorithm", "EAGLE", "--speculative-num-steps", "3", "--speculative-eagle-topk", "1",
     "--speculative-num-draft-tokens", "4", "--speculative-draft-model-path",
 )  # fmt: skip
 FLAGS = ("--prefill-groups", "1", "--enable-metrics")
-#: these requests run long enough to be handed off on any machine
-LONG = [request(tokens(length, length), 200) for length in (40, 300, 900, 1500)]
 
 
 def baseline(server: Server, cases: list[Case]) -> list[Answer]:
@@ -38,41 +33,10 @@ def baseline(server: Server, cases: list[Case]) -> list[Answer]:
     return answers
 
 
-def check_handed_over(server: Server, cases: list[Case], expected: list[Answer], recomputed: int) -> None:
-    """``recomputed``: tokens that each request may recompute."""
-    answers = run_all(server, cases)
-    assert_same(expected, answers)
-    status = server.status()
-    # A short response may end before its KV is copied.
-    assert len(LONG) <= status["hand_overs"]["done"] <= len(cases)
-    assert not any(answer.redirects for answer in answers)
-    assert status["hand_overs"]["recomputed_tokens"] <= recomputed * status["hand_overs"]["done"]
-    assert [group["running"] for group in status["groups"]] == [0, 0]
-
-
 def check_killed(server: Server, cases: list[Case], expected: list[Answer], victim: int) -> None:
     server.wait_ready()
     flush(server)
     kill_after_handoff(server, cases, expected, victim, DECODE)
-
-
-def kill_after_handoff(server: Server, cases: list[Case], expected: list[Answer], victim: int, decode: int) -> None:
-    """Kill group ``victim`` while group ``decode`` runs requests that were handed off to it.
-
-    After an earlier kill, transfers to the old epoch block the prefill group's queue for some seconds. Requests finish
-    in the prefill group meanwhile, so the load repeats until requests are handed off again.
-    """
-    deadline = time.monotonic() + 60
-    killed = False
-    while not killed:
-        assert time.monotonic() < deadline, f"no hand-overs within 60 s:\n{server.log_end()}"
-        with ThreadPoolExecutor(1) as pool:
-            running = pool.submit(run_all, server, cases)
-            while not (killed or running.done()):
-                if killed := server.group(decode)["running"] > 1:
-                    server.kill(victim)
-                time.sleep(0.05)
-            assert_same(expected, running.result())
 
 
 @pytest.mark.timeout(600)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from cases import answered, check, native
-from server import Server
-from streams import through_a_kill
-from test_images import about, png
+
+from kevlar_testing.e2e.cases import answered, check, native
+from kevlar_testing.e2e.images import about, png
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import through_a_kill
 
 CASES = [
     about(png(224, 160, 1), tokens=200),

@@ -15,9 +15,9 @@ from typing import Any
 
 import httpx
 import pytest
-from server import Server
 
-from waiting import eventually
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.waiting import eventually
 
 PROBE = Path(__file__).with_name("programs") / "garbage_probe"
 #: requests of each kind; a cycle in a request leaves at least as many objects of one type

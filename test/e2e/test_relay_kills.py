@@ -11,11 +11,12 @@ from pathlib import Path
 
 import httpx
 import pytest
-from client import Answer, ask
-from features import REQUIRED_CALL, Feature
-from server import Server
-from verdict import Verdict, judge
-from worker_pool import PARSERS, TIMEOUT_S, Hit, WorkerPool, redirected
+
+from kevlar_testing.conformance.client import Answer, ask
+from kevlar_testing.conformance.features import REQUIRED_CALL, Feature
+from kevlar_testing.conformance.verdict import Verdict, judge
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.worker_pool import PARSERS, TIMEOUT_S, Hit, WorkerPool, redirected
 
 TOKENS = 120
 #: Each stream has this many events when its worker is killed.

@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import anthropic
-import cut_streams
 import httpx
 import httpx2
 import openai
 import pytest
-from cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
-from typed_events import normalized, parse
 
+from kevlar_testing.e2e import cut_streams
+from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
+from kevlar_testing.fakes.typed_events import normalized, parse
 from sglang_kevlar.router.resume import chat_prompt, reasoning_probe
 from sglang_kevlar.router.resume.stream import ResumeSettings
 

@@ -14,8 +14,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from cut_streams import LiveWorker, cut_and_resume, resume_settings, worker  # noqa: F401
 
+from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, worker  # noqa: F401
 from sglang_kevlar.router.resume import reasoning_probe, sse
 from sglang_kevlar.router.resume.stream import CannotResumeError, ResumeSettings
 

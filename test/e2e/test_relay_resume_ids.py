@@ -10,14 +10,14 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-import cut_streams
 import httpx
 import pytest
-from cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
 from PIL import Image
-from server import free_port
-from sglang_worker import SglangWorker
 
+from kevlar_testing.e2e import cut_streams
+from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.ports import free_port
 from sglang_kevlar.router.resume.stream import CannotResumeError
 
 worker = cut_streams.worker

@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from client import Answer, Choice
-from features import Feature
 from tokenizers import Tokenizer
-from worker_pool import PARSERS, Hit, WorkerPool, redirected
 
-from release_lines import only_on
-from tiers import short_and_soak
+from kevlar_testing.conformance.client import Answer, Choice
+from kevlar_testing.conformance.features import Feature
+from kevlar_testing.e2e.worker_pool import PARSERS, Hit, WorkerPool, redirected
+from kevlar_testing.plugins.tiers import short_and_soak
+from kevlar_testing.release_lines import only_on
 
 TEXT, TOOL_CALL, SCHEMA, HELD = "text or reasoning", "tool call", "schema", "held tool call"
 #: the share of the streams that has to finish, by where they were hit

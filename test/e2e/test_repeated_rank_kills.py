@@ -10,13 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from losing_ranks import MANY
-from server import Server
-from test_dp_attention_failover import CASES, FLAGS
-from test_shadow import CHECKS, assert_same, run_all
-from test_single_group_recovery import HOST_TIER
 
-from tiers import short_and_soak
+from kevlar_testing.e2e.dp_attention import CASES, FLAGS
+from kevlar_testing.e2e.losing_ranks import MANY
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import HOST_TIER
+from kevlar_testing.e2e.token_requests import CHECKS, assert_same, run_all
+from kevlar_testing.plugins.tiers import short_and_soak
 
 STAGES = ("--pp-size", "2")
 

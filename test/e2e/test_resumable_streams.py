@@ -12,9 +12,9 @@ from typing import Any
 
 import httpx
 import pytest
-from cases import FLAGS, PROMPT, Answer, Case, answered, catalogue, check
-from server import Server
 
+from kevlar_testing.e2e.cases import FLAGS, PROMPT, Answer, Case, answered, catalogue, check
+from kevlar_testing.e2e.server import Server
 from sglang_kevlar.client import ResumingTransport
 
 

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from resume_cases import (
+
+from kevlar_testing.e2e.resume_cases import (
     SCHEMA,
     Case,
     cases,
@@ -20,8 +21,7 @@ from resume_cases import (
     every_cut,
     prompt,
 )
-from resume_engine import Request, ResumeEngine
-
+from kevlar_testing.e2e.resume_engine import Request, ResumeEngine
 from sglang_kevlar.core.resume_state import ResumeState
 
 PORT = 33900

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import resume_engine
-from resume_cases import cases, derived_cases
-from resume_engine import ResumeEngine, WithEnvironment
 
+from kevlar_testing.e2e import resume_engine
+from kevlar_testing.e2e.resume_cases import cases, derived_cases
+from kevlar_testing.e2e.resume_engine import ResumeEngine, WithEnvironment
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.releases import tested_version

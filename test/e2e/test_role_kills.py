@@ -13,14 +13,14 @@ import time
 from pathlib import Path
 
 import pytest
-from closed_loop_clients import ClosedLoopClients
-from joined import Cluster
-from server import Server
-from test_prefill_groups import TRANSFER
-from test_shadow import request, tokens
 
+from kevlar_testing.e2e.closed_loop_clients import ClosedLoopClients
+from kevlar_testing.e2e.handoffs import TRANSFER
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import request, tokens
+from kevlar_testing.plugins.tiers import short_and_soak
 from sglang_kevlar.kv import transport
-from tiers import short_and_soak
 
 #: seconds between two kills, at most, if there are groups of both roles
 PAUSE = 4.0

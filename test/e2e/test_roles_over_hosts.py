@@ -8,12 +8,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from joined import Cluster
-from server import Server
-from test_prefill_groups import LONG, TRANSFER, check_handed_over, kill_after_handoff
-from test_shadow import flush, run_all
 
-from net.hosts import Hosts, unavailable
+from kevlar_testing.e2e.handoffs import LONG, TRANSFER, check_handed_over, kill_after_handoff
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import flush, run_all
+from kevlar_testing.net.hosts import Hosts, unavailable
 from sglang_kevlar.kv import transport
 
 pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import PROMPT
-from server import START_TIMEOUT, Server, free_port
-from sglang_worker import SglangWorker
 
+from kevlar_testing.e2e.cases import PROMPT
+from kevlar_testing.e2e.server import START_TIMEOUT, Server
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.ports import free_port
 from sglang_kevlar.router import RouterArgs, launch_router
 
 pytestmark = pytest.mark.slow

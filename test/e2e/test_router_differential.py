@@ -10,12 +10,13 @@ from pathlib import Path
 
 import httpx
 import pytest
-from server import Server, free_port
-from sglang_worker import SglangWorker
 
 import differential
-from release_lines import only_on
-from waiting import eventually
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.ports import free_port
+from kevlar_testing.release_lines import only_on
+from kevlar_testing.waiting import eventually
 
 ADMIN = {"Authorization": "Bearer k"}
 MODE = "x-kevlar-mode"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import signal
 import threading
 import time
@@ -16,39 +15,31 @@ from typing import Any
 
 import httpx
 import pytest
-from cases import Answer, Case
-from server import Server
 
-import monitoring
+from kevlar_testing import monitoring
+from kevlar_testing.e2e.cases import Answer, Case
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import (
+    CHECKS,
+    RECOMPUTED,
+    assert_same,
+    check_little_is_recomputed,
+    flush,
+    request,
+    run_all,
+    run_through_a_kill,
+    tokens,
+    update,
+    wait_linked,
+)
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport
 
-#: tokens that a redirected request may recompute; the rest of its context is in the shadow
-RECOMPUTED = 32
 #: without this, groups of one launch would read each other's pools, and need no shadow
 COPIES = ("--keep-kv", "off")
-#: SGLang's own checks: for memory leaks while busy, and for consensus among ranks
-CHECKS = {"SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY": "1", "SGLANG_ENABLE_RANK_CONSENSUS_CHECKER": "1"}
 BLANK = {"KEVLAR_TEST_BROKEN": "blank_shadow"}
 #: KV of other tenants or weights must not be reused on any of three paths: from a shadow, by a restarted rank
 #: (test_single_group_recovery.py), or from another group's pool (test_peer_kv_copy.py). Each commit tests one of them.
-
-
-def tokens(count: int, seed: int) -> list[int]:
-    """The first token encodes the seed, so that prompts of two seeds never share a cached prefix by chance."""
-    chance = random.Random(seed)
-    return [64 + seed % 1936, *(chance.randrange(64, 2000) for _ in range(count - 1))]
-
-
-def request(prompt: list[int], new_tokens: int, **fields: Any) -> Case:
-    sampling = {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True, **fields.pop("sampling", {})}
-    body = {"input_ids": prompt, "sampling_params": sampling, "stream": True, **fields}
-    return Case(f"{len(prompt)} tokens", "/generate", body)
-
-
-def flush(server: Server) -> None:
-    with server.network():
-        httpx.post(f"{server.url}/flush_cache", params={"timeout": 30}, timeout=60).raise_for_status()
 
 
 def wait_shadowed(server: Server, group: int, shadowed: int = 0) -> None:
@@ -62,59 +53,8 @@ def wait_shadowed(server: Server, group: int, shadowed: int = 0) -> None:
     server.wait(complete, f"shadow of group {group}", 60)
 
 
-def wait_linked(server: Server) -> None:
-    server.wait_ready()
-    server.wait(lambda s: all((g["shadow"] or {}).get("to") is not None for g in s["groups"]), "shadow links", 60)
-
-
-def run_all(server: Server, cases: list[Case]) -> list[Answer]:
-    def run(case: Case) -> Answer:
-        with server.network():
-            return case.run(server.url)
-
-    with ThreadPoolExecutor(len(cases)) as pool:
-        return list(pool.map(run, cases))
-
-
 #: Tokens of a response that is to be interrupted. The counters that show its progress are written twice a second.
 ANSWER = 400
-
-
-def run_through_a_kill(server: Server, cases: list[Case], generated: int) -> list[Answer]:
-    """Run all at once, and kill the busiest group when requests have ``generated`` tokens each, on average."""
-    computed = exported(server.status()) + sum(len(case.body["input_ids"]) + generated for case in cases)
-    with ThreadPoolExecutor(len(cases)) as pool:
-        running = [pool.submit(case.run, server.url) for case in cases]
-        server.wait(lambda s: exported(s) >= computed, "progress", 180)
-        server.kill(server.serving_group())
-        return [one.result() for one in running]
-
-
-def exported(status: dict[str, Any]) -> int:
-    """The number of tokens whose KV has been sent to a shadow, including KV in transit."""
-    return sum(group["shadow"]["sent_tokens"] for group in status["groups"])
-
-
-def assert_same(expected: list[Answer], answers: list[Answer]) -> None:
-    assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(answers)
-
-
-def check_little_is_recomputed(server: Server, cases: list[Case], rounds: int, generated: int, moved: int) -> None:
-    """Each round kills a group when requests have ``generated`` tokens. At least ``moved`` requests migrate in all."""
-    expected = run_all(server, cases)
-    found: list[Answer] = []
-    for _ in range(rounds):
-        wait_linked(server)
-        flush(server)
-        answers = run_through_a_kill(server, cases, generated)
-        assert_same(expected, answers)
-        found += [answer for answer in answers if answer.redirects]
-    assert len(found) >= moved
-    recomputed = sorted(answer.recomputed for answer in found)
-    print("recomputed tokens of redirected requests:", recomputed)
-    assert recomputed[0] > 0
-    # 95 %, or all but one where that is fewer.
-    assert sum(count > RECOMPUTED for count in recomputed) <= max(1, 0.05 * len(recomputed)), recomputed
 
 
 @pytest.fixture(scope="module")
@@ -273,11 +213,6 @@ def test_replicated_kv_is_not_used_with_other_weights(server: Server, models: Pa
     wait_linked(server)
     again = request(prompt, 80).run(server.url)
     assert again.cached == 0 and again.token_ids == before.token_ids
-
-
-def update(server: Server, weights: Path) -> None:
-    body = {"model_path": str(weights), "abort_all_requests": False}
-    httpx.post(f"{server.url}/update_weights_from_disk", json=body, timeout=120).raise_for_status()
 
 
 LAYOUTS = [

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
 import psutil
 import pytest
-from cases import Answer, Case
-from server import Server
-from test_shadow import CHECKS, flush, request, run_all, tokens, update
 
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import HOST_TIER, check, kill, run_through_a_kill
+from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens, update
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 
 PROMPT = 600
-#: the KV of `check` fits into the pool, and not much more
-HOST_TIER = ("--enable-hierarchical-cache", "--hicache-size", "1", "--max-total-tokens", "5008")
 
 
 @pytest.fixture(scope="module")
@@ -29,39 +25,6 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
     flags = ("--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16")
     with Server(models / "llama-f32", tmp_path_factory.mktemp("lone") / "log", *flags, groups=1, env=CHECKS) as server:
         yield server
-
-
-def kill(server: Server, process: str = "rank", sig: int = signal.SIGKILL) -> None:
-    """Kill a process of the group, and wait until the group serves again."""
-    epoch = server.group(0)["epoch"]
-    server.kill(0, process, sig)
-    server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next epoch", 60)
-
-
-def run_through_a_kill(server: Server, cases: list[Case], sig: int = signal.SIGKILL) -> list[Answer]:
-    with ThreadPoolExecutor(len(cases)) as pool:
-        running = [pool.submit(case.run, server.url) for case in cases]
-        server.wait(lambda s: s["groups"][0]["running"] == len(cases), "all run", 30)
-        last = request(tokens(10, 10), 300)
-        with httpx.stream("POST", f"{server.url}{last.path}", json=last.body, timeout=60) as answer:
-            for _ in zip(range(20), answer.iter_lines(), strict=False):
-                pass  # the earlier requests have at least as many tokens as this one
-            kill(server, sig=sig)
-        return [one.result() for one in running]
-
-
-def check(server: Server, page: int, kills: int) -> None:
-    cases = [request(tokens(length, length), 200) for length in (40, 300, 900, 1500)]
-    cases.append(request([*tokens(900, 900)[:680], *tokens(20, 20)], 200))  # part of it is computed twice
-    expected = run_all(server, cases)
-    for _ in range(kills):
-        flush(server)
-        answers = run_through_a_kill(server, cases)
-        assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(cases)
-        assert [answer.redirects for answer in answers] == [1] * len(cases)
-        # The token that was sampled last has no KV yet, and a partial page has no hash.
-        assert max(answer.recomputed for answer in answers) <= page + 1, [answer.recomputed for answer in answers]
-        assert cases[2].run(server.url).cached >= 900 - page
 
 
 @pytest.mark.timeout(600)

@@ -10,11 +10,11 @@ import time
 from pathlib import Path
 
 import pytest
-from server import Server
-from test_chaos import run_chaos
-from test_shadow import CHECKS, flush, wait_linked
 
-from tiers import short_and_soak
+from kevlar_testing.e2e.chaos import run_chaos
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import CHECKS, flush, wait_linked
+from kevlar_testing.plugins.tiers import short_and_soak
 
 
 def shared_memory(launch: str) -> set[str]:

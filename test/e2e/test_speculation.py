@@ -7,57 +7,25 @@ import functools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 from unittest import mock
 
 import httpx
 import pytest
-from cases import native
-from resume_cases import Case, cases, check_resumes, differences
-from resume_engine import ResumeEngine
-from server import Server
 from sglang.srt.arg_groups.overrides import resolved_view
-from streams import Streams, through_a_kill
 
-from release_lines import IS_0_5
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.resume_cases import Case, cases, check_resumes, differences
+from kevlar_testing.e2e.resume_engine import ResumeEngine
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.speculation import ALGORITHMS, command_line, flags_of
+from kevlar_testing.e2e.streams import Streams, through_a_kill
+from kevlar_testing.release_lines import IS_0_5
 
-CHAIN = {"speculative_num_steps": 3, "speculative_eagle_topk": 1, "speculative_num_draft_tokens": 4}
-TREE = {"speculative_num_steps": 3, "speculative_eagle_topk": 4, "speculative_num_draft_tokens": 8}
-
-
-class Algorithm(NamedTuple):
-    flags: dict[str, Any]
-    draft: str | None = None
-    target: str = "llama-f32"
-
-
-ALGORITHMS = {
-    "EAGLE": Algorithm(CHAIN, "eagle-f32"),
-    "NGRAM": Algorithm({"speculative_num_draft_tokens": 8}),
-    "EAGLE tree": Algorithm(TREE, "eagle-f32"),
-    "EAGLE3": Algorithm(CHAIN, "eagle3-f32"),
-    "STANDALONE": Algorithm(CHAIN, "draft-f32"),
-    "NEXTN": Algorithm(CHAIN, target="mtp-f32"),
-    "NGRAM MLA": Algorithm({"speculative_num_draft_tokens": 8}, target="mtp-f32"),
-}
 #: One algorithm with a draft model, and one without.
 DEFAULT_TIER = ("EAGLE", "NGRAM")
 #: algorithms that the engine test runs with the overlap schedule; the server test runs without it
 OVERLAPPED = ("EAGLE", "EAGLE3")
-
-
-def flags_of(models: Path, name: str) -> dict[str, Any]:
-    algorithm = ALGORITHMS[name]
-    flags = {"speculative_algorithm": name.split()[0], **algorithm.flags}
-    if algorithm.draft is not None:
-        flags["speculative_draft_model_path"] = str(models / algorithm.draft)
-    return flags
-
-
-def command_line(models: Path, name: str) -> list[str]:
-    return [
-        word for flag, value in flags_of(models, name).items() for word in (f"--{flag.replace('_', '-')}", str(value))
-    ]
 
 
 def start(models: Path, target: str, overlap: bool = False, **flags: Any) -> ResumeEngine:

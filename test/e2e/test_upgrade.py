@@ -10,10 +10,12 @@ from pathlib import Path
 
 import httpx
 import pytest
-from cases import Answer, Case, native
-from joined import Joined, cluster_key
-from server import Server, free_port
-from streams import Repeated
+
+from kevlar_testing.e2e.cases import Answer, Case, native
+from kevlar_testing.e2e.joined import Joined, cluster_key
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Repeated
+from kevlar_testing.ports import free_port
 
 #: a flag that does not affect responses, which the server cannot know
 CHANGED = ("--schedule-policy", "lpm")

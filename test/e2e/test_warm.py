@@ -3,7 +3,7 @@
 import os
 import signal
 
-import warm
+from kevlar_testing import warm
 
 
 def fail_as_a_scheduler() -> None:

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import warm
-import weight_cache
-from losing_ranks import MANY, World
-from server import Server
+
+from kevlar_testing import warm
+from kevlar_testing.e2e import weight_cache
+from kevlar_testing.e2e.losing_ranks import MANY, World
+from kevlar_testing.e2e.server import Server
 
 PROGRAMS = Path(__file__).with_name("programs")
 DAEMON = PROGRAMS / "weight_cache_daemon.py"

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from joined import Cluster
-from losing_ranks import World
-from server import Server
+
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.losing_ranks import World
+from kevlar_testing.e2e.server import Server
 
 
 def lose_all(group: dict[str, Any]) -> int:

@@ -7,7 +7,8 @@ import os
 from pathlib import Path
 
 import pytest
-from on_devices import ENVIRONMENT, NO_ASSERTIONS
+
+from kevlar_testing.gpu.on_devices import ENVIRONMENT, NO_ASSERTIONS
 
 HERE = Path(__file__).parent
 
@@ -47,7 +48,7 @@ def two_ranks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     if torch.cuda.device_count() > 1:
         return ["--tp-size", "2"]
     monkeypatch.setenv(*NO_ASSERTIONS)
-    paths = [str(HERE / "as_two_hosts"), *filter(None, [os.environ.get("PYTHONPATH")])]
+    paths = [str(HERE / "programs" / "as_two_hosts"), *filter(None, [os.environ.get("PYTHONPATH")])]
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(paths))
     monkeypatch.setenv("NCCL_NET", "Socket")
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import test_live_weights
-import test_shadow
-from on_devices import KERNELS, NO_ASSERTIONS, POOL
-from server import Server
-from test_shadow import request, tokens, wait_linked
+
+from kevlar_testing.e2e.live_weights import check_restarted_groups_keep_live_weights, roll
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import check_little_is_recomputed, request, tokens, wait_linked
+from kevlar_testing.gpu.on_devices import KERNELS, NO_ASSERTIONS, POOL
 
 #: With deterministic inference SGLang splits prompts at multiples of 4096 tokens. With smaller chunks it never
 #: schedules a prompt longer than a chunk, nor any request queued behind that prompt (sgl-project/sglang#36344).
@@ -35,20 +35,20 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 def test_little_is_recomputed_and_nothing_changes(server: Server) -> None:
     """KV that is copied from one GPU pool during forward passes arrives unchanged in another pool."""
     cases = [request(tokens(length, seed), 400) for length in (512, 2048, 8192) for seed in (length, length + 1)]
-    test_shadow.check_little_is_recomputed(server, cases, rounds=2, generated=100, moved=4)
+    check_little_is_recomputed(server, cases, rounds=2, generated=100, moved=4)
 
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(600)
 def test_weights_are_copied_from_a_live_group(server: Server) -> None:
     wait_linked(server)
-    test_live_weights.test_a_restarted_group_serves_weights_that_were_updated_only_in_memory(server)
+    check_restarted_groups_keep_live_weights(server)
 
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(600)
 def test_a_rolling_update_of_weights_reaches_every_group(server: Server, other_weights: Path) -> None:
     wait_linked(server)
-    test_live_weights.roll(server, other_weights, "other")
+    roll(server, other_weights, "other")
     server.wait(lambda status: status["weights"]["state"] == "done", "the update", 90)
     assert [group["weight_version"] for group in server.status()["groups"]] == ["other", "other"]

@@ -8,12 +8,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from on_devices import KERNELS, NO_ASSERTIONS, POOL
-from server import Server
-from streams import through_a_kill
-from test_images import about, png
-from test_shadow import assert_same, flush, request, run_all, tokens
-from test_speculation import ALGORITHMS, flags_of
+
+from kevlar_testing.e2e.images import about, png
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.speculation import ALGORITHMS, flags_of
+from kevlar_testing.e2e.streams import through_a_kill
+from kevlar_testing.e2e.token_requests import assert_same, flush, request, run_all, tokens
+from kevlar_testing.gpu.on_devices import KERNELS, NO_ASSERTIONS, POOL
 
 #: As in `test_failover_on_devices.py`.
 FLAGS = [*KERNELS, *POOL, "--gpu-id-step", "0", "--chunked-prefill-size", "4096"]

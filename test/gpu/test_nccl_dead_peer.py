@@ -8,6 +8,6 @@ import pytest
 @pytest.mark.gpu(1)
 @pytest.mark.usefixtures("two_ranks")
 def test_a_gpu_rank_survives_the_crash_of_its_peer() -> None:
-    from dead_peer import lose_peers
+    from kevlar_testing.dead_peer import lose_peers
 
     lose_peers("nccl")

@@ -9,17 +9,18 @@ import sys
 from pathlib import Path
 
 import pytest
-from on_devices import KERNELS, POOL
-from server import Server
-from test_peer_kv_copy import copied_by_the_other
-from test_shadow import request, run_all, tokens, update
-from test_single_group_recovery import check, run_through_a_kill
+
+from kevlar_testing.e2e.peer_kv_copy import copied_by_the_other
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import check, run_through_a_kill
+from kevlar_testing.e2e.token_requests import request, run_all, tokens, update
+from kevlar_testing.gpu.on_devices import KERNELS, POOL
 
 
 @pytest.mark.gpu(1)
 @pytest.mark.timeout(300)
 def test_memory_outlives_a_process_that_is_killed_while_it_writes() -> None:
-    program = Path(__file__).with_name("persistent_gpu_memory.py")
+    program = Path(__file__).with_name("programs") / "persistent_gpu_memory.py"
     done = subprocess.run([sys.executable, str(program)], capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr[-3000:]
     assert json.loads(done.stdout) == {"killed by": signal.SIGKILL, "missing": [], "wrong": [], "late": []}

@@ -11,9 +11,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from losing_ranks import MANY, World
-from on_devices import KERNELS, POOL
-from server import Server
+
+from kevlar_testing.e2e.losing_ranks import MANY, World
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.gpu.on_devices import KERNELS, POOL
 
 #: Kernels that wait for another rank outside NCCL must be off (docs/reference/limits.md).
 FLAGS = [*KERNELS, "--disable-custom-all-reduce", "--enforce-disable-flashinfer-allreduce-fusion", *MANY]

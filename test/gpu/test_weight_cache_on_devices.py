@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import weight_cache
-from losing_ranks import MANY, World
-from on_devices import KERNELS, POOL
-from server import Server
+
+from kevlar_testing.e2e import weight_cache
+from kevlar_testing.e2e.losing_ranks import MANY, World
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.gpu.on_devices import KERNELS, POOL
 
 MODEL = "llama-f32"
 

@@ -10,18 +10,19 @@ import re
 import signal
 from pathlib import Path
 
-import compiled
 import psutil
 import pytest
 import torch
-import warm
-from cases import Answer, Case
-from server import Server
-from test_audits import ctl
-from test_live_weights import post
-from test_peer_kv_copy import copied_by_the_other
-from test_shadow import flush, request, run_all, tokens, update
-from test_single_group_recovery import kill, run_through_a_kill
+
+from kevlar_testing import warm
+from kevlar_testing.e2e.audits import ctl
+from kevlar_testing.e2e.cases import Answer, Case
+from kevlar_testing.e2e.live_weights import post
+from kevlar_testing.e2e.peer_kv_copy import copied_by_the_other
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import kill, run_through_a_kill
+from kevlar_testing.e2e.token_requests import flush, request, run_all, tokens, update
+from kevlar_testing.gpu_simulated import compiled
 
 FLAGS = ["--device", "cuda", "--attention-backend", "torch_native", "--sampling-backend", "pytorch"]
 FLAGS += ["--dtype", "bfloat16", "--disable-cuda-graph", "--max-total-tokens", "4000", "--mem-fraction-static", "0.5"]

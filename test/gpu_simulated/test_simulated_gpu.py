@@ -7,9 +7,10 @@ import signal
 from pathlib import Path
 from typing import Any
 
-import compiled
 import pytest
-import warm
+
+from kevlar_testing import warm
+from kevlar_testing.gpu_simulated import compiled
 
 HERE = Path(__file__).parent
 PROGRAM = HERE / "programs" / "run_on_simulated_gpu.py"

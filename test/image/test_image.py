@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import image_container
 import pytest
-from cases import native
-from image_container import Container
-from server import free_port
-from streams import Streams
 
 import sglang_kevlar
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.image import image_container
+from kevlar_testing.image.image_container import Container
+from kevlar_testing.ports import free_port
 
 DOCKERFILE = Path(__file__).parents[2] / "docker/Dockerfile.cpu"
 #: The SGLang version in the image.

@@ -8,13 +8,13 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
-import image_container
 import pytest
-from image_container import ROUTER, Container
-from relay_world import count_to, counting, worker
-from router_process import client, router_process, token_ids
-from server import free_port
 
+from kevlar_testing.fakes.relay_world import count_to, counting, worker
+from kevlar_testing.fakes.router_process import client, router_process, token_ids
+from kevlar_testing.image import image_container
+from kevlar_testing.image.image_container import ROUTER, Container
+from kevlar_testing.ports import free_port
 from sglang_kevlar import __version__
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]  # the first test waits for the build

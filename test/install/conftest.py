@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from install.environments import build_wheel
+from kevlar_testing.install.environments import build_wheel
 
 
 @pytest.fixture(scope="session")

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from install.environments import Environment
-from install.served import answer_of
+from kevlar_testing.install.environments import Environment
+from kevlar_testing.install.served import answer_of
 from sglang_kevlar.upstream import releases
 
 PROGRAMS = Path(__file__).with_name("programs")

@@ -9,7 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from install.environments import REPOSITORY, Environment, install_alone, install_wheel, share_all_packages
+from kevlar_testing.install.environments import (
+    Environment,
+    install_alone,
+    install_wheel,
+    share_all_packages,
+)
+from kevlar_testing.paths import REPOSITORY
 from sglang_kevlar.install_engine import pins
 from sglang_kevlar.upstream.releases import tested_version
 

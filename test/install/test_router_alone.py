@@ -10,12 +10,13 @@ from pathlib import Path
 
 import psutil
 import pytest
-from relay_world import count_to, counting, worker
-from router_process import client, events_of, router_process, token_ids
-from server import free_port
-from sglang_worker import SglangWorker
 
-from install.environments import REPOSITORY, Environment, install_with_dependencies
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.fakes.relay_world import count_to, counting, worker
+from kevlar_testing.fakes.router_process import client, events_of, router_process, token_ids
+from kevlar_testing.install.environments import Environment, install_with_dependencies
+from kevlar_testing.paths import REPOSITORY
+from kevlar_testing.ports import free_port
 
 PROGRAMS = Path(__file__).with_name("programs")
 MAX_ENVIRONMENT_BYTES = 100_000_000

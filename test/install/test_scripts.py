@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from fake_gpu import install_fake_gpu
-from install.environments import REPOSITORY
+from kevlar_testing.fakes.fake_gpu import install_fake_gpu
+from kevlar_testing.paths import REPOSITORY
 
 
 def serve(folder: Path, *flags: str, **variables: str) -> subprocess.CompletedProcess[str]:

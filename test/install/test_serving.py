@@ -6,10 +6,11 @@ import os
 from pathlib import Path
 
 import pytest
-import warm
 
-from install.environments import REPOSITORY, Environment, install_wheel, share_all_packages
-from install.served import answer_of, generate_from_process
+from kevlar_testing import warm
+from kevlar_testing.install.environments import Environment, install_wheel, share_all_packages
+from kevlar_testing.install.served import answer_of, generate_from_process
+from kevlar_testing.paths import REPOSITORY
 
 PROGRAMS = Path(__file__).with_name("programs")
 FLAGS = ["--dtype", "float32", "--worker-groups", "1", "--port", "PORT"]

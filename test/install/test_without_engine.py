@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from install.environments import Environment, install_wheel, link_declared_dependencies
+from kevlar_testing.install.environments import Environment, install_wheel, link_declared_dependencies
 from sglang_kevlar import __version__
 
 PROGRAMS = Path(__file__).with_name("programs")

@@ -16,13 +16,13 @@ from pathlib import Path
 import httpx
 import pytest
 
-from net import balancer as balancer_module
-from net import hosts as hosts_module
-from net.balancer import Balancer
-from net.hosts import Hosts
-from waiting import eventually
+from kevlar_testing.net import balancer as balancer_module
+from kevlar_testing.net import hosts as hosts_module
+from kevlar_testing.net.balancer import Balancer
+from kevlar_testing.net.hosts import Hosts
+from kevlar_testing.waiting import eventually
 
-SERVER = str(Path(__file__).with_name("http_server.py"))
+SERVER = str(Path(__file__).with_name("programs") / "http_server.py")
 pytestmark = [
     pytest.mark.skipif(bool(reason := balancer_module.unavailable()), reason=str(reason)),
 ]

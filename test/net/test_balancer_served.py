@@ -10,9 +10,9 @@ from pathlib import Path
 
 import httpx
 import pytest
-from server import Server
 
-from net.balancer import Balancer, unavailable
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.net.balancer import Balancer, unavailable
 
 pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
 

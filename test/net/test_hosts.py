@@ -14,16 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from net import hosts as hosts_module
-from net.hosts import Host, Hosts, unavailable
-from net.link_faults import NONE, Faults
-from waiting import eventually
+from kevlar_testing.net import hosts as hosts_module
+from kevlar_testing.net.hosts import Host, Hosts, unavailable
+from kevlar_testing.net.link_faults import NONE, Faults
+from kevlar_testing.waiting import eventually
 
 PROGRAMS = Path(__file__).with_name("programs")
 
 pytestmark = pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))
 
-ECHO = str(Path(__file__).with_name("echo.py"))
+ECHO = str(PROGRAMS / "echo.py")
 #: Timeout in seconds for events that must happen eventually.
 TIMEOUT_S = 20.0
 
@@ -212,7 +212,6 @@ OTHER_TEST = PROGRAMS / "hold_hosts.py"
 def other_test(then: str) -> tuple[subprocess.Popen, str, int]:
     process = subprocess.Popen(
         [sys.executable, OTHER_TEST, then],
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])},
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         text=True,

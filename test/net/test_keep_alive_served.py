@@ -7,12 +7,13 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
-import balancer
 import pytest
-from balancer import Balancer
-from cases import native
-from server import Server
-from streams import Streams
+
+from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.net import balancer
+from kevlar_testing.net.balancer import Balancer
 
 OUTAGE_S = 70
 CASE = native("greedy", sampling={"max_new_tokens": 400})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from net.link_faults import NONE, Faults, Path
+from kevlar_testing.net.link_faults import NONE, Faults, Path
 
 
 def arrivals(faults: Faults, frames: int = 1000, seed: str = "1") -> list[float | None]:

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import warm
 import yaml
 
+from kevlar_testing import warm
 from sglang_cpu import torchvision_shim
 from sglang_kevlar import launch_router
 from sglang_kevlar.cluster.multinode import launch

@@ -24,7 +24,7 @@ pytestmark = [
 ]
 
 REPOSITORY = Path(__file__).parents[2]
-CHILD = Path(__file__).with_name("ray_child.py")
+CHILD = PROGRAMS / "ray_child.py"
 TIMEOUT_S = 60.0
 DRIVER = PROGRAMS / "ray_driver.py"
 

@@ -17,19 +17,20 @@ import time
 from collections import Counter
 from pathlib import Path
 
-HERE = Path(__file__).parent
-sys.path[:0] = [str(HERE), str(HERE.parent), str(HERE.parents[1] / "python")]
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-import copy_world  # noqa: E402
-import device_pool_world  # noqa: E402
-import failover_world  # noqa: E402
-import frontends_world  # noqa: E402
-import pool_world  # noqa: E402
-import reform_world  # noqa: E402
-import session_sim  # noqa: E402
-import shadow_sim  # noqa: E402
-import warm_standby_world  # noqa: E402
-from shrink import Failure, Simulate, attempt, shrink  # noqa: E402
+from kevlar_testing.sim import (
+    copy_world,
+    device_pool_world,
+    failover_world,
+    frontends_world,
+    pool_world,
+    reform_world,
+    session_sim,
+    shadow_sim,
+    warm_standby_world,
+)
+from kevlar_testing.sim.shrink import Failure, Simulate, attempt, shrink
 
 #: by name: the world's `simulate`, its number of steps, and its share of the CPU time
 WORLDS: dict[str, tuple[Simulate, int, float]] = {

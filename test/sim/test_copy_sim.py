@@ -8,9 +8,9 @@ from __future__ import annotations
 import sys
 
 import pytest
-from copy_world import simulate, simulate_request_copies
-from seeds import assert_bug_is_detected, simulate_from_run_seed
 
+from kevlar_testing.sim.copy_world import simulate, simulate_request_copies
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.kv.persistent import reader
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable
 

@@ -13,12 +13,12 @@ from functools import partial
 from typing import Any
 
 import pytest
-from failover_world import STEPS, simulate
-from seeds import assert_bug_is_detected, simulate_from_run_seed
 
-from frontend_fakes import (
+from kevlar_testing.fakes.frontend_fakes import (
     FakeChannel,
 )
+from kevlar_testing.sim.failover_world import STEPS, simulate
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.core import dispatcher as requests_module
 from sglang_kevlar.core.admission import Held, HoldQueue
 from sglang_kevlar.core.dispatcher import Dispatcher

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections import Counter
 
-import frontends_world
 import pytest
-from frontends_world import World, simulate
-from seeds import assert_bug_is_detected, simulate_from_run_seed
 
+from kevlar_testing.sim import frontends_world
+from kevlar_testing.sim.frontends_world import World, simulate
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.streams.peers.directory import Directory
 from sglang_kevlar.streams.resumable.lineage import Lineage
 

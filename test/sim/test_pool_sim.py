@@ -5,13 +5,13 @@ Replay one run with ``python test/sim/campaign.py --world pool --seed N``.
 
 from __future__ import annotations
 
-import device_pool_world
 import numpy as np
 import pytest
-from device_pool_world import DeviceRank
-from pool_world import Rank, agree, simulate
-from seeds import assert_bug_is_detected, simulate_from_run_seed
 
+from kevlar_testing.sim import device_pool_world
+from kevlar_testing.sim.device_pool_world import DeviceRank
+from kevlar_testing.sim.pool_world import Rank, agree, simulate
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable, Written, hashes_behind, words_of
 
 SEEDS = 12

@@ -11,10 +11,10 @@ from functools import partial
 from typing import Any
 
 import pytest
-from reform_process import Process
-from reform_world import Group, simulate
-from seeds import assert_bug_is_detected, simulate_from_run_seed
 
+from kevlar_testing.sim.reform_process import Process
+from kevlar_testing.sim.reform_world import Group, simulate
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.reform.controller import BlamedEnd
 from sglang_kevlar.reform.policy import LEAVE_RETRY_INTERVAL_S, Reforming

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from seeds import assert_bug_is_detected, simulate_from_run_seed
-from session_sim import GROUPS, STEPS, simulate
 
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
+from kevlar_testing.sim.session_sim import GROUPS, STEPS, simulate
 from sglang_kevlar.cluster.protocol import RequestsMessage, ToGroup
 from sglang_kevlar.cluster.sessions import link
 from sglang_kevlar.cluster.sessions.frontend_session import FrontendSession, Sessions

@@ -10,10 +10,10 @@ import logging
 from typing import Any
 
 import pytest
-from seeds import assert_bug_is_detected, simulate_from_run_seed
-from shadow_pool import Copied
-from shadow_sim import ShadowWorld, simulate
 
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
+from kevlar_testing.sim.shadow_pool import Copied
+from kevlar_testing.sim.shadow_sim import ShadowWorld, simulate
 from sglang_kevlar.kv.replication import exporter, link_state, lookup, store
 from sglang_kevlar.kv.replication.keys import root_key
 from sglang_kevlar.kv.replication.link_state import ShadowLink

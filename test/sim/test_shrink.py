@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 
 import campaign
-import failover_world
 import pytest
-import shadow_sim
-from shrink import Failure, attempt, shrink
 
+from kevlar_testing.sim import failover_world, shadow_sim
+from kevlar_testing.sim.shrink import Failure, attempt, shrink
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.kv.replication.link_state import ShadowLink
 

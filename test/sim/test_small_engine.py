@@ -7,9 +7,17 @@ import random
 from typing import Any
 
 import pytest
-from small_engine import SmallEngine
 
-from frontend_fakes import AbortReq, VirtualLoop, make_failover, plan, run_virtual, tokenized, tokens_of
+from kevlar_testing.fakes.frontend_fakes import (
+    AbortReq,
+    VirtualLoop,
+    make_failover,
+    plan,
+    run_virtual,
+    tokenized,
+    tokens_of,
+)
+from kevlar_testing.sim.small_engine import SmallEngine
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents, Redirect

@@ -10,10 +10,9 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
-from faults import Faults, known
-from seeds import assert_bug_is_detected, simulate_from_run_seed
-from warm_standby_world import Group, World, simulate
-
+from kevlar_testing.sim.faults import Faults, known
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
+from kevlar_testing.sim.warm_standby_world import Group, World, simulate
 from sglang_kevlar.core import failure_detection
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.failure_detection import EpochWatch

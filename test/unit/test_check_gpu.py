@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from waiting import eventually
+from kevlar_testing.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "scripts" / "check_gpu"

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from actor_world import LENGTH, World, play
 
-from frontend_fakes import AbortReq
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq
+from kevlar_testing.steps import Steps, exponent, growth
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.weights_name import WeightsName
-from steps import Steps, exponent, growth
 
 ROOM = 1 << 30
 

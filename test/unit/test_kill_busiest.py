@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
-from chaos_world import FakeServer
+
+from kevlar_testing.fakes.chaos_world import FakeServer
 
 SCRIPT = Path(__file__).parents[1] / "conformance/kill_busiest.py"
 

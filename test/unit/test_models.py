@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import torch
-import warm
 from safetensors import safe_open
 from safetensors.torch import load_file
 
+from kevlar_testing import warm
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 import yaml
-from test_observability_metrics import values as samples
 
-import monitoring
+from kevlar_testing import monitoring
+from kevlar_testing.fakes.metrics_steps import values as samples
 
 
 def test_every_alert_has_a_unique_name_a_severity_and_a_description() -> None:

@@ -16,10 +16,10 @@ import pytest
 
 import sglang_cpu
 import sglang_kevlar
+from kevlar_testing.packages import FEATURES
 
 ROOT = Path(sglang_kevlar.__file__).parent
 BASE = ["version", "core", "upstream", "config", "observability", "runtime", "worker", "server"]
-FEATURES = ["kv", "weights", "cluster", "streams", "integrity", "router", "reform"]
 #: Each package imports only those before it. Commands, tools and public aliases come last, in any order.
 ORDER = [*BASE, *FEATURES]
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from cast_to_svg import CELL_WIDTH, FINAL_PAUSE_S, LINE_HEIGHT, Frame, Piece, draw
+from kevlar_testing.waiting import eventually
 from record_session import Recording
-from waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 

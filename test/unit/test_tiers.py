@@ -15,7 +15,12 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 SAMPLES = Path(__file__).with_name("tier_samples")
-PLUGINS = ("tiers", "resumable_run", "_hypothesis_pytestplugin", "xdist.plugin")
+PLUGINS = (
+    "kevlar_testing.plugins.tiers",
+    "kevlar_testing.plugins.resumable_run",
+    "_hypothesis_pytestplugin",
+    "xdist.plugin",
+)
 
 
 @pytest.fixture

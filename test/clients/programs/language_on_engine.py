@@ -1,14 +1,13 @@
-"""Runs each frontend language program on an Engine through a kill. Arguments: the model, and test/clients."""
+"""Runs each frontend language program on an Engine through a kill. Argument: the model."""
 
 import sys
 import zlib
 
-sys.path.insert(0, sys.argv[2])
 import sglang_kevlar
 
 # isort: split
-from kills import Watched, assert_same_output_after_kill
-from language_programs import PROGRAMS, sgl
+from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
+from kevlar_testing.clients.language_programs import PROGRAMS, sgl
 
 
 def main():

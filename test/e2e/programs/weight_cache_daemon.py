@@ -2,7 +2,7 @@
 
 import sys
 
-import daemon_on_cpu
+from kevlar_testing.e2e import daemon_on_cpu
 
 if __name__ == "__main__":
     daemon_on_cpu.main(sys.argv[1], sys.argv[2:])

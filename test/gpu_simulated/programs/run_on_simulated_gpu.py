@@ -6,10 +6,9 @@ import sys
 from pathlib import Path
 
 if __name__ == "__main__":
-    folder = Path(__file__).parents[1]
-    sys.path[:0] = [str(folder), str(folder.with_name("gpu")), str(folder.parent)]
+    sys.path.append(str(Path(__file__).parents[2] / "gpu" / "programs"))
     module = sys.argv.pop(1)
-    import simulated_sglang
+    from kevlar_testing.gpu_simulated import simulated_sglang
 
     simulated_sglang.prepare()
     importlib.import_module(module).main()

@@ -4,7 +4,7 @@ import signal
 import sys
 import time
 
-from net.hosts import Hosts
+from kevlar_testing.net.hosts import Hosts
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # which a shell's background processes ignore
 with Hosts("a", "b", wire=True, grace=0.1) as hosts:

@@ -13,10 +13,20 @@ from typing import Any
 import msgspec
 import pytest
 import zmq
-from cluster_world import LEASE, READY, SAME, TIMEOUT_S, EventRecorder, dialling, listening, made_key, turn
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kevlar_testing.fakes.cluster_world import (
+    LEASE,
+    READY,
+    SAME,
+    TIMEOUT_S,
+    EventRecorder,
+    dialling,
+    listening,
+    made_key,
+    turn,
+)
 from sglang_kevlar.cluster import server_socket, sockets
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.listener import Listener

@@ -6,10 +6,10 @@ from typing import Any, TypeVar
 
 import msgspec
 import pytest
-from cluster_world import READY, SAME
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kevlar_testing.fakes.cluster_world import READY, SAME
 from sglang_kevlar.cluster.protocol import (
     BeatMessage,
     FromGroup,

@@ -13,8 +13,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_world import LEASE, SAME, EventRecorder, dialling, eventually, listening, made_key, sessions, turn
 
+from kevlar_testing.fakes.cluster_world import (
+    LEASE,
+    SAME,
+    EventRecorder,
+    dialling,
+    eventually,
+    listening,
+    made_key,
+    sessions,
+    turn,
+)
 from sglang_kevlar.cluster import server_socket as router_module
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import (
@@ -49,8 +59,7 @@ def peers() -> Iterator[list[subprocess.Popen[bytes]]]:
 def test_messages_stay_in_their_session_when_a_stopped_frontend_resumes(
     peers: list[subprocess.Popen[bytes]],
 ) -> None:
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[1]), *sys.path])}
-    peer = subprocess.Popen([sys.executable, FRONTEND], env=environment, stdout=subprocess.PIPE)
+    peer = subprocess.Popen([sys.executable, FRONTEND], stdout=subprocess.PIPE)
     peers.append(peer)
     assert peer.stdout is not None
     with peer.stdout, dialling(peer.stdout.readline().decode().strip(), None) as (dialler, heard):
@@ -72,11 +81,9 @@ def test_messages_stay_in_their_session_when_a_stopped_frontend_resumes(
 
 
 def start(peers: list[subprocess.Popen[bytes]], listener: Listener, name: str, key: ClusterKey | None = None) -> int:
-    here = Path(__file__).parents[1]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(here), *sys.path])}
     secret, public = (key.secret.decode(), key.public.decode()) if key else ("", "")
     arguments = [sys.executable, PEER, listener.address, name, secret, public]
-    peers.append(subprocess.Popen(arguments, env=environment))
+    peers.append(subprocess.Popen(arguments))
     return peers[-1].pid
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from debugger import stopped_by_a_debugger
+from kevlar_testing.debugger import stopped_by_a_debugger
 from sglang_kevlar.cluster.multinode.node_supervisor import LocalWatch
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure_detection import HELD_UP, HELD_UP_EXTENSION_S, Loss

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import frontend_fakes  # noqa: F401  (before sglang)
+from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, NodeArgs
 from sglang_kevlar.runtime.launcher.prepare import LaunchRefusedError, ranks_of_a_node
 

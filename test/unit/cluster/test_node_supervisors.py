@@ -10,19 +10,19 @@ from typing import Any
 
 import msgspec
 import pytest
-import warm
 import zmq
-from programs import behaviors, member_behaviors
-from supervised_group import LAUNCH_ID, alive, pid_of, supervisor_environment
 
-from debugger import stopped_by_a_debugger
+from kevlar_testing import warm
+from kevlar_testing.debugger import stopped_by_a_debugger
+from kevlar_testing.fakes import behaviors, member_behaviors
+from kevlar_testing.fakes.supervised_group import LAUNCH_ID, alive, pid_of, supervisor_environment
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths
 from sglang_kevlar.core.failure_detection import HELD_UP
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from waiting import eventually
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 LEASE = 0.6

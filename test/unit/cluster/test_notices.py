@@ -10,7 +10,7 @@ from email.utils import format_datetime
 
 import pytest
 
-from cloud_stand_in import Cloud
+from kevlar_testing.fakes.cloud_stand_in import Cloud
 from sglang_kevlar.cluster.gateway import spot_notices as control
 from sglang_kevlar.cluster.gateway import spot_watch
 from sglang_kevlar.cluster.gateway.spot_notices import Notice

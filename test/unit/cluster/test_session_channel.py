@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from frontend_fakes import AbortReq, str_batch, tokenized
-from lifecycles import lifecycle
+from kevlar_testing.fakes.frontend_fakes import AbortReq, str_batch, tokenized
+from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.cluster import channel as session_channel
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.cluster.channel import SessionChannel

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from frontend_fakes import SamplingParams, tokenized
-from release_lines import IS_0_5, from_sglang, only_on
+from kevlar_testing.fakes.frontend_fakes import SamplingParams, tokenized
+from kevlar_testing.release_lines import IS_0_5, from_sglang, only_on
 from sglang_kevlar.worker.messages import CloseSessionsReq
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 

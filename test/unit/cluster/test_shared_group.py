@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 import pytest
 import zmq
-from cluster_world import SAME
 
-from frontend_fakes import AbortReq, plan, str_batch, tokenized
+from kevlar_testing.fakes.cluster_world import SAME
+from kevlar_testing.fakes.frontend_fakes import AbortReq, plan, str_batch, tokenized
 from sglang_kevlar.cluster import lookup, query, source
 from sglang_kevlar.cluster.channel import SessionChannel
 from sglang_kevlar.cluster.gateway import shared_group
@@ -40,7 +40,7 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightFromDiskReqInput,
 )
 
-from e2e.server import free_port
+from kevlar_testing.ports import free_port
 
 LENGTH = {"type": "length", "length": 1}
 

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from frontend_fakes import AbortReq, BatchStrOutput, str_batch, tokenized, tokens_of
-from release_lines import IS_0_5
+from kevlar_testing.fakes.frontend_fakes import AbortReq, BatchStrOutput, str_batch, tokenized, tokens_of
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.cluster import batches, wire
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.upstream.adapter import outputs_api

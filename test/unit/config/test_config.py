@@ -9,8 +9,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-import warm
 
+from kevlar_testing import warm
 from sglang_kevlar.config import cli
 from sglang_kevlar.config.flag_table import FLAGS
 from sglang_kevlar.config.plan import KevlarArgs

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import warm
 
+from kevlar_testing import warm
 from sglang_kevlar import demo, serve_command
 from sglang_kevlar.config import flag_errors, given_flags
 from sglang_kevlar.runtime.launcher import engine_environment

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from fake_gpu import install_fake_gpu
+from kevlar_testing.fakes.fake_gpu import install_fake_gpu
 from sglang_kevlar.config import checks, gpu_driver, installation
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.install_engine import host

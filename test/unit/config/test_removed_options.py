@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from release_lines import only_on
+from kevlar_testing.release_lines import only_on
 from sglang_kevlar.config import removed_flags
 from sglang_kevlar.upstream.translation import CannotTranslateError
 from sglang_kevlar.upstream.v1_0 import removed_options

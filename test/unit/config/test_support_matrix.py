@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from release_lines import only_on
+from kevlar_testing.release_lines import only_on
 from sglang_cpu import torchvision_shim
 from sglang_kevlar import recommended
 from sglang_kevlar.config import support_matrix

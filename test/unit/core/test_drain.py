@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from actor_world import ARGS, LENGTH, World, play
 
-from frontend_fakes import AbortReq
-from invariants import check_invariants
+from kevlar_testing.fakes.actor_world import ARGS, LENGTH, World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq
+from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.drain import RETRY_INTERVAL_S
 from sglang_kevlar.core.failure_detection import EXITING, HELD_UP

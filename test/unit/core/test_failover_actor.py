@@ -10,9 +10,9 @@ from array import array
 from typing import Any
 
 import pytest
-from actor_world import ARGS, LENGTH, World, play
 
-from frontend_fakes import (
+from kevlar_testing.fakes.actor_world import ARGS, LENGTH, World, play
+from kevlar_testing.fakes.frontend_fakes import (
     AbortReq,
     SamplingParams,
     VirtualLoop,
@@ -21,7 +21,7 @@ from frontend_fakes import (
     tokenized,
     tokens_of,
 )
-from lifecycles import begin
+from kevlar_testing.fakes.lifecycles import begin
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal

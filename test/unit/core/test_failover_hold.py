@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from actor_world import LENGTH, World, play
 
-from frontend_fakes import (
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
+from kevlar_testing.fakes.frontend_fakes import (
     AbortReq,
     tokenized,
 )
-from lifecycles import begin
+from kevlar_testing.fakes.lifecycles import begin
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dispatcher import ABORTS_PER_ITERATION, RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure

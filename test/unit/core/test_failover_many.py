@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from actor_world import World, play
-
-from frontend_fakes import AbortReq, str_batch, tokenized
+from kevlar_testing.fakes.actor_world import World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq, str_batch, tokenized
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST_COST
 from sglang_kevlar.core.failover import MESSAGES_PER_ITERATION

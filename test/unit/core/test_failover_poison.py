@@ -6,8 +6,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from actor_world import World, play
-
+from kevlar_testing.fakes.actor_world import World, play
 from sglang_kevlar.worker.messages import StartedReqOutput
 
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from actor_world import World, play
-
-from frontend_fakes import AbortReq, str_batch
+from kevlar_testing.fakes.actor_world import World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq, str_batch
 from sglang_kevlar.core.activity_log import UNKNOWN
 
 

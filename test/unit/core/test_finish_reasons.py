@@ -6,7 +6,7 @@ import inspect
 
 import pytest
 
-from frontend_fakes import tokenized  # noqa: F401  (imports sglang with what it needs)
+from kevlar_testing.fakes.frontend_fakes import tokenized  # noqa: F401  (imports sglang with what it needs)
 from sglang_kevlar.core import finish_reasons
 from sglang_kevlar.core.finish_reasons import is_internal_error
 

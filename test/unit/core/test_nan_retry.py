@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from actor_world import LENGTH, World, play
 
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.resume_state import NON_FINITE_LOGITS
 

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from actor_world import World, play
 
-from frontend_fakes import AbortReq, SamplingParams, TokenizedGenerateReqInput, tokenized
+from kevlar_testing.fakes.actor_world import World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq, SamplingParams, TokenizedGenerateReqInput, tokenized
 from sglang_kevlar.core import poison_cache
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE

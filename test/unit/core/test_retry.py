@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from actor_world import LENGTH, World, play
 
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
 from sglang_kevlar.core.membership import GroupMembership

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lifecycles import lifecycle
+from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import prefix_index, routing
 from sglang_kevlar.core.prefix_index import BLOCK, block_hashes

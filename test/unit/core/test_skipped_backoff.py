@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from actor_world import World, play
-
+from kevlar_testing.fakes.actor_world import World, play
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from actor_world import World, play
-
+from kevlar_testing.fakes.actor_world import World, play
 from sglang_kevlar.core.admission import FIRST_CRASH_TRIAL_S, MAX_TRIAL_S, SuspectTrials
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry

@@ -7,7 +7,8 @@ from array import array
 from unittest.mock import patch
 
 import pytest
-from actor_world import LENGTH, World, play
+
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
 
 # isort: split
 from sglang.srt.managers import io_struct

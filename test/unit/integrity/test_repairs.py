@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import frontend_fakes  # noqa: F401  (before sglang)
+from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.kv_discards import KvDiscards
 from sglang_kevlar.integrity.kv_audit import Verdict

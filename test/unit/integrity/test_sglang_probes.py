@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import frontend_fakes  # noqa: F401  (before sglang)
+from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 
 # isort: split
 from sglang.srt.managers import io_struct

@@ -6,9 +6,9 @@ import asyncio
 from typing import Any
 
 import pytest
-from actor_world import LENGTH, World, play
 
-from frontend_fakes import AbortReq
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv.disaggregation import handoff
 from sglang_kevlar.kv.disaggregation.handoff import (

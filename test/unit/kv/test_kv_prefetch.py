@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from frontend_fakes import tokenized
+from kevlar_testing.fakes.frontend_fakes import tokenized
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

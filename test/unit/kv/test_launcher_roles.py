@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from frontend_fakes import plan
+from kevlar_testing.fakes.frontend_fakes import plan
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv import transport

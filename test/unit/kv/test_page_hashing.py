@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from scheduler_fakes import TextRequest
 
+from kevlar_testing.fakes.scheduler_fakes import TextRequest
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

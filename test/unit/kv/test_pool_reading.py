@@ -9,8 +9,8 @@ from array import array
 
 import numpy as np
 import pytest
-import shadow_world
 
+from kevlar_testing.fakes import shadow_world
 from sglang_kevlar.kv.persistent.memory import PoolMemory, disown
 from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, hashes_behind, rows_of

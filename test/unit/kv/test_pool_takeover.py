@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from scheduler_fakes import TextRequest
 
-from release_lines import IS_0_5
+from kevlar_testing.fakes.scheduler_fakes import TextRequest
+from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from lifecycles import lifecycle
+from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.routing import MIN_DECODE_TOKENS, PdRole, RequestRouter, role_for

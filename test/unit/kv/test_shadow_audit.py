@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-import frontend_fakes  # noqa: F401  (before sglang)
+from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.replication import promoter as promote
 from sglang_kevlar.kv.replication.blocks import pack
 from sglang_kevlar.kv.replication.lookup import PromoteReq

@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from test_shadow_store import BLOCK, content, names, put
 
-from invariants import check_invariants
+from kevlar_testing.fakes.shadow_blocks import BLOCK, content, names, put
+from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.store import ShadowStore
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import torch
-from scheduler_fakes import TextRequest
 
-import frontend_fakes  # noqa: F401  (before sglang)
+from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
+from kevlar_testing.fakes.scheduler_fakes import TextRequest
 from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL_STEPS, Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, belong, root_key
 from sglang_kevlar.kv.replication.link_state import MAX_RESENDS, SentSequence, ShadowLink

@@ -7,14 +7,14 @@ import time
 
 import msgspec
 import pytest
-from shadow_transports import TRANSPORTS, WINDOW, make_world
-from shadow_world import LAYOUT, sequence
 
+from kevlar_testing.fakes.shadow_transports import TRANSPORTS, WINDOW, make_world
+from kevlar_testing.fakes.shadow_world import LAYOUT, sequence
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.kv.replication import sender as sender_module
 from sglang_kevlar.kv.replication.protocol import AcceptMessage, AckMessage, ParcelMessage, RefuseMessage, ResyncMessage
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport import mooncake as mooncake_module
-from waiting import eventually
 
 encode = msgspec.msgpack.encode
 

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from invariants import check_invariants
+from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.kv.replication.index import StoreIndex
 
 DEPTH = 6

@@ -13,10 +13,11 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 import zmq
-from shadow_transports import World, make_world
-from shadow_world import LAYOUT, content, sequence
 
-from forged import with_the_same_crc
+from kevlar_testing.fakes.shadow_transports import World, make_world
+from kevlar_testing.fakes.shadow_world import LAYOUT, content, sequence
+from kevlar_testing.forged import with_the_same_crc
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport as transports
 from sglang_kevlar.kv.replication import sender as sender_module
@@ -25,7 +26,6 @@ from sglang_kevlar.kv.replication.protocol import AcceptMessage, AckMessage, End
 from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport.shared_memory import SharedMemory
-from waiting import eventually
 
 
 def new_key() -> keys.ClusterKey:

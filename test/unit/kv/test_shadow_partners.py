@@ -8,9 +8,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from kevlar_testing.steps import exponent
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv.replication.partners import partners
-from steps import exponent
 
 
 @pytest.mark.parametrize(

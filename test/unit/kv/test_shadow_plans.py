@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from frontend_fakes import plan  # before sglang
+from kevlar_testing.fakes.frontend_fakes import plan  # before sglang
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv.replication.partners import partners

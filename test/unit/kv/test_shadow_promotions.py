@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-import frontend_fakes  # noqa: F401  (before sglang)
+from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent import prefetch
 from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
@@ -25,7 +25,7 @@ from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import checksum
 
-from frontend_fakes import AbortReq, tokenized  # isort: skip
+from kevlar_testing.fakes.frontend_fakes import AbortReq, tokenized  # isort: skip
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # isort: skip
 
 BLOCK = 16

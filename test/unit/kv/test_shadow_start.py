@@ -9,16 +9,16 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from cluster_world import made_key
-from shadow_world import LAYOUT, Source
 
-import frontend_fakes
+from kevlar_testing.fakes import frontend_fakes
+from kevlar_testing.fakes.cluster_world import made_key
+from kevlar_testing.fakes.shadow_world import LAYOUT, Source
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv.replication.rank import Place, RankShadow
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport.tcp import Tcp
-from waiting import eventually
 
 
 def opened() -> set[object]:

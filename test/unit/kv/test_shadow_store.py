@@ -5,55 +5,15 @@ from __future__ import annotations
 import sys
 import threading
 import time
-import zlib
 from array import array
 
 import numpy as np
 import pytest
 
-from invariants import check_invariants
+from kevlar_testing.fakes.shadow_blocks import BLOCK, ORIGIN, content, names, parcel, put, tokens
+from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.kv.replication import store as store_module
-from sglang_kevlar.kv.replication.protocol import ParcelMessage
 from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore, take_large_pages
-from sglang_kevlar.kv.transport import checksum
-
-BLOCK = 64
-ORIGIN = ("adapter", "salt")
-
-
-def content(key: bytes) -> np.ndarray:
-    """The bytes that belong to a key."""
-    return np.random.default_rng(zlib.crc32(key)).integers(0, 256, BLOCK, dtype=np.uint8)
-
-
-def tokens(keys: list[bytes]) -> bytes:
-    """Two tokens for each block."""
-    return array("q", [number for key in keys for number in (len(key), zlib.crc32(key))]).tobytes()
-
-
-def names(prefix: str, count: int) -> list[bytes]:
-    return [f"{prefix}{number}".encode() for number in range(count)]
-
-
-def parcel(keys: list[bytes], data: np.ndarray, parent: bytes | None = None) -> ParcelMessage:
-    checksums = [checksum(row.data) for row in data]
-    return ParcelMessage(
-        session="",
-        sequence=0,
-        offset=0,
-        parent=parent,
-        keys=keys,
-        checksums=checksums,
-        tokens=tokens(keys),
-        origin=ORIGIN,
-    )
-
-
-def put(
-    store: ShadowStore, keys: list[bytes], parent: bytes | None = None, request: bytes | None = None
-) -> list[bytes]:
-    data = np.stack([content(key) for key in keys])
-    return store.put(parcel(keys, data, parent), data, request)
 
 
 def holds(store: ShadowStore, keys: list[bytes]) -> int:

@@ -8,9 +8,10 @@ import time
 
 import msgspec
 import pytest
-from shadow_transports import TRANSPORTS, WINDOW, make_world
-from shadow_world import LAYOUT, TOKENS, Store, sequence
 
+from kevlar_testing.fakes.shadow_transports import TRANSPORTS, WINDOW, make_world
+from kevlar_testing.fakes.shadow_world import LAYOUT, TOKENS, Store, sequence
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.kv.replication import sender as sender_module
 from sglang_kevlar.kv.replication import server as server_module
@@ -25,7 +26,6 @@ from sglang_kevlar.kv.replication.protocol import (
 )
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport import shared_memory as shm_module
-from waiting import eventually
 
 
 @pytest.fixture(params=TRANSPORTS)

@@ -4,33 +4,15 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from small_disk import with_small_disk
 
+from kevlar_testing.fakes.metrics_steps import run, values
+from kevlar_testing.small_disk import with_small_disk
 from sglang_kevlar.observability.metrics import forget_dead_processes
 
-PROGRAMS = Path(__file__).parent.with_name("programs")
-
 pytest.importorskip("prometheus_client")
-
-
-def run(steps: list[str], directory: Path | None, front: Sequence[str] = ()) -> subprocess.CompletedProcess[str]:
-    env = {key: value for key, value in os.environ.items() if key != "PROMETHEUS_MULTIPROC_DIR"}
-    if directory is not None:
-        env["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
-    command = [*front, sys.executable, PROGRAMS / "metrics_steps.py", *steps]
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
-
-
-def values(steps: list[str], directory: Path) -> dict[str, float]:
-    done = run([*steps, "scrape"], directory)
-    assert done.returncode == 0, done.stderr
-    samples = (line.rsplit(" ", 1) for line in done.stdout.splitlines() if line.startswith("sglang_kevlar"))
-    return {name: float(value) for name, value in samples}
 
 
 def test_every_metric_is_exported(tmp_path: Path) -> None:

@@ -2,8 +2,7 @@
 
 import sys
 
-from cluster_world import dialling
-
+from kevlar_testing.fakes.cluster_world import dialling
 from sglang_kevlar.config.keys import ClusterKey
 
 address, name, secret, public = sys.argv[1:]

@@ -1,7 +1,6 @@
 """A frontend's end of cluster connections, which prints its address and the outputs that it receives."""
 
-from cluster_world import listening
-
+from kevlar_testing.fakes.cluster_world import listening
 from sglang_kevlar.cluster.sessions.link import Joined, OutputsMessage
 
 with listening(None, lease=1.0) as (listener, heard):

@@ -3,9 +3,8 @@
 import sys
 from pathlib import Path
 
-import behaviors
-from child_behaviors import Child
-
+from kevlar_testing.fakes import behaviors
+from kevlar_testing.fakes.child_behaviors import Child
 from sglang_kevlar.runtime.processes.process import die_with_parent
 
 die_with_parent()

@@ -10,9 +10,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-import behaviors
-from member_behaviors import Member
-
+from kevlar_testing.fakes import behaviors
+from kevlar_testing.fakes.member_behaviors import Member
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS, die_with_parent
 
 

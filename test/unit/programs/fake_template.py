@@ -5,8 +5,7 @@ import os
 import socket
 import sys
 
-import behaviors
-
+from kevlar_testing.fakes import behaviors
 from sglang_kevlar.runtime.processes.process import die_with_parent
 from sglang_kevlar.runtime.supervisor import forkserver
 

@@ -4,9 +4,9 @@ import os
 import sys
 from pathlib import Path
 
-import behaviors
 import msgspec
 
+from kevlar_testing.fakes import behaviors
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.features.supervisor import plugins, supervisor_class
 from sglang_kevlar.reform import controller

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dead_peer import lose_peers
+from kevlar_testing.dead_peer import lose_peers
 
 
 def test_a_rank_outlives_its_peer() -> None:

@@ -13,8 +13,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import warm
 
+from kevlar_testing import warm
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from programs import member_behaviors
-from supervised_group import Group, alive, first_free_file, pid_of
 
+from kevlar_testing.fakes import member_behaviors
+from kevlar_testing.fakes.supervised_group import Group, alive, first_free_file, pid_of
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.reform.controller import _SPARE_RETRY_S
-from waiting import eventually
 
 RANKS = ("rank0", "rank1")
 

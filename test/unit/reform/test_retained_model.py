@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
 from sglang_cpu import torchvision_shim
-from tiers import NOT_APPLICABLE
 
 torchvision_shim.install()
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from sglang.srt.managers.io_struct import GenerateReqInput
 
-from frontend_fakes import SamplingParams, TokenizedGenerateReqInput
+from kevlar_testing.fakes.frontend_fakes import SamplingParams, TokenizedGenerateReqInput
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.router.external.body import asked

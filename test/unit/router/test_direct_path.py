@@ -9,9 +9,9 @@ import socket
 
 import httpx
 import pytest
-from relay_world import CrashError, count_to, counting, router, token_event, worker
-from scripted_http import CHUNKED, ReceivedRequest, Write, chunk
 
+from kevlar_testing.fakes.relay_world import CrashError, count_to, counting, router, token_event, worker
+from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, Write, chunk
 from sglang_kevlar.router.relay import direct_path
 from sglang_kevlar.server.admin_port import ExtraPort
 from sglang_kevlar.server.http_protocol import HttpProtocol

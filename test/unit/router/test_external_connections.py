@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from scripted_http import ReceivedRequest, Write, chunk, head, scripted_http
 
+from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, chunk, head, scripted_http
 from sglang_kevlar.router.external import http
 from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
 

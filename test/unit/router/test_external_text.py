@@ -10,13 +10,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from detokenized import detokenizer
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 from tokenizers import Tokenizer, decoders, models, normalizers, trainers
 from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
-from frontend_fakes import SamplingParams, tokenized
-from release_lines import IS_0_5
+from kevlar_testing.fakes.detokenized import detokenizer
+from kevlar_testing.fakes.frontend_fakes import SamplingParams, tokenized
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.router.external.continuation import Segment
 from sglang_kevlar.router.external.events import Event, Meta

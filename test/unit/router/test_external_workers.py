@@ -11,11 +11,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from external_worker_world import ExternalWorkerWorld, play
-from scripted_http import HANG_TIMEOUT_S
 
-from frontend_fakes import AbortReq
-from mock_worker import Letters, StandIn, answer
+from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play, right
+from kevlar_testing.fakes.frontend_fakes import AbortReq
+from kevlar_testing.fakes.mock_worker import Letters, StandIn, answer
+from kevlar_testing.fakes.scripted_http import HANG_TIMEOUT_S
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
@@ -26,11 +26,6 @@ from sglang_kevlar.router.external.wire_ids import WireIds
 
 #: A prompt that starts with this token crashes a worker.
 POISON = 199
-
-
-def right(client, count: int = 50) -> bool:
-    expected = answer(client.prompt, count)
-    return client.tokens == expected and client.text == Letters().decode(expected)
 
 
 @pytest.mark.parametrize("repeats", [True, False])

@@ -8,13 +8,12 @@ import random
 from typing import Any
 
 import pytest
-from external_worker_world import ExternalWorkerWorld, play
-from scripted_http import HANG_TIMEOUT_S
-from test_workers import Calls
 
-from asgi_exchange import Exchange
-from frontend_fakes import AbortReq
-from mock_worker import StandIn, answer
+from kevlar_testing.fakes.asgi_exchange import Exchange
+from kevlar_testing.fakes.external_worker_world import Calls, ExternalWorkerWorld, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq
+from kevlar_testing.fakes.mock_worker import StandIn, answer
+from kevlar_testing.fakes.scripted_http import HANG_TIMEOUT_S
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.relay.service import Relay

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
-from external_worker_world import ExternalWorkerWorld, play
 
-from cluster_stand_in import ClusterStandIn
-from mock_worker import StandIn, answer
+from kevlar_testing.fakes.cluster_stand_in import ClusterStandIn
+from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play
+from kevlar_testing.fakes.mock_worker import StandIn, answer
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.router.discovery import pod_watch
 from sglang_kevlar.router.discovery.kubernetes_api import Cluster

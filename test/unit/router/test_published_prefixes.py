@@ -9,7 +9,6 @@ from contextlib import contextmanager
 
 import msgspec
 import pytest
-from external_worker_world import ExternalWorkerWorld, play
 from sglang.srt.disaggregation.kv_events import (
     AllBlocksCleared,
     BlockRemoved,
@@ -18,6 +17,7 @@ from sglang.srt.disaggregation.kv_events import (
     ZmqEventPublisher,
 )
 
+from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play
 from sglang_kevlar.core.prefix_index import BLOCK, PrefixIndex, block_hashes
 from sglang_kevlar.router.external import published_prefixes
 from sglang_kevlar.router.external.kv_events import publishers_of

@@ -8,7 +8,8 @@ import json
 import weakref
 
 import pytest
-from relay_world import (
+
+from kevlar_testing.fakes.relay_world import (
     MODE,
     ODD_JSON,
     REASON,
@@ -26,8 +27,7 @@ from relay_world import (
     tokens_of,
     worker,
 )
-from scripted_http import CHUNKED, HANG_TIMEOUT_S, ReceivedRequest, Write, chunk, dead_url, head
-
+from kevlar_testing.fakes.scripted_http import CHUNKED, HANG_TIMEOUT_S, ReceivedRequest, Write, chunk, dead_url, head
 from sglang_kevlar.router.relay import (
     attempt,
     client_response,

@@ -8,7 +8,8 @@ import tracemalloc
 from contextlib import AsyncExitStack
 
 import pytest
-from relay_world import (
+
+from kevlar_testing.fakes.relay_world import (
     INFO,
     count_to,
     counting,
@@ -20,8 +21,7 @@ from relay_world import (
     tokens_of,
     worker,
 )
-from scripted_http import ReceivedRequest, Write, chunk
-
+from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, chunk
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.router.external import prefill_throttle
 from sglang_kevlar.router.external.server_info import facts_of

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from relay_world import count_to, counting, eventually, respond_json, router, tokens_of, worker
 
+from kevlar_testing.fakes.relay_world import count_to, counting, eventually, respond_json, router, tokens_of, worker
 from sglang_kevlar.router.relay import attempt
 from sglang_kevlar.router.resume import reasoning_probe
 from sglang_kevlar.router.resume.stream import ReasoningMarkers, ResumeSettings, Worker

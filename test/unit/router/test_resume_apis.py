@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import pytest
-from typed_events import normalized, parse
 
+from kevlar_testing.fakes.typed_events import normalized, parse
 from sglang_kevlar.router.external.server_info import facts_of
 from sglang_kevlar.router.resume import messages_as_chat, responses_as_chat, routes, sse
 from sglang_kevlar.router.resume.replay import ReplayDivergedError

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from external_worker_world import ExternalWorkerWorld, play
-from test_external_workers import right
 
-from frontend_fakes import AbortReq
+from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play, right
+from kevlar_testing.fakes.frontend_fakes import AbortReq
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.router.external import source
 from sglang_kevlar.router.external.wire_ids import HOLD_S, WireIds

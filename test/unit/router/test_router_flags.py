@@ -1,6 +1,6 @@
 """Our router parses published command lines of sglang-router.
 
-``test/router_commands.json`` has the arguments and the source of each command, with values filled in for the variables
+``router_commands.json`` has the arguments and the source of each command, with values filled in for the variables
 of manifests. ``defaults`` and ``read`` come from `RouterArgs.from_cli_args` of sglang-router 0.3.2. ``read`` has the
 fields that differ from the defaults, or is null if 0.3.2 refuses the command because it is for a later build.
 """
@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from scripted_http import dead_url
 
 import flag_reference
+from kevlar_testing.fakes.scripted_http import dead_url
 from sglang_kevlar import launch_router, launch_server
 from sglang_kevlar.config import cli
 from sglang_kevlar.config.plan import KevlarArgs
@@ -30,7 +30,7 @@ from sglang_kevlar.router.launch import ALWAYS, split
 from sglang_kevlar.router.translation import report, translate
 from sglang_kevlar.runtime.launcher import signals
 
-RECORDED = json.loads((Path(__file__).parents[2] / "router_commands.json").read_text())
+RECORDED = json.loads(Path(__file__).with_name("router_commands.json").read_text())
 DEFAULTS, COMMANDS = RECORDED["defaults"], RECORDED["commands"]
 
 

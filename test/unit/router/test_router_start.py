@@ -12,10 +12,11 @@ from unittest import mock
 
 import msgspec
 import pytest
-import warm
-from scripted_http import ReceivedRequest, Write, dead_url, head, scripted_http
-from server import free_port
 
+from kevlar_testing import warm
+from kevlar_testing.certificates import certificate
+from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, dead_url, head, scripted_http
+from kevlar_testing.ports import free_port
 from sglang_kevlar.__main__ import main as sglang_kevlar_command
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unparsed
@@ -133,15 +134,6 @@ def test_probe_of_a_tls_worker_suggests_https_or_ca_cert_paths(tmp_path: Path) -
         server.close()
 
     asyncio.run(main())
-
-
-def certificate(directory: Path) -> tuple[str, str]:
-    import subprocess
-
-    paths = str(directory / "cert.pem"), str(directory / "key.pem")
-    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=localhost"]
-    subprocess.run([*command, "-out", paths[0], "-keyout", paths[1]], check=True, capture_output=True)
-    return paths
 
 
 def test_refused_connection_counts_as_not_ready() -> None:

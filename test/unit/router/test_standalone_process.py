@@ -16,13 +16,21 @@ from pathlib import Path
 
 import httpx
 import pytest
-import relay_world
-from relay_world import count_to, counting, eventually, respond_json, respond_with, token_event, worker
-from router_process import client, events_of, router_process, token_ids
-from scripted_http import Write, chunk, scripted_http
-from server import free_port
 
-from cluster_stand_in import ClusterStandIn
+from kevlar_testing.fakes import relay_world
+from kevlar_testing.fakes.cluster_stand_in import ClusterStandIn
+from kevlar_testing.fakes.relay_world import (
+    count_to,
+    counting,
+    eventually,
+    respond_json,
+    respond_with,
+    token_event,
+    worker,
+)
+from kevlar_testing.fakes.router_process import client, events_of, router_process, token_ids
+from kevlar_testing.fakes.scripted_http import Write, chunk, scripted_http
+from kevlar_testing.ports import free_port
 from sglang_kevlar import launch_router
 from sglang_kevlar.client import AsyncResumingTransport
 from sglang_kevlar.config import given_flags
@@ -324,7 +332,7 @@ def test_a_command_of_sgl_router_is_accepted(check) -> None:
 
 def test_public_commands_of_sglang_router_have_no_unknown_flag(check, capsys, monkeypatch) -> None:
     monkeypatch.setattr(os, "access", lambda *_: True)  # their files are not on this host
-    for command in json.loads((TESTS / "router_commands.json").read_text())["commands"]:
+    for command in json.loads(Path(__file__).with_name("router_commands.json").read_text())["commands"]:
         try:
             check(command["args"])
         except SystemExit:

@@ -12,9 +12,21 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from relay_world import INFO, MODE, REASON, UNPROTECTED, Router, eventually, respond_json, respond_with, router, worker
-from scripted_http import ReceivedRequest, Write, dead_url, head, scripted_http
-from upstream_app import MESSAGES, REQUESTS, StubManager, serving
+
+from kevlar_testing.fakes.relay_world import (
+    INFO,
+    MODE,
+    REASON,
+    UNPROTECTED,
+    Router,
+    eventually,
+    respond_json,
+    respond_with,
+    router,
+    worker,
+)
+from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, dead_url, head, scripted_http
+from kevlar_testing.fakes.upstream_app import MESSAGES, REQUESTS, StubManager, serving
 
 # SGLang itself must not be imported before the line above.
 from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingTokenize  # isort: skip

@@ -10,7 +10,7 @@ import sglang
 from sglang.srt.arg_groups.arg_utils import namespace_of
 from sglang.srt.server_args import ServerArgs
 
-from mock_worker import StandIn
+from kevlar_testing.fakes.mock_worker import StandIn
 from sglang_kevlar.config.plan import KevlarArgs, Unparsed
 from sglang_kevlar.router.external import release, settings
 from sglang_kevlar.router.startup.worker_flags import choose

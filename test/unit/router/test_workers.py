@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import socket
 from functools import partial
 from types import SimpleNamespace
@@ -11,12 +10,10 @@ from typing import Any
 
 import httpx
 import pytest
-from external_worker_world import ExternalWorkerWorld, play
-from fastapi import FastAPI
-from scripted_http import dead_url
 
-from asgi_exchange import Exchange
-from mock_worker import StandIn, answer
+from kevlar_testing.fakes.external_worker_world import Calls, ExternalWorkerWorld, play
+from kevlar_testing.fakes.mock_worker import StandIn, answer
+from kevlar_testing.fakes.scripted_http import dead_url
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import KevlarArgs, Paths, Unparsed
 from sglang_kevlar.router.discovery import routes
@@ -24,29 +21,6 @@ from sglang_kevlar.router.external import table
 from sglang_kevlar.router.external.table import WorkerAddress
 from sglang_kevlar.router.frontend import source_of, take_over
 from sglang_kevlar.router.startup.waiting import first_server
-from sglang_kevlar.upstream.adapter import http_api
-
-
-class Calls:
-    def __init__(self, world: ExternalWorkerWorld, key: str | None = None, admin_key: str | None = None) -> None:
-        self.app = FastAPI()
-        routes.install(self.app, world.servers, http_api.add_admin_route)
-        if key or admin_key:
-            http_api.check_keys(self.app, api_key=key, admin_api_key=admin_key)
-
-    async def ask(self, method: str, path: str, body: Any = None, **headers: str) -> Exchange:
-        data = b"" if body is None else json.dumps(body).encode()
-        return await Exchange(self.app, method, path, data, {"content-type": "application/json", **headers}).end()
-
-    async def add(self, url: str, **fields: Any) -> str:
-        said = await self.ask("POST", "/workers", {"url": url, **fields})
-        assert said.status == 202 and said.headers["location"] == said.json()["location"]
-        return said.json()["location"]
-
-    async def listed(self) -> dict[str, dict[str, Any]]:
-        said = (await self.ask("GET", "/workers")).json()
-        assert said["total"] == len(said["workers"]) == said["stats"]["regular_count"]
-        return {worker["url"]: worker for worker in said["workers"]}
 
 
 def test_removed_worker_is_drained_immediately(tmp_path) -> None:

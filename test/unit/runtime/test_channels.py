@@ -11,8 +11,8 @@ import msgspec
 import pytest
 import zmq
 
-from frontend_fakes import AbortReq, plan
-from lifecycles import lifecycle
+from kevlar_testing.fakes.frontend_fakes import AbortReq, plan
+from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.cluster.gateway.local_group import LocalGroup
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef

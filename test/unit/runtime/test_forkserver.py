@@ -14,14 +14,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from programs import member_behaviors, supervisor_behaviors, template_behaviors
-from programs.behaviors import Behavior
-from supervised_group import Group, alive, first_free_file, pid_of
 
+from kevlar_testing.fakes import member_behaviors, supervisor_behaviors, template_behaviors
+from kevlar_testing.fakes.behaviors import Behavior
+from kevlar_testing.fakes.supervised_group import Group, alive, first_free_file, pid_of
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.runtime.processes.process import children
 from sglang_kevlar.runtime.supervisor.forkserver import why_not_forkable
-from waiting import eventually
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 

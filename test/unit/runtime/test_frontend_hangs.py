@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from debugger import stopped_by_a_debugger
+from kevlar_testing.debugger import stopped_by_a_debugger
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure_detection import BUSY_DEADLINE_FACTOR, HELD_UP_EXTENSION_S
 from sglang_kevlar.core.heartbeat import CpuTime

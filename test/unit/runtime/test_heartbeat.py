@@ -10,8 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from supervised_group import first_free_file
-
+from kevlar_testing.fakes.supervised_group import first_free_file
 from sglang_kevlar.core.heartbeat import Heartbeat, Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
 

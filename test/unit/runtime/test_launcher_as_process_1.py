@@ -13,10 +13,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from programs import child_behaviors
-from test_launcher import Server
 
-from waiting import eventually
+from kevlar_testing.fakes import child_behaviors
+from kevlar_testing.fakes.launched_server import Server
+from kevlar_testing.waiting import eventually
 
 ALONE = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import zmq
 
-from frontend_fakes import plan
-from lifecycles import lifecycle
+from kevlar_testing.fakes.frontend_fakes import plan
+from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs, Paths, instance_id
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel

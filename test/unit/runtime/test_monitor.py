@@ -21,7 +21,7 @@ import uvloop
 import zmq
 import zmq.asyncio
 
-from debugger import stopped_by_a_debugger
+from kevlar_testing.debugger import stopped_by_a_debugger
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import failure_detection, membership
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef

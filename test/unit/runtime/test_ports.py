@@ -14,6 +14,7 @@ import pytest
 import uvloop
 import zmq
 
+from kevlar_testing.ports import ephemeral_port, to_itself
 from sglang_kevlar.cluster import query, sockets
 from sglang_kevlar.cluster.protocol import AskMessage
 from sglang_kevlar.config.plan import KevlarArgs
@@ -23,22 +24,10 @@ from sglang_kevlar.runtime.processes import held_ports, port_probe
 from sglang_kevlar.runtime.processes.held_ports import HeldPorts, Listener, PortTakenError, shared_sockets
 
 
-def free() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
-def to_itself(connection: socket.socket, address: tuple[str, int], real=socket.socket.connect) -> None:
-    """`socket.socket.connect` when the kernel picks the unused target port as the source port."""
-    connection.bind(address)
-    real(connection, address)
-
-
 @pytest.fixture
 def port() -> Iterator[int]:
     """A port that is reserved."""
-    port = free()
+    port = ephemeral_port()
     held = HeldPorts()
     held.keep([("--port", "127.0.0.1", port)])
     yield port
@@ -52,12 +41,12 @@ def test_second_server_cannot_reserve_a_reserved_port(port: int, host: str) -> N
 
 
 def test_another_server_can_use_another_address_or_port(port: int) -> None:
-    HeldPorts().keep([("--port", "127.0.0.2", port), ("--port", "127.0.0.1", free())])
+    HeldPorts().keep([("--port", "127.0.0.2", port), ("--port", "127.0.0.1", ephemeral_port())])
 
 
 def test_ports_that_are_no_longer_needed_are_released() -> None:
     """The configuration may name another port than the command line did."""
-    first, then = ("--port", "", free()), ("--port", "", free())
+    first, then = ("--port", "", ephemeral_port()), ("--port", "", ephemeral_port())
     server, other = HeldPorts(), HeldPorts()
     for listeners in ([first], [first, then], [then]):
         server.keep(listeners)
@@ -80,7 +69,7 @@ def test_port_on_which_another_program_listens_is_refused() -> None:
 def test_one_address_of_a_host_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other addresses, such as those of IPv6, may be missing. If all fail, the error says why, as for a privileged
     port."""
-    listener, missing = ("--port", "localhost", free()), [True, False]
+    listener, missing = ("--port", "localhost", ephemeral_port()), [True, False]
 
     def shared(*found: Any, real=held_ports._shared) -> socket.socket:
         if missing.pop(0):
@@ -122,7 +111,7 @@ def test_shared_http_sockets_and_zmq_can_bind_a_reserved_port(port: int) -> None
 
 @pytest.mark.parametrize("ask", ["reach", "http", "https"])
 def test_probing_a_port_does_not_occupy_it(ask: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    port = free()
+    port = ephemeral_port()
     monkeypatch.setattr(socket.socket, "connect", to_itself)
     with pytest.raises((ConnectionRefusedError, urllib.error.URLError), match="nobody listens"):
         if ask == "reach":
@@ -154,7 +143,7 @@ def test_known_listeners_include_every_port_of_a_frontend() -> None:
 
 
 def test_launcher_reserves_its_port_before_sglang_is_loaded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    port, seen, said = free(), [], []
+    port, seen, said = ephemeral_port(), [], []
     file = tmp_path / "flags.yaml"
     file.write_text(f"model-path: none\nport: {port}\nhang-timeout: 7\nlease: 9\n")
 
@@ -180,7 +169,7 @@ def test_launcher_reserves_its_port_before_sglang_is_loaded(monkeypatch: pytest.
 
 def test_a_group_that_waits_for_its_frontend_does_not_connect_to_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "is_loopback", lambda _: True)
-    port = free()
+    port = ephemeral_port()
     with zmq.Context() as context, pytest.raises(query.NoReplyError, match="nobody listens"):
         # ZMQ binds the connection to what follows the semicolon.
         query.ask(context, f"127.0.0.1:{port};127.0.0.1:{port}", None, AskMessage(session=query.session()))

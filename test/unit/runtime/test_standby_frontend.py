@@ -9,8 +9,8 @@ import time
 from typing import Any
 
 import pytest
-from supervised_group import first_free_file
 
+from kevlar_testing.fakes.supervised_group import first_free_file
 from sglang_kevlar.runtime.launcher import standby_frontend
 from sglang_kevlar.runtime.launcher.standby_frontend import (
     MAX_RETRY_DELAY_S,

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from programs import member_behaviors, supervisor_behaviors
-from supervised_group import LAUNCH_ID, Group, alive, pid_of
 
+from kevlar_testing.fakes import member_behaviors, supervisor_behaviors
+from kevlar_testing.fakes.supervised_group import LAUNCH_ID, Group, alive, pid_of
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, instance_id
 from sglang_kevlar.runtime.processes.process import identify
-from waiting import eventually
 
 #: for tests in which it matters how members are started
 each_start = pytest.mark.parametrize("group", [False, True], ids=["cold", "warm"], indirect=True)

@@ -9,14 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from programs import member_behaviors, supervisor_behaviors
-from supervised_group import Group, alive, pid_of
 
+from kevlar_testing.fakes import member_behaviors, supervisor_behaviors
+from kevlar_testing.fakes.supervised_group import Group, alive, pid_of
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.kv.persistent.memory import disown
 from sglang_kevlar.runtime.supervisor import controller
-from waiting import eventually
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from starlette.middleware import Middleware
 from starlette.responses import PlainTextResponse
 from starlette.testclient import TestClient
 
-from release_lines import IS_0_5
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.server import admin_key
 from sglang_kevlar.upstream.adapter import http_api

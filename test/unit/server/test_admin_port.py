@@ -11,7 +11,8 @@ from typing import Any
 import httpx
 import pytest
 
-from frontend_fakes import plan
+from kevlar_testing.fakes.frontend_fakes import plan
+from kevlar_testing.ports import free_port
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -39,12 +40,6 @@ def made(port: int) -> tuple[FastAPI, ExtraPort]:
     return app, install(app, plan(KevlarArgs(admin_port=port)), ARGS)[0]
 
 
-def free() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 @pytest.mark.parametrize(
     "path", ["/kevlar", "/kevlar/", "/kevlar/status", "/kevlar/groups/0/drain", "/metrics", "/metrics/x"]
 )
@@ -59,7 +54,7 @@ def test_client_paths_are_not_admin_paths(path: str) -> None:
 
 def test_admin_paths_are_served_only_on_the_admin_port() -> None:
     async def run() -> None:
-        port = free()
+        port = free_port()
         app, admin = made(port)
         admin.start()
         key = {"authorization": "Bearer user"}
@@ -83,7 +78,7 @@ def test_admin_paths_are_served_only_on_the_admin_port() -> None:
 
 def test_admin_port_has_the_keep_alive_timeout_of_the_client_port() -> None:
     async def closed_after(seconds: int) -> float:
-        port = free()
+        port = free_port()
         with envs.SGLANG_TIMEOUT_KEEP_ALIVE.override(seconds):
             _, admin = made(port)
         admin.start()

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 from typing import Any
 
 import pytest
-from test_long_prompts import Client, manager_of, run, until
 
+from kevlar_testing.fakes.tokenizer_manager import Client, run, until
 from sglang_kevlar.server.client_sessions import _Session
 from sglang_kevlar.streams.resumable.progress import Progress
 
 from sglang.srt.managers.io_struct import OpenSessionReqInput, OpenSessionReqOutput  # isort: skip
+from kevlar_testing.fakes.tokenizer_manager import manager_with_adapter
 
 
 @pytest.fixture
-def manager(models: Path, tmp_path: Path) -> Any:
-    """A tokenizer manager without a serving group, so submitted requests are held."""
-    from sglang.srt.lora.lora_registry import LoRARef
-
-    adapters = [LoRARef(lora_name="x", lora_path=str(models / "lora"), pinned=False)]
-    return manager_of(models / "llama-f32", tmp_path, enable_lora=True, lora_paths=adapters, max_lora_rank=16)
+def manager(models, tmp_path):
+    return manager_with_adapter(models, tmp_path)
 
 
 CALLS: dict[str, dict[str, Any]] = {

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from fastapi import Request
 from starlette.responses import JSONResponse, StreamingResponse
-from test_long_prompts import Client, manager, run, until  # noqa: F401 (a fixture)
+
+from kevlar_testing.fakes.tokenizer_manager import Client, run, until
 
 from sglang_kevlar.server.middleware import CLIENT_LEFT, OutcomeMiddleware  # isort: skip
 
@@ -18,7 +19,7 @@ from sglang_kevlar.server.middleware import CLIENT_LEFT, OutcomeMiddleware  # is
 class HttpClient:
     """A client of an endpoint that responds as SGLang's do."""
 
-    def __init__(self, manager, stream: bool = False, **fields: Any) -> None:  # noqa: F811
+    def __init__(self, manager, stream: bool = False, **fields: Any) -> None:
         from sglang.srt.managers.io_struct import GenerateReqInput
 
         self._gone = asyncio.Event()
@@ -49,7 +50,7 @@ class HttpClient:
 
 
 @pytest.mark.parametrize("fields", [{"text": "a"}, {"text": ["a"] * 3}, {"text": "a", "stream": True}])
-def test_a_disconnect_aborts_the_clients_requests(manager, fields) -> None:  # noqa: F811
+def test_a_disconnect_aborts_the_clients_requests(manager, fields) -> None:
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
         stays = Client(manager, text="a", rid="stays")
@@ -63,7 +64,7 @@ def test_a_disconnect_aborts_the_clients_requests(manager, fields) -> None:  # n
     run(manager, test)
 
 
-def test_a_client_may_disconnect_while_generation_is_paused(manager) -> None:  # noqa: F811
+def test_a_client_may_disconnect_while_generation_is_paused(manager) -> None:
     async def test() -> None:
         manager.is_pause = True
         leaves = HttpClient(manager, text="a")
@@ -74,7 +75,7 @@ def test_a_client_may_disconnect_while_generation_is_paused(manager) -> None:  #
     run(manager, test)
 
 
-def test_a_background_request_continues_without_its_client(manager) -> None:  # noqa: F811
+def test_a_background_request_continues_without_its_client(manager) -> None:
     async def test() -> None:
         held = manager.failover.dispatcher.in_flight
         leaves = HttpClient(manager, text="a", background=True)
@@ -87,7 +88,7 @@ def test_a_background_request_continues_without_its_client(manager) -> None:  # 
     run(manager, test)
 
 
-def test_waiting_for_output_needs_no_timer(manager, monkeypatch) -> None:  # noqa: F811
+def test_waiting_for_output_needs_no_timer(manager, monkeypatch) -> None:
     """The timers of ten thousand requests would fire in the same iteration of the event loop."""
     delays = []
 
@@ -107,7 +108,7 @@ def test_waiting_for_output_needs_no_timer(manager, monkeypatch) -> None:  # noq
 
 
 @pytest.mark.parametrize("stream", [True, False])
-def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:  # noqa: F811
+def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:
     """The request's images would hold shared memory that other requests need, until the next garbage collection."""
 
     async def test() -> None:

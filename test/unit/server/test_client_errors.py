@@ -9,9 +9,9 @@ from typing import Any
 
 import httpx
 import pytest
-from upstream_app import MESSAGES, REQUESTS, StubManager, serving
 
-from release_lines import only_on
+from kevlar_testing.fakes.upstream_app import MESSAGES, REQUESTS, StubManager, serving
+from kevlar_testing.release_lines import only_on
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 CHAT = REQUESTS["/v1/chat/completions"]

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import pytest
-from actor_world import World, play
 
-from frontend_fakes import AbortReq
+from kevlar_testing.fakes.actor_world import World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq
+from kevlar_testing.steps import growth, steps
 from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.core.resumability import ModelFacts
 from sglang_kevlar.server import client_sessions
-from steps import growth, steps
 
 from sglang.srt.managers.io_struct import CloseSessionReqInput, OpenSessionReqInput, SessionParams  # isort: skip
-
-
-def opened(world: World, name: str = "s", streaming: bool = False) -> int:
-    """Open a session. Returns its group."""
-    sessions = world.actor.sessions
-    sessions.open(OpenSessionReqInput(capacity_of_str_len=100, session_id=name, streaming=streaming))
-    (group,) = {group for group, sent in world.inputs.items() for one in sent if getattr(one, "session_id", "") == name}
-    return group
+from kevlar_testing.fakes.actor_world import opened
 
 
 def turn(world: World, rid: str, earlier: str | None = None, session: str = "s") -> None:

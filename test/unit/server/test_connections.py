@@ -3,32 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 
 import pytest
-import uvicorn
 import uvloop
 
+from kevlar_testing.fakes.served_app import serving
 from sglang_kevlar.server import connections
 
 REQUEST = b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\n"
-
-
-class Server(uvicorn.Server):
-    @contextlib.contextmanager
-    def capture_signals(self):
-        yield
-
-
-@contextlib.asynccontextmanager
-async def serving(app, **options):
-    server = Server(uvicorn.Config(app, port=0, http=connections.PacedConnection, lifespan="off", **options))
-    task = asyncio.create_task(server.serve())
-    while not server.started:
-        await asyncio.sleep(0.01)
-    yield server.servers[0].sockets[0].getsockname()[1]
-    server.should_exit = True
-    await task
 
 
 async def echo(scope, receive, send) -> None:

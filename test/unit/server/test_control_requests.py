@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from fastapi import HTTPException
 
-from lifecycles import lifecycle
-from release_lines import IS_0_5
+from kevlar_testing.fakes.lifecycles import lifecycle
+from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from frontend_fakes import tokenized
+from kevlar_testing.fakes.frontend_fakes import tokenized
 from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server.request_validation import check_embeddings, check_generates
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import httpx
 import pytest
-from upstream_app import REGULAR_END, StubManager, serving
 
-from release_lines import only_on
+from kevlar_testing.fakes.upstream_app import REGULAR_END, StubManager, serving
+from kevlar_testing.release_lines import only_on
 from sglang_kevlar.server import schema_cache, tokenizer_threads
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 

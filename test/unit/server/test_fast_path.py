@@ -18,9 +18,10 @@ from unittest.mock import AsyncMock, MagicMock
 import httpx
 import pytest
 import uvicorn
-from test_long_prompts import Client, manager_of, run, until
-from upstream_app import MESSAGES, StubManager, serving
 
+from kevlar_testing.fakes.tokenizer_manager import Client, manager_of, run, until
+from kevlar_testing.fakes.upstream_app import MESSAGES, StubManager, serving
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.observability.latency import RollingLatency
@@ -30,7 +31,6 @@ from sglang_kevlar.server.fast_path import ClientConnections, FastPathWriter, sy
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.weights.policy_versions import VersionConstraint
-from waiting import eventually
 
 WORDS = [" one", ' "two"', "", " drei\n", " 四", " five", " six", " seven"]
 

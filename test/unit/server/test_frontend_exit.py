@@ -11,8 +11,8 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
-from upstream_app import StubManager, serving
 
+from kevlar_testing.fakes.upstream_app import StubManager, serving
 from sglang_kevlar.server.main import lifespan_with
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 

@@ -9,13 +9,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from actor_world import World
-from actor_world import play as play_actor
-from cluster_world import eventually
-from peer_nodes import Events, Node, play
-from relay_world import router, worker
-from scripted_http import CHUNKED, chunk
 
+from kevlar_testing.fakes.actor_world import World
+from kevlar_testing.fakes.actor_world import play as play_actor
+from kevlar_testing.fakes.cluster_world import eventually
+from kevlar_testing.fakes.peer_nodes import Events, Node, play
+from kevlar_testing.fakes.relay_world import router, worker
+from kevlar_testing.fakes.scripted_http import CHUNKED, chunk
 from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server import connections, graceful_shutdown
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown

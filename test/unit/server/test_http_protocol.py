@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 import uvloop
-from test_connections import serving
 
+from kevlar_testing.fakes.served_app import serving
 from sglang_kevlar.server import http_protocol
 from sglang_kevlar.server.http_protocol import MAX_HEAD_BYTES
 

@@ -10,7 +10,7 @@ import pytest
 from anthropic._streaming import SSEDecoder as AnthropicDecoder
 from openai._streaming import SSEDecoder as OpenAIDecoder
 
-from frontend_fakes import VirtualLoop, run_virtual
+from kevlar_testing.fakes.frontend_fakes import VirtualLoop, run_virtual
 from sglang_kevlar.server import keep_alive
 from sglang_kevlar.server.keep_alive import KeepAlive
 

@@ -6,9 +6,9 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from test_long_prompts import Client, manager, run  # noqa: F401 (a fixture)
 
-from steps import growth, steps
+from kevlar_testing.fakes.tokenizer_manager import Client, run
+from kevlar_testing.steps import growth, steps
 
 from sglang_kevlar.server import large_batches  # isort: skip
 
@@ -16,7 +16,7 @@ CHUNK_SIZE = large_batches.CHUNK_SIZE
 
 
 @pytest.mark.parametrize("fields", [{"text": ["short"]}, {"input_ids": [[5]]}])
-def test_no_loop_iteration_starts_or_ends_more_than_a_chunk(manager, fields) -> None:  # noqa: F811
+def test_no_loop_iteration_starts_or_ends_more_than_a_chunk(manager, fields) -> None:
     many = {name: prompt * 1000 for name, prompt in fields.items()}
 
     async def test() -> None:
@@ -38,7 +38,7 @@ def test_no_loop_iteration_starts_or_ends_more_than_a_chunk(manager, fields) -> 
     run(manager, test)
 
 
-def test_a_request_refused_during_preparation_leaves_no_state(manager) -> None:  # noqa: F811
+def test_a_request_refused_during_preparation_leaves_no_state(manager) -> None:
     async def test() -> None:
         with pytest.raises(ValueError, match="max_thinking_tokens"):
             await Client(manager, text=["a"] * 1000, max_thinking_tokens=5).task

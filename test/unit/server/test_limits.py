@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from asgi_exchange import Exchange
+from kevlar_testing.fakes.asgi_exchange import Exchange
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.limits import Limits, install

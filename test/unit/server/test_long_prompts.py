@@ -5,20 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
-from collections.abc import Callable, Coroutine
-from pathlib import Path
 from typing import Any
 
 import fastapi
 import pytest
 
-from frontend_fakes import plan
-from release_lines import IS_0_5
-from sglang_kevlar.config.plan import KevlarArgs, Paths
+from kevlar_testing.fakes.tokenizer_manager import Client, run, set_context_length, until
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.server import tokenizer_threads
 from sglang_kevlar.server.large_batches import MAX_SUB_REQUESTS
 from sglang_kevlar.server.long_prompts import MAX_CHARS_PER_TOKEN
-from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 
 WORDS = ["a", "text", "of", "ordinary", "words,", "with", "numbers", "like", "1984", "and", "some", "ünicode."]
 
@@ -26,83 +22,6 @@ WORDS = ["a", "text", "of", "ordinary", "words,", "with", "numbers", "like", "19
 def text_of(characters: int, seed: int = 1) -> str:
     chance = random.Random(seed)
     return " ".join(chance.choices(WORDS, k=characters // 3))[:characters]
-
-
-def manager_of(model: Path, run_dir: Path, with_features: bool = True, **flags: Any) -> Any:
-    from sglang.srt.runtime_context import publish
-    from sglang.srt.server_args import PortArgs, ServerArgs
-
-    from sglang_kevlar.features.frontend import plugins
-    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
-    from sglang_kevlar.weights.server_plugin import WeightsPlugin
-
-    args = ServerArgs(model_path=str(model), device="cpu", dtype="float32", **flags)
-    publish(args, role="tokenizer")
-    launch, paths = plan(KevlarArgs(worker_groups=1, hold_queue=10_000)), Paths(str(run_dir))
-    features = plugins(launch, paths) if with_features else []
-    manager = KevlarTokenizerManager(args, PortArgs.init_new(args), plan=launch, paths=paths, plugins=features)
-    for plugin in features:
-        if isinstance(plugin, WeightsPlugin):  # for tests to inspect
-            manager.changes, manager.policy_versions = plugin.admin.changes, plugin.admin.policy_versions
-    set_context_length(manager, manager.model_config.context_len)
-    return manager
-
-
-def set_context_length(manager: Any, tokens: int) -> None:
-    manager.model_config.context_len = manager.context_len = tokens
-    # A server sets these when the first scheduler is ready.
-    manager.max_req_len, manager.max_req_input_len = tokens, tokens - 1
-
-
-@pytest.fixture
-def manager(models: Path, tmp_path: Path) -> Any:
-    return manager_of(models / "llama-f32", tmp_path)
-
-
-def run(manager: Any, test: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    async def main() -> None:
-        manager.event_loop = asyncio.get_running_loop()  # or the manager would start to search for groups
-        async with asyncio.timeout(60):
-            await test()
-        manager.long_prompts.threads.close()
-
-    asyncio.run(main())
-
-
-class Client:
-    """One request, whose outputs are recorded."""
-
-    def __init__(self, manager: Any, **fields: Any) -> None:
-        from sglang.srt.managers.io_struct import GenerateReqInput
-
-        self.outputs: list[Any] = []
-        self.outcome = RequestOutcome()
-        #: set when the client closes its connection
-        self.gone = asyncio.Event()
-        #: cleared while the client reads nothing
-        self.reads = asyncio.Event()
-        self.reads.set()
-        self._request = GenerateReqInput(**{"sampling_params": {"max_new_tokens": 1}, "stream": True, **fields})
-        self.task = asyncio.create_task(self._read(manager))
-
-    async def _read(self, manager: Any) -> None:
-        request = fastapi.Request({"type": "http", SCOPE_KEY: self.outcome, "headers": []}, self._receive)
-        async for output in manager.generate_request(self._request, request):
-            self.outputs.append(output)
-            await self.reads.wait()
-
-    async def _receive(self) -> Any:
-        await self.gone.wait()
-        return {"type": "http.disconnect"}
-
-    async def leave(self) -> None:
-        self.task.cancel()
-        await asyncio.wait([self.task])
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    while not condition():
-        await asyncio.sleep(0.001)
 
 
 class Gate:

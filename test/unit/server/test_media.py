@@ -17,13 +17,13 @@ import pytest
 import torch
 from sglang.srt.managers.schedule_batch import Modality
 
-from frontend_fakes import tokenized
-from release_lines import from_sglang
+from kevlar_testing.fakes.frontend_fakes import tokenized
+from kevlar_testing.release_lines import from_sglang
+from kevlar_testing.waiting import gone
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.server import media
 from sglang_kevlar.server.media import MediaMemory, for_attempt
 from sglang_kevlar.server.outcome import RequestOutcome
-from waiting import gone
 
 MultimodalDataItem = from_sglang("MultimodalDataItem")
 MultimodalProcessorOutput = from_sglang("MultimodalProcessorOutput")

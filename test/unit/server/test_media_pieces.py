@@ -7,8 +7,8 @@ import os
 from functools import partial
 
 import pytest
-from cluster_world import dialling, eventually, listening, made_key
 
+from kevlar_testing.fakes.cluster_world import dialling, eventually, listening, made_key
 from sglang_kevlar.cluster import source
 from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES, RequestsMessage
 from sglang_kevlar.cluster.sessions.link import Ended, Joined

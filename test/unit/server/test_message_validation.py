@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from frontend_fakes import tokenized
-from release_lines import only_on
+from kevlar_testing.fakes.frontend_fakes import tokenized
+from kevlar_testing.release_lines import only_on
 from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server.message_validation import check_message, check_request
 

@@ -16,10 +16,10 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.middleware import OutcomeMiddleware
 from sglang_kevlar.server.outcome import outcome_of
-from waiting import eventually
 
 
 class Endpoint:

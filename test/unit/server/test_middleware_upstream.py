@@ -20,8 +20,8 @@ import openai
 import pytest
 from starlette.exceptions import HTTPException
 from starlette.routing import Match
-from upstream_app import FAILURE, MESSAGES, REGULAR_END, REQUESTS, StubManager, serving
 
+from kevlar_testing.fakes.upstream_app import FAILURE, MESSAGES, REGULAR_END, REQUESTS, StubManager, serving
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import body_limit
 from sglang_kevlar.server.outcome import RequestOutcome

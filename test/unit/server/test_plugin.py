@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from fastapi import HTTPException
-from test_long_prompts import Client, manager_of, run, until
 
+from kevlar_testing.fakes.tokenizer_manager import Client, manager_of, run, until
 from sglang_kevlar.server.plugin import ServerPlugin, overriding
 
 

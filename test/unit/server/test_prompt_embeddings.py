@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from frontend_fakes import tokenized
+from kevlar_testing.fakes.frontend_fakes import tokenized
 from sglang_kevlar.worker.guarded_requests import place_embeddings
 
 ROWS = [[0.1, 0.2], [0.3, 0.4], [0.5, 0.6]]

@@ -6,9 +6,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from actor_world import World, play
-from test_client_sessions import opened
 
+from kevlar_testing.fakes.actor_world import World, opened, play
 from sglang_kevlar.server.request_validation import check_call
 
 # isort: split

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from frontend_fakes import tokenized
+from kevlar_testing.fakes.frontend_fakes import tokenized
 from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server.request_validation import check_vocabulary
 

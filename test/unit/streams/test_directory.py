@@ -8,9 +8,9 @@ from collections import deque
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from peer_messages import P, alone, ended, opened, yielded
 
-from invariants import check_invariants
+from kevlar_testing.fakes.peer_messages import P, alone, ended, opened, yielded
+from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.streams.peers.directory import (
     Adopt,
     Directory,

@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 import pytest
-from actor_world import LENGTH, World, play
 
-from frontend_fakes import AbortReq, str_batch
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq, str_batch
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.server.outcome import RequestOutcome

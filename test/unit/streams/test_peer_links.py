@@ -9,11 +9,11 @@ import time
 
 import msgspec
 import pytest
-from cluster_world import READY, SAME, EventRecorder, eventually, made_key
-from peer_frontends import Frontend, linked, play, until_joined
-from peer_messages import opened, yielded
 
-from e2e.server import free_port
+from kevlar_testing.fakes.cluster_world import READY, SAME, EventRecorder, eventually, made_key
+from kevlar_testing.fakes.peer_frontends import Frontend, linked, play, until_joined
+from kevlar_testing.fakes.peer_messages import opened, yielded
+from kevlar_testing.ports import free_port
 from sglang_kevlar.cluster import lookup
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.protocol import Identity

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 import uvloop
-from peer_messages import P, alone, ended, http, opened, yielded
 
-from invariants import check_invariants
+from kevlar_testing.fakes.peer_messages import P, alone, ended, http, opened, yielded
+from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.cluster.protocol import Identity
 from sglang_kevlar.streams.peers import records as records_module
 from sglang_kevlar.streams.peers import replication

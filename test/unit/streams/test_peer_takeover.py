@@ -11,13 +11,13 @@ from types import SimpleNamespace
 import httpx
 import msgspec
 import pytest
-from cluster_world import eventually
-from peer_messages import opened
-from peer_nodes import Cluster, Events, ids, play
-from server import free_port
-from test_router_start import certificate
 
-from frontend_fakes import plan
+from kevlar_testing.certificates import certificate
+from kevlar_testing.fakes.cluster_world import eventually
+from kevlar_testing.fakes.frontend_fakes import plan
+from kevlar_testing.fakes.peer_messages import opened
+from kevlar_testing.fakes.peer_nodes import Cluster, Events, ids, play
+from kevlar_testing.ports import free_port
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.streams.peers import forward, takeover
 from sglang_kevlar.streams.peers import records as records_module

@@ -5,9 +5,10 @@ from __future__ import annotations
 import random
 
 import pytest
-from peer_messages import P, alone, dropped, ended, http, opened, yielded
 
-from invariants import check_invariants
+from kevlar_testing.fakes.peer_messages import P, alone, dropped, ended, http, opened, yielded
+from kevlar_testing.invariants import check_invariants
+from kevlar_testing.steps import exponent
 from sglang_kevlar.streams.peers.protocol import (
     MAX_HEADERS,
     MAX_PATH,
@@ -21,7 +22,6 @@ from sglang_kevlar.streams.peers.protocol import (
     without_content,
 )
 from sglang_kevlar.streams.peers.record_store import ContradictionError, Source, evict_to_limit, successor_of
-from steps import exponent
 
 
 def source(*records) -> Source:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from peer_messages import P, alone, dropped, ended, opened, yielded
 
-from invariants import check_invariants
+from kevlar_testing.fakes.peer_messages import P, alone, dropped, ended, opened, yielded
+from kevlar_testing.invariants import check_invariants
+from kevlar_testing.steps import exponent
 from sglang_kevlar.streams.peers.protocol import CompleteMessage
 from sglang_kevlar.streams.peers.record_store import Source
 from sglang_kevlar.streams.peers.replication import Replication
-from steps import exponent
 
 
 def joined(replication: Replication, name: str = "b") -> None:

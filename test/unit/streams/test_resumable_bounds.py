@@ -6,8 +6,8 @@ import asyncio
 import random
 
 import pytest
-from resumable_world import MIB, World, events, play, until
 
+from kevlar_testing.fakes.resumable_world import MIB, World, events, play, until
 from sglang_kevlar.streams.resumable import run as run_module
 from sglang_kevlar.streams.resumable.retention import MAX_STREAMS, REQUEST_OVERHEAD_BYTES
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from fastapi import Request
 from fastapi.responses import StreamingResponse
-from resumable_world import KEY, World, events, play, until
 
+from kevlar_testing.fakes.resumable_world import KEY, World, events, play, until
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.outcome import outcome_of

@@ -14,9 +14,9 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 import pytest
-from upstream_app import REGULAR_END, REQUESTS, StubManager, serving
 
-from asgi_exchange import Exchange, id_of
+from kevlar_testing.fakes.asgi_exchange import Exchange, id_of
+from kevlar_testing.fakes.upstream_app import REGULAR_END, REQUESTS, StubManager, serving
 from sglang_kevlar.streams.peers.protocol import HttpRequest
 from sglang_kevlar.streams.resumable import registry
 from sglang_kevlar.streams.resumable.lineage import Lineage

@@ -22,9 +22,9 @@ from fastapi import HTTPException
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, unwrap_from_pickle, wrap_as_pickle
 from sglang.srt.utils.auth import AuthLevel
 
-from frontend_fakes import plan, str_batch, tokens_of
-from lifecycles import lifecycle
-from release_lines import IS_0_5, only_on
+from kevlar_testing.fakes.frontend_fakes import plan, str_batch, tokens_of
+from kevlar_testing.fakes.lifecycles import lifecycle
+from kevlar_testing.release_lines import IS_0_5, only_on
 from sglang_kevlar.config import frontend_count
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.journal import Journal, frontend_of, wire_prefix_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tiers import NOT_APPLICABLE
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
 
 
 @pytest.mark.skipif(True, reason="no haproxy")

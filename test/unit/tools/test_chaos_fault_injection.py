@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 import zmq
-from shadow_transports import World, make_world
-from shadow_world import sequence
 
+from kevlar_testing.fakes.shadow_transports import World, make_world
+from kevlar_testing.fakes.shadow_world import sequence
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.fault_injection import FaultInjectionServer, InjectedError
 from sglang_kevlar.chaos.processes import InjectionError, send_command
 from sglang_kevlar.chaos.protocol import HARMS, CorruptFramesCommand, HangCommand, RaiseCommand, ReportCommand
-from waiting import eventually
 
 
 @pytest.fixture

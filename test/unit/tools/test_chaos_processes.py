@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from chaos_world import FakeServer
 
+from kevlar_testing.fakes.chaos_world import FakeServer
 from sglang_kevlar.chaos.processes import NotLocalError, Processes, send
 from sglang_kevlar.runtime.processes.process import ProcessId, identify, record
 

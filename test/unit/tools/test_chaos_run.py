@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from chaos_world import FakeServer
 
+from kevlar_testing.fakes.chaos_world import FakeServer
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos import faults
 from sglang_kevlar.chaos import run as run_module
 from sglang_kevlar.chaos.__main__ import main
 from sglang_kevlar.chaos.load import make_prompts
 from sglang_kevlar.chaos.scenario import Load
 from sglang_kevlar.runtime.processes.process import children
-from waiting import eventually
 
 # each kind of damaged response, by its name in the verdict
 RESPONSE_FAULTS = {

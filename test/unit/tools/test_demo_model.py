@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-import model_hub
+from kevlar_testing.fakes import model_hub
 from sglang_kevlar import demo
 
 BUILT_IN = str(Path(demo.__file__).with_name("model"))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from frontend_fakes import plan
+from kevlar_testing.fakes.frontend_fakes import plan
 from sglang_kevlar.config.cli import engine_flags
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.engine import Engine

@@ -11,7 +11,7 @@ import numpy
 import pytest
 from PIL import Image
 
-from release_lines import from_sglang
+from kevlar_testing.release_lines import from_sglang
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

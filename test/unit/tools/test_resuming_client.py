@@ -23,9 +23,9 @@ import pytest
 import uvicorn
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, StreamingResponse
-from test_ports import free, to_itself
 
 import sglang_kevlar.client
+from kevlar_testing.ports import ephemeral_port, to_itself
 from sglang_kevlar.client import AsyncResumingTransport, ResumeError, ResumingTransport
 from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
@@ -434,7 +434,7 @@ def test_concurrency_exceeds_the_default_limit_of_httpx(service: Service) -> Non
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_tcp_self_connect_does_not_block_the_servers_port(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    port = free()
+    port = ephemeral_port()
     monkeypatch.setattr(socket.socket, "connect", to_itself)
     with pytest.raises(httpx.RemoteProtocolError):  # the self-connected client reads its own request
         answer(URL.format(port), body(), mode, attempts=1)

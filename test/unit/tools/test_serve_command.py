@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from release_lines import only_on
+from kevlar_testing.release_lines import only_on
 from sglang_kevlar import serve_command
 from sglang_kevlar.upstream.adapter import flags_api
 

@@ -11,9 +11,9 @@ import types
 from pathlib import Path
 
 import pytest
-import warm
 
-from release_lines import LINE
+from kevlar_testing import warm
+from kevlar_testing.release_lines import LINE
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.upstream import adapter, contract, releases, state
 from sglang_kevlar.upstream.contract import InstalledSource, Seam, judge

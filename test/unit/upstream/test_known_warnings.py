@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from release_lines import IS_0_5
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.upstream import known_warnings
 from sglang_kevlar.upstream.releases import tested_version
-from tiers import NOT_APPLICABLE
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 LINES = [

@@ -8,9 +8,9 @@ import os
 from pathlib import Path
 
 import pytest
-import warm
 
-from release_lines import only_on
+from kevlar_testing import warm
+from kevlar_testing.release_lines import only_on
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 

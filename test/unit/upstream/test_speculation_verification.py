@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 import torch
 
-from release_lines import skip_module_unless
+from kevlar_testing.release_lines import skip_module_unless
 
 skip_module_unless("v0_5", "later releases apply penalties to drafts themselves")
 # ruff: noqa: E402
 
 from sglang.srt.model_executor.forward_batch_info import ForwardMode
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
-from test_resume_penalties import VOCAB, Batch, batch_of, expected, orchestrator
 
+from kevlar_testing.fakes.penalties import VOCAB, Batch, batch_of, expected, orchestrator
 from sglang_cpu.speculation import trees
 from sglang_kevlar.upstream.sampling_guard import IMPOSSIBLE
 from sglang_kevlar.upstream.v0_5 import penalties, verification

@@ -6,8 +6,8 @@ import json
 
 import msgspec
 import pytest
-from test_config_prepare import CONFIG, Done, outcomes
 
+from kevlar_testing.fakes.preparation import CONFIG, Done, outcomes
 from sglang_kevlar.config import cli, removed_flags, support_matrix
 from sglang_kevlar.config.plan import EXIT_CONFIG
 

@@ -11,10 +11,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from test_calls import manager as manager
-from test_long_prompts import Client, run, until
-from test_ports import free, to_itself
 
+from kevlar_testing.fakes.tokenizer_manager import Client, manager_with_adapter, run, until
+from kevlar_testing.ports import ephemeral_port, to_itself
 from sglang_kevlar.server.fan_out import GroupLostError
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.control_guards import refuse_while_released, why_refused
@@ -41,6 +40,11 @@ from sglang.srt.managers.io_struct import (
 BEGIN, END = BeginWeightUpdateReqInput(), EndWeightUpdateReqInput()
 TENSORS = UpdateWeightsFromTensorReqInput(serialized_named_tensors=[b"one rank"])
 DISTRIBUTED = UpdateWeightsFromDistributedReqInput(names=[], dtypes=[], shapes=[])
+
+
+@pytest.fixture
+def manager(models, tmp_path):
+    return manager_with_adapter(models, tmp_path)
 
 
 def release(*tags: str) -> Any:
@@ -104,7 +108,7 @@ def test_ranks_do_not_wait_for_an_absent_trainer(monkeypatch: pytest.MonkeyPatch
         assert "no trainer listens" in str(refusal(join))
         trainer.listen()
         assert refusal(join) is None
-    join.master_port = free()
+    join.master_port = ephemeral_port()
     monkeypatch.setattr(socket.socket, "connect", to_itself)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # uvloop connects without Python's sockets
         refused = runner.run(why_refused(join, UpdateLog(frozenset()), longest_step=30))

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from actor_world import LENGTH, World, play
-from test_rolling_weights import Control, Update, ask
 
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
+from kevlar_testing.fakes.rolling_weights import Control, Update, ask
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.streams.shared_port import siblings

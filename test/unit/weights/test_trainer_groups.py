@@ -14,8 +14,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from server import free_port
 
+from kevlar_testing.ports import free_port
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fastapi import HTTPException
 
-from lifecycles import lifecycle
+from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

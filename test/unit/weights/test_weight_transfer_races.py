@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, UpdateWeightsFromTensorReqInput
 
-from frontend_fakes import FakeChannel, VirtualLoop, run_virtual
-from lifecycles import lifecycle
+from kevlar_testing.fakes.frontend_fakes import FakeChannel, VirtualLoop, run_virtual
+from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.weights import peer_copy as module

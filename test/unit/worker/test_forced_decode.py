@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from release_lines import IS_0_5, only_on
+from kevlar_testing.release_lines import IS_0_5, only_on
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 import torch
-from scheduler_fakes import TextRequest, enqueue, queue_of
 
-from frontend_fakes import tokenized
+from kevlar_testing.fakes.frontend_fakes import tokenized
+from kevlar_testing.fakes.scheduler_fakes import TextRequest, enqueue, queue_of
 from sglang_kevlar.server.control_requests import spoiled
 from sglang_kevlar.worker import intake
 from sglang_kevlar.worker.intake import MAX_REJECTIONS_IN_A_ROW, GuardedIntake, guard_payloads

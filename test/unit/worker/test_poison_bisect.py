@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from frontend_fakes import tokenized
-from release_lines import IS_0_5
+from kevlar_testing.fakes.frontend_fakes import tokenized
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.worker import poison_bisect
 from sglang_kevlar.worker.poison_bisect import (

@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-import warm
 from sglang.srt.disaggregation import kv_events
 
+from kevlar_testing import warm
 from sglang_kevlar.worker import replicas
 
 PROGRAMS = Path(__file__).parent.with_name("programs")

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
-from beats import Beats
-from scheduler_fakes import TextRequest, enqueue, idle_worker, queue_of
 
-from release_lines import IS_0_5
+from kevlar_testing.fakes.beats import Beats
+from kevlar_testing.fakes.scheduler_fakes import TextRequest, enqueue, idle_worker, queue_of
+from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-import frontend_fakes
+from kevlar_testing.fakes import frontend_fakes
 from sglang_kevlar.core.resumability import ModelFacts, non_resumable_reason
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput, as_resumed, register_wire_types

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from scheduler_fakes import idle_worker
 
+from kevlar_testing.fakes.scheduler_fakes import idle_worker
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from beats import Beats
-from scheduler_fakes import idle_worker
 
-from release_lines import IS_0_5
+from kevlar_testing.fakes.beats import Beats
+from kevlar_testing.fakes.scheduler_fakes import idle_worker
+from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

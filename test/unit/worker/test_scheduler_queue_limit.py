@@ -6,9 +6,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from scheduler_fakes import TextRequest, queue_of
 
-from release_lines import IS_0_5
+from kevlar_testing.fakes.scheduler_fakes import TextRequest, queue_of
+from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()

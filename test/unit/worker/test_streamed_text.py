@@ -11,17 +11,17 @@ import pytest
 from sglang.srt.runtime_context import publish
 from sglang.srt.server_args import ServerArgs
 
-from release_lines import from_sglang
+from kevlar_testing.release_lines import from_sglang
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
 pytest.importorskip("sglang")
 
-import detokenized  # noqa: E402
-from detokenized import GroupRequest, client_text, stock  # noqa: E402
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager  # noqa: E402
 from sglang.srt.managers.schedule_batch import Req  # noqa: E402
 
+from kevlar_testing.fakes import detokenized  # noqa: E402
+from kevlar_testing.fakes.detokenized import GroupRequest, client_text, stock  # noqa: E402
 from sglang_kevlar.upstream.stop_prefix import should_hold_back_text  # noqa: E402
 from sglang_kevlar.worker.streamed_text import TextDetokenizer  # noqa: E402
 

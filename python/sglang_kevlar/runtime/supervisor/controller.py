@@ -5,7 +5,7 @@ is a warm standby (`runtime.supervisor.warm_standby`), it is promoted as soon as
 write to memory any more. Otherwise new processes start when all members of the previous epoch have exited.
 
 This class is the supervisor without processes, sockets and clock: `runtime.supervisor.main` adds real ones, and
-`test/sim/warm_standby_world.py` simulated ones.
+`test/kevlar_testing/sim/warm_standby_world.py` simulated ones.
 """
 
 from __future__ import annotations

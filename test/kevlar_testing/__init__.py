@@ -1,0 +1,1 @@
+"""Fixtures, fakes and helpers that tests share. No test file imports another one."""

@@ -1,0 +1,1 @@
+"""Client programs and RL trainers."""

@@ -1,0 +1,1 @@
+"""The requests, client and verdicts of the conformance suite."""

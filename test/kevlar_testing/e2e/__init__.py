@@ -1,0 +1,1 @@
+"""Real servers under test, their load and their faults."""

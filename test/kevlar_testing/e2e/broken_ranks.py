@@ -1,0 +1,100 @@
+"""Fault injection for ranks.
+
+`warm` calls the function that KEVLAR_TEST_BROKEN names in the launcher, from which all ranks are forked.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from sglang_kevlar.kv.replication import sender
+from sglang_kevlar.worker.scheduler import KevlarScheduler
+
+
+def killed_by_token_777() -> None:
+    """Each batch with a prompt that begins with this token kills its scheduler."""
+    run_batch = KevlarScheduler.run_batch
+
+    def run_or_die(scheduler: KevlarScheduler, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        if any(req.origin_input_ids[0] == 777 for req in batch.reqs):
+            os.kill(os.getpid(), signal.SIGKILL)
+        return run_batch(scheduler, batch, *args, **kwargs)
+
+    KevlarScheduler.run_batch = run_or_die  # type: ignore[method-assign]
+
+
+def raises_for_token_778() -> None:
+    """A prompt that begins with this token triggers an unknown bug: computing its sixth token fails, or its
+    embedding."""
+    run_batch = KevlarScheduler.run_batch
+
+    def run_or_raise(scheduler: KevlarScheduler, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        if any(
+            req.origin_input_ids[0] == 778 and len(req.output_ids) >= 5 * scheduler.is_generation for req in batch.reqs
+        ):
+            raise RuntimeError("a fault that was put in on purpose")
+        return run_batch(scheduler, batch, *args, **kwargs)
+
+    KevlarScheduler.run_batch = run_or_raise  # type: ignore[method-assign]
+
+
+def blank_shadow() -> None:
+    """Every block of KV is blanked before it is sent, and before its checksum."""
+    pack = sender.pack
+
+    def blank(rows: Sequence[np.ndarray], block_tokens: int, out: np.ndarray) -> None:
+        pack(rows, block_tokens, out)
+        out[:] = 0
+
+    sender.pack = blank  # type: ignore[attr-defined]
+
+
+def context_sensitive_dummy_weights() -> None:
+    """Not broken: ``--load-format dummy`` gives weights with which responses depend on the whole context."""
+    from sglang.srt.model_loader import loader
+
+    from kevlar_testing.e2e import random_weights
+
+    loader.initialize_dummy_weights = random_weights.fill
+
+
+def knows_no_qwen_tools() -> None:
+    """Simulate an SGLang version that has no tool call parser for Qwen models."""
+    from sglang.srt.function_call.function_call_parser import FunctionCallParser
+
+    for name in ("qwen", "qwen25"):
+        FunctionCallParser.ToolCallParserEnum.pop(name, None)
+
+
+def on_simulated_gpu() -> None:
+    """All processes of the server use the simulated GPU.
+
+    While the file KEVLAR_TEST_FULL_GPU exists, a warm standby finds hardly any free memory. Other ranks are not
+    affected, so a test can create the file before the server starts: the first standby starts as soon as its group is
+    ready, which is before the server's status says so.
+    """
+    from kevlar_testing.gpu_simulated import simulated_sglang
+    from sglang_kevlar.runtime.bootstrap import Incarnation
+    from sglang_kevlar.weights.rank import persistent_gpu
+
+    simulated_sglang.prepare()
+    measured, full = torch.cuda.mem_get_info, os.environ["KEVLAR_TEST_FULL_GPU"]
+
+    def memory(device: Any = None) -> tuple[int, int]:
+        free, total = measured(device)
+        return 1 << 20 if os.path.exists(full) else free, total
+
+    begin_ahead = Incarnation.begin_ahead
+
+    def begin_standby(incarnation: Incarnation) -> None:
+        torch.cuda.mem_get_info = memory
+        begin_ahead(incarnation)
+
+    Incarnation.begin_ahead = begin_standby  # type: ignore[method-assign]
+    persistent_gpu._MIN_LARGE_BYTES = 1 << 14  # the model is tiny

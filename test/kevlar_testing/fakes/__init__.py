@@ -1,0 +1,1 @@
+"""Fakes and in-process setups for unit tests and the simulation."""

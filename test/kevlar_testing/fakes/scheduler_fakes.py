@@ -1,0 +1,40 @@
+"""Parts of SGLang's scheduler and requests that differ between release lines, for tests that have no model."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from kevlar_testing.release_lines import IS_0_5
+
+
+class TextRequest(SimpleNamespace):
+    """Stands in for a ``Req`` without images. Like a ``Req``, it equals only itself."""
+
+    __hash__, __eq__ = object.__hash__, object.__eq__
+    owner_list = mm_cache_proof = None
+    media_prefix_identity = SimpleNamespace(boundaries=())
+    bidir_prefix_len = -1
+
+
+def queue_of(*reqs: Any) -> Any:
+    """A queue of the kind that the scheduler has."""
+    if IS_0_5:
+        return list(reqs)
+    from sglang.srt.managers.scheduler_components.request_list import IndexedReqList, ListKind
+
+    queue = IndexedReqList(ListKind.WAITING)
+    queue._join(reqs)
+    return queue
+
+
+def enqueue(queue: Any, req: Any) -> None:
+    if IS_0_5:
+        queue.append(req)
+    else:
+        queue._join([req])
+
+
+def idle_worker() -> Any:
+    """A model worker that is never asked for a forward pass."""
+    return SimpleNamespace(forward_batch_generation=None, model_runner=SimpleNamespace(sampler=SimpleNamespace()))

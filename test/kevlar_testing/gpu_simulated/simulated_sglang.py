@@ -1,0 +1,62 @@
+"""Lets SGLang, which is imported already, serve on the simulated GPU: as on a CPU, with its tensors on "cuda"."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import torch
+from sglang.kernels.ops.memory import small_copy
+from sglang.srt.layers import logsumexp
+from sglang.srt.platforms import current_platform
+from sglang.srt.platforms.cuda import CudaDeviceMixin
+
+from kevlar_testing.gpu_simulated import simulated_gpu
+from sglang_cpu.platform import TorchCpuPlatform
+
+
+class _Simulated(TorchCpuPlatform):
+    device_name = device_type = "cuda"
+    get_device_total_memory = CudaDeviceMixin.get_device_total_memory
+    get_current_memory_usage = CudaDeviceMixin.get_current_memory_usage
+    get_device_uuid = CudaDeviceMixin.get_device_uuid
+    get_device_capability = CudaDeviceMixin.get_device_capability
+    get_available_memory = CudaDeviceMixin.get_available_memory
+    set_device = CudaDeviceMixin.set_device
+    empty_cache = CudaDeviceMixin.empty_cache
+    synchronize = CudaDeviceMixin.synchronize
+
+    def get_device(self, local_rank: int | None = 0) -> Any:
+        return "cuda" if local_rank is None else torch.device("cuda", local_rank)
+
+    def get_group_coordinator_device(self, local_rank: int) -> torch.device:
+        return torch.device("cuda", local_rank)
+
+    def is_pin_memory_available(self, device: Any = None) -> bool:
+        return device is None or str(device) != "cpu"
+
+    def apply_server_args_defaults(self, server_args: Any) -> None:
+        device, server_args.device = server_args.device, "cpu"
+        super().apply_server_args_defaults(server_args)
+        server_args.device = device
+
+
+def _row_logsumexp(logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """The maximum of each row, and the row's logsumexp relative to that maximum."""
+    rows = logits.float()
+    largest = rows.amax(-1, keepdim=True)
+    return largest.squeeze(-1), (rows - largest).logsumexp(-1)
+
+
+def prepare() -> None:
+    simulated_gpu.install()
+    # SGLang's modules have imported this object by name.
+    current_platform.__class__ = _Simulated
+    # The CPU platform replaces this method with a no-op.
+    del torch.Tensor.pin_memory
+    # Triton kernels do not run here. SGLang falls back to torch operations for this one.
+    small_copy.try_small_copy = lambda *_: False
+    # SGLang has no fallback for the log-probs of prompts, which an audit may ask for at any time.
+    logsumexp.row_logsumexp = _row_logsumexp
+    # As with CUDA. Without the barrier the scheduler overwrites what a forward pass still reads.
+    os.environ["SGLANG_ENABLE_WAR_BARRIER"] = "1"

@@ -1,0 +1,1 @@
+"""Fresh environments with the wheel installed."""

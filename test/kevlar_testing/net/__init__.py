@@ -1,0 +1,1 @@
+"""Simulated hosts, network faults and load balancers."""

@@ -1,0 +1,5 @@
+"""The packages of `sglang_kevlar`, by layer."""
+
+from __future__ import annotations
+
+FEATURES = ["kv", "weights", "cluster", "streams", "integrity", "router", "reform"]

@@ -1,0 +1,1 @@
+"""Pytest plugins; `test/conftest.py` loads them."""
