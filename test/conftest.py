@@ -29,8 +29,8 @@ httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
-    pluginmanager.import_plugin("kevlar_testing.plugins.tiers")
-    pluginmanager.import_plugin("kevlar_testing.plugins.resumable_run")
+    for name in ("tiers", "resumable_run", "disturbances"):
+        pluginmanager.import_plugin(f"kevlar_testing.plugins.{name}")
 
 
 @pytest.hookimpl(wrapper=True)
