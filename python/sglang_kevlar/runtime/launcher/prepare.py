@@ -50,6 +50,7 @@ from sglang_kevlar.config.support_table import KINDS, RECOMPUTED, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
 from sglang_kevlar.runtime.launcher import upstream_check
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
+from sglang_kevlar.upstream import contract, saved_args
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import is_untested
 
@@ -111,75 +112,44 @@ def prepare(
     that the launcher already listens on (`HeldPorts.listen`).
     """
     request = LaunchRequest(paths, argv, join, sockets)
-    for plugin in plugins:
-        kevlar = plugin.complete_flags(kevlar, request)
-    checks.cluster_key(kevlar)
     node = None if join is None else join.node
+    kevlar = _complete_flags(kevlar, request, plugins)
     environment, search_path = dict(os.environ), list(sys.path)
-    for plugin in plugins:
-        plugin.check_flags(kevlar, request)
+    _check_flags(kevlar, request, plugins)
     upstream_check.load()
-    from sglang_kevlar.upstream import contract, saved_args
 
-    for plugin in plugins:
-        argv = plugin.choose_argv(argv, _parsed)
+    # Parse SGLang's flags, and take over those that start processes.
+    argv = _choose_argv(argv, plugins)
     server_args = _parse(argv)
     why_no_gpu = checks.why_no_gpu(server_args.device) if kevlar.worker_groups else ""
     _check_supported(server_args, node)
-    if server_args.weight_cache_mode == "daemon":
-        server_args.weight_cache_mode = "off"  # such daemons would exit with this launch, and speed up nothing
-    frontends, why_fewer = frontend_count.choose(server_args, kevlar) if http else (1, "")
-    # Each frontend is one tokenizer worker, so SGLang must see a server that has only one.
-    server_args.tokenizer_worker_num, server_args.enable_http_worker_reuseport = 1, False
+    _turn_off_weight_daemons(server_args)
+    frontends, why_fewer = _take_over_tokenizer_workers(server_args, kevlar, http)
     replicas = flags_api.replicas(server_args)
     if replicas != 1:
         kevlar = _with_replicas(kevlar, replicas, "worker_groups" in left_open, join)
         left_open = [name for name in left_open if name != "worker_groups"]
-        server_args.dp_size = 1
-        argv = [*argv, "--dp-size", "1"]  # groups that join get these flags, and each of them is one replica
+        argv = _make_one_replica(server_args, argv)
     checks.peers(kevlar, server_args.batch_notify_size)
     checks.tracing(server_args.enable_trace)
     if http:
-        if kevlar.admin_port:
-            if kevlar.admin_port == server_args.port:
-                raise LaunchRefusedError(
-                    f"--admin-port {kevlar.admin_port}: --port is the same; choose another port for one of them"
-                )
-            if server_args.enable_ssl_refresh:
-                raise LaunchRefusedError(
-                    "--enable-ssl-refresh: does not renew the certificate of --admin-port; leave one of them out"
-                )
-        if kevlar.prometheus_port:
-            server_args.enable_metrics = True
-            if kevlar.prometheus_port in (server_args.port, kevlar.admin_port):
-                raise LaunchRefusedError(
-                    f"--prometheus-port {kevlar.prometheus_port}: another port of this server is the same"
-                )
-    if absent := flag_errors.missing(server_args.model_path):  # on a host that joins
-        raise LaunchRefusedError(f"--model-path {absent}")
-    if _loads_model_config(server_args) and not os.path.exists(server_args.model_path):
-        # The hub's client logs nothing while it waits, and it may retry for minutes.
-        logger.info("%s is not a local directory. Looking it up on the model hub.", server_args.model_path)
-    _resolve(server_args)
-    _check_supported(server_args, node, resolved=True)
-    checks.dp_attention(flags_api.attn_dp_size(_decided(server_args)), _model_config(server_args))
+        _check_admin_port(kevlar, server_args)
+        _set_up_prometheus_port(kevlar, server_args)
+
+    # Resolve the flags, and decide what depends on the model and the host.
+    _check_model_path(server_args)
+    _resolve_and_check(server_args, node)
     used, kinds = _served(server_args)
-    must_recompute = any(row.recovery_mode == RECOMPUTED or row.alone for row in used) or any(
-        kind.recovery_mode == RECOMPUTED for kind in kinds
-    )
-    if not kevlar.only_routes:
-        upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
-        must_recompute = must_recompute or not contract.holds_or_warn("kv-reuse")
+    must_recompute = _must_recompute(kevlar, server_args, used, kinds)
     if must_recompute:
         kevlar = msgspec.structs.replace(kevlar, keep_kv="off", shadow_memory=0)
     capacity = group_count.HostCapacity(_decided(server_args).device)
-    kevlar, reason = _with_groups(kevlar, left_open, server_args, capacity)
-    if kevlar.worker_groups and join is None and server_args.weight_cache_mode == "off":
-        checks.weights(server_args.model_path, _decided(server_args).load_format)
-    if warning := group_count.share(server_args, _decided(server_args), kevlar.worker_groups, capacity.memory):
-        logger.warning("%s.", warning)
-    count_flag = f"--dp-size {replicas}" if replicas > 1 else f"--worker-groups {kevlar.worker_groups}"
-    plan = _plan(paths, launch_id, kevlar, server_args, node, capacity.devices, count_flag)
+    kevlar, why_no_more_groups = _with_groups(kevlar, left_open, server_args, capacity)
+    _check_weights(kevlar, server_args, join)
+    _share_host_memory(kevlar, server_args, capacity)
+
+    # Make the plan, and write it.
+    plan = _plan(paths, launch_id, kevlar, server_args, node, capacity.devices, _count_flag(kevlar, replicas))
     launch = ResolvedLaunch(
         server_args=server_args,
         view=_decided(server_args),
@@ -187,39 +157,175 @@ def prepare(
         join=join,
         has_remote_groups=join is not None or kevlar.listen is not None,
         can_copy_kv=not must_recompute and node is None,
-        why_no_more_groups=reason,
+        why_no_more_groups=why_no_more_groups,
     )
+    plan = _extend_plan(plan, launch, plugins)
+    why_no_standby = _why_no_standby(plan, launch, node, plugins)
+    plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
+    plan = _with_process_environments(plan, kevlar, server_args)
+    saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
+    write_atomically(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
+
+    if join is None:
+        text = summary(kevlar, plan.gpu_ids, capacity.devices, why_no_more_groups, why_no_gpu, plan.makes_next)
+        logger.info("SGLang-Kevlar: %s.", text)
+        _warn_of_frontend_limits(plan, why_fewer)
+        if not kevlar.only_routes:
+            _log_fault_tolerance(kevlar, plan, used, kinds, why_no_standby)
+    return plan
+
+
+def _complete_flags(kevlar: KevlarArgs, request: LaunchRequest, plugins: Sequence[PreparationPlugin]) -> KevlarArgs:
+    """Add the values that features derive, and check the cluster key of the result."""
+    for plugin in plugins:
+        kevlar = plugin.complete_flags(kevlar, request)
+    checks.cluster_key(kevlar)
+    return kevlar
+
+
+def _check_flags(kevlar: KevlarArgs, request: LaunchRequest, plugins: Sequence[PreparationPlugin]) -> None:
+    for plugin in plugins:
+        plugin.check_flags(kevlar, request)
+
+
+def _choose_argv(argv: list[str], plugins: Sequence[PreparationPlugin]) -> list[str]:
+    for plugin in plugins:
+        argv = plugin.choose_argv(argv, _parsed)
+    return argv
+
+
+def _turn_off_weight_daemons(server_args: ServerArgs) -> None:
+    if server_args.weight_cache_mode == "daemon":
+        server_args.weight_cache_mode = "off"  # such daemons would exit with this launch, and speed up nothing
+
+
+def _take_over_tokenizer_workers(server_args: ServerArgs, kevlar: KevlarArgs, http: bool) -> tuple[int, str]:
+    """Turn --tokenizer-worker-num into frontends. Returns their number, and why it is lower than the flag, if it is."""
+    frontends, why_fewer = frontend_count.choose(server_args, kevlar) if http else (1, "")
+    # Each frontend is one tokenizer worker, so SGLang must see a server that has only one.
+    server_args.tokenizer_worker_num, server_args.enable_http_worker_reuseport = 1, False
+    return frontends, why_fewer
+
+
+def _make_one_replica(server_args: ServerArgs, argv: list[str]) -> list[str]:
+    """Set --dp-size to 1 in ``server_args``, and return flags that say the same."""
+    server_args.dp_size = 1
+    return [*argv, "--dp-size", "1"]  # groups that join get these flags, and each of them is one replica
+
+
+def _check_admin_port(kevlar: KevlarArgs, server_args: ServerArgs) -> None:
+    if not kevlar.admin_port:
+        return
+    if kevlar.admin_port == server_args.port:
+        raise LaunchRefusedError(
+            f"--admin-port {kevlar.admin_port}: --port is the same; choose another port for one of them"
+        )
+    if server_args.enable_ssl_refresh:
+        raise LaunchRefusedError(
+            "--enable-ssl-refresh: does not renew the certificate of --admin-port; leave one of them out"
+        )
+
+
+def _set_up_prometheus_port(kevlar: KevlarArgs, server_args: ServerArgs) -> None:
+    """Turn on SGLang's metrics for --prometheus-port, which must differ from the other ports."""
+    if not kevlar.prometheus_port:
+        return
+    server_args.enable_metrics = True
+    if kevlar.prometheus_port in (server_args.port, kevlar.admin_port):
+        raise LaunchRefusedError(f"--prometheus-port {kevlar.prometheus_port}: another port of this server is the same")
+
+
+def _check_model_path(server_args: ServerArgs) -> None:
+    """Refuse a local path that does not exist, or announce a lookup on the model hub."""
+    if absent := flag_errors.missing(server_args.model_path):  # on a host that joins
+        raise LaunchRefusedError(f"--model-path {absent}")
+    if _loads_model_config(server_args) and not os.path.exists(server_args.model_path):
+        # The hub's client logs nothing while it waits, and it may retry for minutes.
+        logger.info("%s is not a local directory. Looking it up on the model hub.", server_args.model_path)
+
+
+def _resolve_and_check(server_args: ServerArgs, node: NodeArgs | None) -> None:
+    """Resolve the arguments, and check the values that SGLang has decided."""
+    _resolve(server_args)
+    _check_supported(server_args, node, resolved=True)
+    checks.dp_attention(flags_api.attn_dp_size(_decided(server_args)), _model_config(server_args))
+
+
+def _must_recompute(kevlar: KevlarArgs, server_args: ServerArgs, used: list[Served], kinds: list[Kind]) -> bool:
+    """Whether the flags, the model or this SGLang release rule out KV reuse. Logs the features the release lacks."""
+    ruled_out = _support_table_rules_out_kv_reuse(used, kinds)
+    if kevlar.only_routes:
+        return ruled_out
+    upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
+    return ruled_out or not contract.holds_or_warn("kv-reuse")
+
+
+def _support_table_rules_out_kv_reuse(used: list[Served], kinds: list[Kind]) -> bool:
+    by_flags = any(row.recovery_mode == RECOMPUTED or row.alone for row in used)
+    return by_flags or any(kind.recovery_mode == RECOMPUTED for kind in kinds)
+
+
+def _check_weights(kevlar: KevlarArgs, server_args: ServerArgs, join: JoinArgs | None) -> None:
+    if kevlar.worker_groups and join is None and server_args.weight_cache_mode == "off":
+        checks.weights(server_args.model_path, _decided(server_args).load_format)
+
+
+def _share_host_memory(kevlar: KevlarArgs, server_args: ServerArgs, host: group_count.HostCapacity) -> None:
+    if warning := group_count.share(server_args, _decided(server_args), kevlar.worker_groups, host.memory):
+        logger.warning("%s.", warning)
+
+
+def _count_flag(kevlar: KevlarArgs, replicas: int) -> str:
+    """The flag that sets the number of worker groups, for error messages."""
+    return f"--dp-size {replicas}" if replicas > 1 else f"--worker-groups {kevlar.worker_groups}"
+
+
+def _extend_plan(plan: LaunchPlan, launch: ResolvedLaunch, plugins: Sequence[PreparationPlugin]) -> LaunchPlan:
     for plugin in plugins:
         plan = plugin.extend_plan(plan, launch)
-    why_no_standby = "the group spans several hosts" if node else why_no_warm_standby(plan, launch.view)
+    return plan
+
+
+def _why_no_standby(
+    plan: LaunchPlan, launch: ResolvedLaunch, node: NodeArgs | None, plugins: Sequence[PreparationPlugin]
+) -> str | None:
+    """The first reason against a warm standby; None if the groups get one."""
+    reason = "the group spans several hosts" if node else why_no_warm_standby(plan, launch.view)
     for plugin in plugins:
-        why_no_standby = why_no_standby or plugin.why_no_warm_standby(plan, launch)
-    plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
+        reason = reason or plugin.why_no_warm_standby(plan, launch)
+    return reason
+
+
+def _with_process_environments(plan: LaunchPlan, kevlar: KevlarArgs, server_args: ServerArgs) -> LaunchPlan:
+    """Add the environment variables of the ranks, and whether the frontends see the GPUs."""
     if kevlar.worker_groups and _decided(server_args).enable_memory_saver:
         plan = msgspec.structs.replace(plan, rank_environment=_memory_saver_environment())
     if plan.on_device and (model_config := _model_config(server_args)) is not None and model_config.is_multimodal:
         hides = media_device.hides_gpus(kevlar, model_config.hf_config.architectures or ())
         plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
-    saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
-    write_atomically(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
-    if join is None:
-        text = summary(kevlar, plan.gpu_ids, capacity.devices, reason, why_no_gpu, plan.makes_next)
-        logger.info("SGLang-Kevlar: %s.", text)
-        if why_fewer:
-            logger.warning("--tokenizer-worker-num: %d frontend(s) instead, because %s.", frontends, why_fewer)
-        for what, why in msgspec.structs.asdict(plan.unread).items():
-            if why:
-                logger.warning("%s, and fail if that worker is lost: %s.", _RELAYED[what], why)
-        if kevlar.only_routes:
-            return plan
-        logger.info("%s.", fates(used, kinds))
-        if (kevlar.reform == "on" or kevlar.spare_ranks) and not plan.on_device:
-            logger.warning("--reform on and --spare-ranks are for GPUs and change nothing here. See --next-epoch.")
-        if kevlar.next_epoch == "on" and why_no_standby is not None:
-            logger.warning("--next-epoch on: the warm standby is off: %s.", why_no_standby)
-        if warning := untested_warning(used, kinds):
-            logger.warning("%s.", warning)
     return plan
+
+
+def _warn_of_frontend_limits(plan: LaunchPlan, why_fewer: str) -> None:
+    """``why_fewer``: why there are fewer frontends than the operator asked for; empty if there are not."""
+    if why_fewer:
+        logger.warning("--tokenizer-worker-num: %d frontend(s) instead, because %s.", plan.frontends, why_fewer)
+    for what, why in msgspec.structs.asdict(plan.unread).items():
+        if why:
+            logger.warning("%s, and fail if that worker is lost: %s.", _RELAYED[what], why)
+
+
+def _log_fault_tolerance(
+    kevlar: KevlarArgs, plan: LaunchPlan, used: list[Served], kinds: list[Kind], why_no_standby: str | None
+) -> None:
+    """Log what a failure does to requests, which recovery flags have no effect, and what no test has covered."""
+    logger.info("%s.", fates(used, kinds))
+    if (kevlar.reform == "on" or kevlar.spare_ranks) and not plan.on_device:
+        logger.warning("--reform on and --spare-ranks are for GPUs and change nothing here. See --next-epoch.")
+    if kevlar.next_epoch == "on" and why_no_standby is not None:
+        logger.warning("--next-epoch on: the warm standby is off: %s.", why_no_standby)
+    if warning := untested_warning(used, kinds):
+        logger.warning("%s.", warning)
 
 
 def _memory_saver_environment() -> dict[str, str]:
