@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from fastapi import HTTPException
@@ -53,6 +53,11 @@ class _RollingUpdate(Protocol):
     old: WeightsName
 
     def starts_with_old(self) -> bool: ...
+
+
+def _not_among(changes: Iterable[Any], others: Sequence[Any]) -> list[Any]:
+    """The ``changes`` that ``others`` lacks. Compares by identity, because two updates may have equal fields."""
+    return [change for change in changes if all(change is not other for other in others)]
 
 
 class ReplayingControlRequests(ControlRequests):
@@ -263,49 +268,66 @@ class ReplayingControlRequests(ControlRequests):
             if self.rolling is not rolling:
                 rolling, old = self.rolling, self._starts_with_old()
             self._changes.check_weight_files()
-            if self._changes.not_replayable is not None and fetched != self._changes.content:
+            if self._needs_peer_copy(fetched):
                 fetched, reason = await self._transfers.bring(channel)
                 if reason is not None:
                     return reason
                 applied = [change for change in applied if not changes_weights(change)]
                 continue
-            if fetched not in (None, self._changes.content) and self._changes.weights is None:
+            if self._copy_was_rolled_back(fetched):
                 return "the update whose weights it copied was rolled back meanwhile"
             wanted = self._changes.replay(old)
-            if any(all(change is not other for other in wanted) for change in applied):
+            if _not_among(applied, wanted):
                 return "an update that it had received was rolled back or replaced meanwhile"
-            missing = [change for change in wanted if all(change is not other for other in applied)]
-            if not missing and not new and (corpus := self._changes.corpora.next_missing(corpora)) is not None:
+            if missing := _not_among(wanted, applied):
+                if (reason := await self._apply_update(channel, missing[0], rolling)) is not None:
+                    return reason
+                applied.append(missing[0])
+            elif not new and (corpus := self._changes.corpora.next_missing(corpora)) is not None:
                 corpora.append(corpus)
-                if (reason := await self._replay(channel, corpus)) is not None:
-                    logger.warning(
-                        "worker group %d runs speculative decoding without one of the corpora: %s",
-                        channel.group,
-                        reason,
-                    )
-                continue
-            if not missing:
-                channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
-                if rolling is not None and not old:
-                    self._changes.proven()
-                channel.lifecycle.has_all_updates = not old
-                self._changes.save_groups()
-                self._replayed[channel.group, channel.epoch] = [one for one in applied if self._changes.is_recent(one)]
+                await self._add_corpus(channel, corpus)
+            else:
+                self._finish_replay(channel, applied, rolling, old)
                 return None
-            reason = await self._idle(channel) if changes_weights(missing[0]) else None
-            if reason is None:
-                if rolling is not None and missing[0] is self._changes.weights:
-                    try:
-                        self._changes.sent_to(channel.place.name)
-                    except OSError as error:
-                        return f"its weight update cannot be saved to the update log: {error}"
-                reason = await self._replay(channel, missing[0])
-            if self._awaited is not None and self._awaited[0] is missing[0] and not self._awaited[1].done():
-                self._awaited[1].set_result(reason)
-            if reason is not None:
-                return reason
-            applied.append(missing[0])
         return None
+
+    def _needs_peer_copy(self, fetched: str | None) -> bool:
+        """Whether the current weights cannot be replayed, and differ from those that the group has ``fetched``."""
+        return self._changes.not_replayable is not None and fetched != self._changes.content
+
+    def _copy_was_rolled_back(self, fetched: str | None) -> bool:
+        """Whether the ``fetched`` weights are out of date, and no update from disk will overwrite them."""
+        return fetched not in (None, self._changes.content) and self._changes.weights is None
+
+    async def _apply_update(self, channel: Channel, change: Any, rolling: _RollingUpdate | None) -> str | None:
+        """Replay one update, and pass the result to a request that awaits it. Returns None, or why it failed."""
+        reason = await self._idle(channel) if changes_weights(change) else None
+        if reason is None:
+            if rolling is not None and change is self._changes.weights:
+                try:
+                    self._changes.sent_to(channel.place.name)
+                except OSError as error:
+                    return f"its weight update cannot be saved to the update log: {error}"
+            reason = await self._replay(channel, change)
+        if self._awaited is not None and self._awaited[0] is change and not self._awaited[1].done():
+            self._awaited[1].set_result(reason)
+        return reason
+
+    async def _add_corpus(self, channel: Channel, corpus: Any) -> None:
+        """Replay one corpus. A failure is only logged, because the group can serve without the corpus."""
+        if (reason := await self._replay(channel, corpus)) is not None:
+            logger.warning(
+                "worker group %d runs speculative decoding without one of the corpora: %s", channel.group, reason
+            )
+
+    def _finish_replay(self, channel: Channel, applied: list[Any], rolling: _RollingUpdate | None, old: bool) -> None:
+        """Record which weights and updates the group has now. ``old``: it got the old weights of ``rolling``."""
+        channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
+        if rolling is not None and not old:
+            self._changes.proven()
+        channel.lifecycle.has_all_updates = not old
+        self._changes.save_groups()
+        self._replayed[channel.group, channel.epoch] = [one for one in applied if self._changes.is_recent(one)]
 
     async def _replay(self, channel: Channel, change: Any) -> str | None:
         name = type(change).__name__.removesuffix("ReqInput")
