@@ -29,7 +29,7 @@ httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
-    for name in ("tiers", "resumable_run", "disturbances"):
+    for name in ("tiers", "resumable_run", "disturbances", "async_tests"):
         pluginmanager.import_plugin(f"kevlar_testing.plugins.{name}")
 
 

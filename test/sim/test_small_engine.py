@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.frontend_fakes import (
     AbortReq,
-    VirtualLoop,
     make_failover,
     plan,
-    run_virtual,
     tokenized,
     tokens_of,
 )
@@ -63,7 +62,7 @@ def test_third_party_engine_serves_crashes_and_recovers(seed: int) -> None:
         engine = SmallEngine(3, lambda event: failover.on_event(event), answer)
         groups = WorkerGroups([engine])
         failover = make_failover(
-            clients, groups, described, Paths("run"), "i", FailoverEvents(metrics, loop.time, loop.time), metrics
+            clients, groups, described, Paths("run"), "i", FailoverEvents(metrics, wall_clock=loop.time), metrics
         )
         running = loop.create_task(failover.run())
         engine.start()
@@ -79,7 +78,7 @@ def test_third_party_engine_serves_crashes_and_recovers(seed: int) -> None:
         assert max(known.epoch for known in engine.table.groups.values()) > 2
         assert failover.events.history(), "no request had to move"
 
-    run_virtual(loop, main())
+    run_virtual(main(), loop)
     answers = {str(number): [answer([number], k) for k in range(LENGTH)] for number in range(30)}
     assert {rid: clients.tokens[rid] for rid in answers} == answers
     assert all(clients.text[rid] == "".join(f"{token} " for token in tokens) for rid, tokens in answers.items())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 
 import zmq
@@ -14,6 +13,7 @@ from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Dial, Effect, Event, HangUp, NotJoined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, Malformed
 from sglang_kevlar.config.keys import ClusterKey
+from sglang_kevlar.core import clock
 
 logger = logging.getLogger(__name__)
 
@@ -50,19 +50,19 @@ class Dialler(SessionDriver):
         return [] if self._dealer is None else self._dealer.sockets
 
     def change_state(self, state: GroupState) -> None:
-        self._act(self.end.change_state(state, time.monotonic()))
+        self._act(self.end.change_state(state, clock.monotonic()))
 
     def outputs(self, epoch: int, payload: bytes) -> None:
         """Send an output. Without a session it is dropped. Raises ValueError if it is too large."""
-        self._act(self.end.outputs(epoch, payload, time.monotonic()))
+        self._act(self.end.outputs(epoch, payload, clock.monotonic()))
 
     def reject(self, problem: str) -> None:
         """End the session because the caller found a message invalid. A new session is attempted afterwards."""
-        self._on_bad(problem, time.monotonic())
+        self._on_bad(problem, clock.monotonic())
 
     def leave(self, reason: str) -> None:
         """End the session, and do not reconnect."""
-        self._act(self.end.leave(reason, time.monotonic()))
+        self._act(self.end.leave(reason, clock.monotonic()))
 
     def close(self, reason: str) -> None:
         """Leave the frontend permanently, and close the socket."""
@@ -72,7 +72,7 @@ class Dialler(SessionDriver):
         self._context.term()
 
     def step(self) -> bool:
-        now = time.monotonic()
+        now = clock.monotonic()
         dealer, more = self._dealer, False
         if dealer is not None:
             arrivals, more = dealer.read()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -13,6 +12,7 @@ import zmq
 
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Effect, Event
 from sglang_kevlar.cluster.sockets import wait
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.observability.rare_log import RareLog
 
@@ -76,7 +76,7 @@ class Driver:
 
     def _tick(self) -> None:
         assert self._loop is not None
-        self._timer = self._loop.call_later(until_next(time.monotonic(), self._interval), self._tick)
+        self._timer = self._loop.call_later(until_next(clock.monotonic(), self._interval), self._tick)
         self.soon()
 
 
@@ -135,7 +135,7 @@ class SessionDriver(ABC):
         self._executing = True
         try:
             while self._pending:
-                self._carry_out(self._pending.popleft(), time.monotonic())
+                self._carry_out(self._pending.popleft(), clock.monotonic())
         finally:
             self._executing = False
         self._driver.soon()

@@ -28,6 +28,7 @@ from sglang_kevlar.cluster.protocol import (
 from sglang_kevlar.config import flag_errors, given_flags, keys
 from sglang_kevlar.config.addresses import MAX_FRONTENDS
 from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, NodeArgs
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, main, signals
 from sglang_kevlar.runtime.launcher.commands import GATEWAY, Commands, Internal, engine_commands, split_internal
@@ -78,8 +79,8 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
                     return min(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
                 if refusals := [reply for reply in replies if isinstance(reply, JoinRefusedError)]:
                     raise refusals[0]
-                if time.monotonic() - logged_at >= LOG_INTERVAL_S:
-                    logged_at = time.monotonic()
+                if clock.monotonic() - logged_at >= LOG_INTERVAL_S:
+                    logged_at = clock.monotonic()
                     log(f"waiting for a frontend ({'; '.join(map(str, replies))})")
                 time.sleep(backoff.failed(0.0))
     finally:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 
 import zmq
@@ -15,6 +14,7 @@ from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Dial, Effect, Event, HangUp, Joined, Send
 from sglang_kevlar.cluster.sockets import Closed, Connected, Frame
 from sglang_kevlar.config.keys import ClusterKey
+from sglang_kevlar.core import clock
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class Listener(SessionDriver):
 
         ``more``: the next call sends the next chunk of the same payload.
         """
-        self._act(self.sessions.requests(session, epoch, payload, time.monotonic(), more))
+        self._act(self.sessions.requests(session, epoch, payload, clock.monotonic(), more))
 
     def unread(self, session: str) -> int:
         """The bytes sent in this session that the peer has not acknowledged."""
@@ -65,20 +65,20 @@ class Listener(SessionDriver):
         return 0 if end is None else end.link.unacked_bytes
 
     def kill(self, session: str, epoch: int, cause: str, *, planned: bool = False) -> None:
-        self._act(self.sessions.kill(session, epoch, cause, time.monotonic(), planned=planned))
+        self._act(self.sessions.kill(session, epoch, cause, clock.monotonic(), planned=planned))
 
     def end(self, session: str, reason: str) -> None:
         """End a session because the caller found a message invalid. The session delivers nothing more."""
-        self._act(self.sessions.end(session, reason, time.monotonic()))
+        self._act(self.sessions.end(session, reason, clock.monotonic()))
 
     def close(self, reason: str, retry_s: float | None) -> None:
         """Notify all groups that this frontend is shutting down, and close the socket."""
-        self._act(self.sessions.close(reason, retry_s, time.monotonic()))
+        self._act(self.sessions.close(reason, retry_s, clock.monotonic()))
         self._driver.stop()
         self._router.close()
 
     def step(self) -> bool:
-        now = time.monotonic()
+        now = clock.monotonic()
         arrivals, more = self._router.read(now)
         for arrival in arrivals:
             if isinstance(arrival, Closed):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-import time
 from collections.abc import Callable, Collection, Sequence
 from ipaddress import ip_address
 from typing import Any
 
 from sglang_kevlar.cluster.sessions.found_addresses import LOOKUP_INTERVAL_S, FoundAddresses
 from sglang_kevlar.cluster.sockets import split_address
+from sglang_kevlar.core import clock
 from sglang_kevlar.observability.rare_log import RareLog
 
 logger = logging.getLogger(__name__)
@@ -75,12 +75,12 @@ class Lookup:
                 except OSError as error:
                     self._log("name", "Cannot resolve %s: %s", name, error)
                     found = []
-                self._found.found(name, found, time.monotonic())
+                self._found.found(name, found, clock.monotonic())
             self._publish()
             await asyncio.sleep(LOOKUP_INTERVAL_S)
 
     def _publish(self) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         for name in self._numeric:
             self._found.found(name, [name], now)
         self._dial(self._found.dialled(self._connected(), now))

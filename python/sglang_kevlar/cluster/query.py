@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import secrets
-import time
 
 import zmq
 
 from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, encode
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, wait
 from sglang_kevlar.config.keys import ClusterKey
+from sglang_kevlar.core import clock
 
 #: Timeout for connecting and receiving the reply.
 REPLY_TIMEOUT_S = 5.0
@@ -38,10 +38,10 @@ def ask(
         dealer = Dealer(context, address, key)
     except zmq.ZMQError as error:
         raise NoReplyError(str(error)) from error
-    deadline = time.monotonic() + REPLY_TIMEOUT_S
+    deadline = clock.monotonic() + REPLY_TIMEOUT_S
     try:
-        while time.monotonic() < deadline:
-            wait(dealer.sockets, min(0.2, deadline - time.monotonic()))
+        while clock.monotonic() < deadline:
+            wait(dealer.sockets, min(0.2, deadline - clock.monotonic()))
             for arrival in dealer.read()[0]:
                 if isinstance(arrival, Connected):
                     dealer.send(encode(message))

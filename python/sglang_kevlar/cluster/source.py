@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -27,6 +26,7 @@ from sglang_kevlar.cluster.sessions.link import Event as SessionEvent
 from sglang_kevlar.cluster.sessions.table import JoinedGroup, JoinedGroups
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import REMOVED, GroupLifecycle
 from sglang_kevlar.core.group_messages import IS_PREFILL, KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError, GroupSource, Place, processes
@@ -204,7 +204,7 @@ class GroupSessions(GroupSource):
     # ---- events of sessions --------------------------------------------------------------------------------------
 
     def _on_session(self, event: SessionEvent) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         if self.on_peer_event is not None and self.on_peer_event(event):
             return
         if isinstance(event, OutputsMessage):
@@ -258,7 +258,7 @@ class GroupSessions(GroupSource):
         return self._listener
 
     def _forget_missing(self) -> None:
-        self.table.forget_missing(time.monotonic())
+        self.table.forget_missing(clock.monotonic())
         self._timer = asyncio.get_running_loop().call_later(FORGET_INTERVAL_S, self._forget_missing)
 
 

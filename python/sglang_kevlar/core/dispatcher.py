@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import HoldQueue, SuspectTrials, must_wait
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.failure import Failure
@@ -111,7 +111,7 @@ class Dispatcher(Generic[RequestT]):
     def add(self, request: RequestT, is_probe: bool) -> None:
         """Track the request of an entry that was just opened."""
         if not is_probe:
-            request.waits_since = time.monotonic()
+            request.waits_since = clock.monotonic()
         self.in_flight[request.entry.rid] = request
         if request.outcome is not None:
             request.outcome.rids[request.entry.rid] = None
@@ -126,7 +126,7 @@ class Dispatcher(Generic[RequestT]):
         entry, call = request.entry, request.call
         if call is not None and call.refused:
             self._refuse_soon(request, Failure(500, f"request {entry.rid}: {NOT_SERVED}", "weights"))
-        elif (told := self.poison_cache.find(request, time.monotonic())) is not None:
+        elif (told := self.poison_cache.find(request, clock.monotonic())) is not None:
             again = f"request {entry.rid} is not tried, because an equal one ended a worker group. {told}"
             self._refuse_soon(request, Failure(500, again, "poison"))
         elif entry.bound_to is not None:
@@ -137,7 +137,7 @@ class Dispatcher(Generic[RequestT]):
             self._has_capacity(entry), self._is_degraded(entry), self._waiting(self.weights_for(entry))
         ):
             self._dispatch(request, self._choose(request))
-        elif not self.hold.hold(entry.rid, time.monotonic(), redirected=False, begun=bool(call and call.requests)):
+        elif not self.hold.hold(entry.rid, clock.monotonic(), redirected=False, begun=bool(call and call.requests)):
             full = f"request {entry.rid}: the hold queue is full ({self._args.hold_queue} requests)"
             self._refuse_soon(request, Failure(503, full, "queue_full", RETRY_AFTER_S))
         else:
@@ -145,7 +145,7 @@ class Dispatcher(Generic[RequestT]):
 
     def place_first(self, request: RequestT) -> None:
         """Dispatch a request ahead of all new ones: a frontend that was lost had accepted it."""
-        self.hold.hold(request.entry.rid, time.monotonic(), redirected=True)
+        self.hold.hold(request.entry.rid, clock.monotonic(), redirected=True)
         self.pump()
 
     def migrate_all(
@@ -177,7 +177,7 @@ class Dispatcher(Generic[RequestT]):
         if refusal is not None:
             self.refuse(request, Failure(500, refusal.message, refusal.kind))
             return
-        held = self.hold.hold(entry.rid, time.monotonic(), redirected=True)
+        held = self.hold.hold(entry.rid, clock.monotonic(), redirected=True)
         assert held, "a redirected request always finds a place"
         self.trials.hold(entry)
         if not self.is_served(entry):
@@ -236,7 +236,7 @@ class Dispatcher(Generic[RequestT]):
 
         Suspects count only while one of them is tried alone. At other times, new requests may pass them.
         """
-        if self.trials.alone(time.monotonic()):
+        if self.trials.alone(clock.monotonic()):
             return len(self.hold) + 1
         if self.journal.other_weights is None:
             return len(self.hold) - len(self.trials)
@@ -262,7 +262,7 @@ class Dispatcher(Generic[RequestT]):
         #: names of the weights whose groups have no capacity
         full: set[str] = set()
 
-        now = time.monotonic()
+        now = clock.monotonic()
         #: Whether another suspect may go. `_all_have_resumed` scans all migrated requests, so it is called once, and
         #: seldom.
         settled: bool | None = None
@@ -316,7 +316,7 @@ class Dispatcher(Generic[RequestT]):
 
     def expire(self) -> None:
         """Refuse the requests that were held for too long."""
-        for held in self.hold.expired(time.monotonic()):
+        for held in self.hold.expired(clock.monotonic()):
             self.trials.remove(held.rid)
             waited = f"waited {self._args.hold_timeout:g} s for a worker group to serve it"
             failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
@@ -357,7 +357,7 @@ class Dispatcher(Generic[RequestT]):
         request.is_handed_off = False
         if request.call is not None:
             request.call.begun = True
-        attempt = self.journal.begin_attempt(entry, group, channel.epoch, time.monotonic(), channel.lifecycle.weights)
+        attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
         self._groups.router.started(group, attempt.reserved_tokens, request.blocks)
         self.trials.begin(entry)
         if entry.redirects:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import Any
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.group_lifecycle import REMOVED, GroupLifecycle
@@ -40,7 +40,7 @@ class Drainer:
         """Migrate the requests of draining groups, now or as soon as another group serves."""
         before, self._tried = self._tried, {}
         for channel in list(self._groups.channels.values()):
-            now = time.monotonic()
+            now = clock.monotonic()
             if not _drain_cause(channel.lifecycle):
                 continue
             tried_at, received, heard_at = before.get(channel, (-RETRY_INTERVAL_S, -1, now))
@@ -100,4 +100,4 @@ def _drain_cause(lifecycle: GroupLifecycle) -> str:
         return "emptied for a weight update"
     if lifecycle.known.withheld == REMOVED:
         return REMOVED
-    return "drained by an operator" if lifecycle.known.migrates_in(time.monotonic()) == 0 else ""
+    return "drained by an operator" if lifecycle.known.migrates_in(clock.monotonic()) == 0 else ""

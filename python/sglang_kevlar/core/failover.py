@@ -15,12 +15,12 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Generic
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher, RequestT
 from sglang_kevlar.core.drain import Drainer
@@ -137,7 +137,7 @@ class Failover(ABC, Generic[RequestT]):
     async def _next_event(self) -> Event | None:
         event = None
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(until_next(time.monotonic(), POLL_INTERVAL_S)):
+            async with asyncio.timeout(until_next(clock.monotonic(), POLL_INTERVAL_S)):
                 event = await self._inbox.get()
         if isinstance(event, BaseException):
             raise event
@@ -169,10 +169,10 @@ class Failover(ABC, Generic[RequestT]):
 
     def _connect(self, ready: GroupReady) -> None:
         if ready.lifecycle.is_over:
-            self.outages.lost(ready.group, time.monotonic())
+            self.outages.lost(ready.group, clock.monotonic())
             logger.error("%s was lost before it served: %s", ready.lifecycle, ready.lifecycle.cause)
             return
-        self.outages.ready(ready.group, time.monotonic(), ready.formed_s, ready.init_info)
+        self.outages.ready(ready.group, clock.monotonic(), ready.formed_s, ready.init_info)
         try:
             channel = self.groups.open(ready)
         except OSError as error:  # clients have taken all file descriptors of this process
@@ -206,7 +206,7 @@ class Failover(ABC, Generic[RequestT]):
         if reason is not None:
             self.worker_groups.kill(channel.group, channel.epoch, reason)
             return
-        if (outage := self.outages.serves(channel.group, time.monotonic())) is not None:
+        if (outage := self.outages.serves(channel.group, clock.monotonic())) is not None:
             logger.info("worker group %d was gone for %s", channel.group, outage)
         # Before the lock is taken, because an update that is broadcast meanwhile must reach this group too.
         channel.lifecycle.join()
@@ -235,14 +235,14 @@ class Failover(ABC, Generic[RequestT]):
         if removed := lifecycle.known.withheld == REMOVED:
             self.outages.forget(event.group)  # another worker may get its id
         else:
-            self.outages.lost(event.group, time.monotonic() - event.detect_s)
+            self.outages.lost(event.group, clock.monotonic() - event.detect_s)
         for message in channel.take_all():
             await self.handle_message(channel, message)
         self.groups.close(channel, left=event.kind == "left")
         self._clients.group_lost(event.group, event.epoch)
         for hook in self.hooks:
             hook.on_group_lost(event.group, event.epoch)
-        crashed_at = time.monotonic() if event.kind in ("exit", "report") else None
+        crashed_at = clock.monotonic() if event.kind in ("exit", "report") else None
         # No request is suspected if an operator ended the group, if a host or its network failed, or if the group has
         # identified the poison request itself.
         on_purpose = event.kind in ("operator", "left")

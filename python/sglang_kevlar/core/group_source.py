@@ -16,12 +16,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
@@ -205,11 +205,11 @@ class GroupSource:
         ``planned``: an operator wants this restart, so the group does not back off.
         """
         kind: LossKind = "operator" if planned else "unfit"
-        self.act(self.table.declare_lost(group, epoch, cause, time.monotonic(), kind=kind, planned=planned))
+        self.act(self.table.declare_lost(group, epoch, cause, clock.monotonic(), kind=kind, planned=planned))
 
     def on_internal_error(self, group: int, epoch: int, fingerprint: frozenset[Hashable] = frozenset()) -> None:
         """Count a request that the group failed, and another group served. Too many of them make the group lost."""
-        self.act(self.table.on_internal_error(group, epoch, time.monotonic(), fingerprint))
+        self.act(self.table.on_internal_error(group, epoch, clock.monotonic(), fingerprint))
 
     def snapshot(self) -> list[dict[str, Any]]:
         """For each group, its part of /kevlar/status."""

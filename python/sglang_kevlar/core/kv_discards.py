@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.interfaces import GroupMetrics
 
@@ -75,7 +75,7 @@ class KvDiscards:
     async def now(self, evidence: str) -> str | None:
         """Discard without backoff, so the caller has to bound how often it does. Returns why that failed, or None."""
         self._problem = problem = await self._discard()
-        self._covered_until = time.monotonic() + IN_TRANSIT_S
+        self._covered_until = clock.monotonic() + IN_TRANSIT_S
         self._metrics.kv_discard("failed" if problem else "done")
         if problem:
             logger.error("Corrupt KV could not be discarded (%s); POST /flush_cache when idle. %s", problem, evidence)

@@ -12,11 +12,11 @@ If the retry fails too, the client gets the error. No group is blamed and no cac
 from __future__ import annotations
 
 import logging
-import time
 from array import array
 from http import HTTPStatus
 from typing import Any
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.finish_reasons import Reason, is_internal_error, is_non_finite
 from sglang_kevlar.core.groups import WorkerGroups
@@ -88,7 +88,7 @@ class Retries:
         logger.warning(said, entry.rid, attempt.group, target, how, reason and reason.get("message"))
         before_first_token = not (entry.had_token or tokens)
         request.retry = PendingRetry(
-            attempt.group, attempt.epoch, reason, before_first_token, time.monotonic(), entry.delivered + tokens
+            attempt.group, attempt.epoch, reason, before_first_token, clock.monotonic(), entry.delivered + tokens
         )
         self._dispatcher.end_for_migration(entry)
         self._dispatcher.migrate(request, target)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from array import array
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import partial
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.integrity import known_answer
@@ -84,7 +84,7 @@ class Auditor:
         async with asyncio.TaskGroup() as rounds:
             while True:
                 await asyncio.sleep(POLL_INTERVAL_S)
-                now = time.monotonic()
+                now = clock.monotonic()
                 for schedule in self._current_schedules(now):
                     if now >= schedule.next_round_at and not schedule.lock.locked() and self._may_begin(schedule):
                         schedule.next_round_at = now + ROUND_INTERVAL_S
@@ -92,10 +92,10 @@ class Auditor:
 
     async def audit_now(self) -> list[Json]:
         """Audit every group, whatever the budget and the load. Returns one row for each audit."""
-        deadline = time.monotonic() + OBSTACLE_TIMEOUT_S
-        while self._probes.obstacle() is not None and time.monotonic() < deadline:
+        deadline = clock.monotonic() + OBSTACLE_TIMEOUT_S
+        while self._probes.obstacle() is not None and clock.monotonic() < deadline:
             await asyncio.sleep(POLL_INTERVAL_S / 10)
-        rounds = map(self._round_on_demand, self._current_schedules(time.monotonic()))
+        rounds = map(self._round_on_demand, self._current_schedules(clock.monotonic()))
         return [row for rows in await asyncio.gather(*rounds) for row in rows]
 
     def _current_schedules(self, now: float) -> list[_Schedule]:
@@ -133,7 +133,7 @@ class Auditor:
     # ---- one round on one group ----------------------------------------------------------------------------------
 
     async def _round(self, schedule: _Schedule) -> None:
-        group, now = schedule.channel.group, time.monotonic()
+        group, now = schedule.channel.group, clock.monotonic()
         traffic = self._traffic.of(group)
         try:
             async with schedule.lock:
@@ -193,7 +193,7 @@ class Auditor:
 
     async def _recheck(self, schedule: _Schedule, prefix: SharedPrefix) -> None:
         """Score a prefix on its cached KV only, and compare with the last time. That costs 33 tokens at any length."""
-        group, began = schedule.channel.group, time.monotonic()
+        group, began = schedule.channel.group, clock.monotonic()
         audit = KvAudit(self._asker(schedule, Account.RECHECKS), prefix.context, self._kv_level)
         try:
             scores = await audit.on_cached_kv()
@@ -212,7 +212,7 @@ class Auditor:
         self._conclude_kv(group, verdict, prefix.context, good_at)
 
     async def _audit_kv(self, schedule: _Schedule, due: Audit) -> Json:
-        group, began, prefix = schedule.channel.group, time.monotonic(), due.prefix
+        group, began, prefix = schedule.channel.group, clock.monotonic(), due.prefix
         audit = KvAudit(self._asker(schedule, due.account), due.context, self._kv_level)
         try:
             verdict = await audit.compare() or await self._confirm(schedule, audit)
@@ -256,7 +256,7 @@ class Auditor:
         return row
 
     async def _answer_of(self, schedule: _Schedule, account: Account | None) -> tuple[Json, WrongAnswer | None]:
-        channel, group, began = schedule.channel, schedule.channel.group, time.monotonic()
+        channel, group, began = schedule.channel, schedule.channel.group, clock.monotonic()
         try:
             known, verdict, answer = await self._compare_answers(schedule, self._asker(schedule, account))
         except InconclusiveError as error:

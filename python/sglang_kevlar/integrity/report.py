@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Literal, TypeAlias, get_args
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.observability.events import log_event
 from sglang_kevlar.observability.metrics import AuditKind, AuditResult, NoMetrics
@@ -36,7 +36,7 @@ class Finding:
     state: FindingState = "reported"
     at: datetime = field(default_factory=lambda: datetime.now(UTC))
     #: the same moment in monotonic time
-    found_at: float = field(default_factory=time.monotonic)
+    found_at: float = field(default_factory=lambda: clock.monotonic())
     #: ids of this frontend's requests that may have got wrong tokens, in order
     rids: dict[str, None] = field(default_factory=dict)
 
@@ -69,7 +69,7 @@ class IntegrityReport:
 
     def audited(self, group: int, kind: AuditKind, verdict: Verdict) -> Json:
         """Count an audit, and return its row in the response of POST /kevlar/audit. So does `inconclusive`."""
-        self._last_audit_at = time.monotonic()
+        self._last_audit_at = clock.monotonic()
         return self._count(group, kind, "corrupt" if verdict.is_corrupt else "healthy") | _numbers(verdict)
 
     def inconclusive(self, group: int, kind: AuditKind, reason: str) -> Json:
@@ -97,7 +97,7 @@ class IntegrityReport:
         return {
             "audits": {result: self._counts[result] for result in get_args(AuditResult)},
             "tokens": self._tokens,
-            "last_audit_s": None if last is None else round(time.monotonic() - last, 1),
+            "last_audit_s": None if last is None else round(clock.monotonic() - last, 1),
             "findings": [finding.json() for finding in self.findings],
         }
 

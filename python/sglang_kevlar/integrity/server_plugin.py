@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from array import array
 from collections.abc import Sequence
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 from fastapi import FastAPI
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.auditor import Auditor
 from sglang_kevlar.integrity.repair import Repairs
@@ -81,7 +81,7 @@ class IntegrityPlugin(ServerPlugin):
     async def _end_earlier_warnings(self) -> None:
         """The other frontends may still mark responses for a finding of this frontend's predecessor."""
         for group in self._failover.worker_groups.ids():
-            await self._manager.others.too("name_affected_requests", group, time.monotonic(), None, "")
+            await self._manager.others.too("name_affected_requests", group, clock.monotonic(), None, "")
 
     def add_routes(self, app: FastAPI) -> None:
         self.service.add_routes(app, http_api.add_admin_route)

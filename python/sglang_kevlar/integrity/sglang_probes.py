@@ -10,7 +10,6 @@ import asyncio
 import itertools
 import math
 import secrets
-import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.sampling.sampling_params import SamplingParams
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.finish_reasons import Reason, is_non_finite, is_poison
@@ -78,7 +78,7 @@ class SglangProbes(RequestHooks):
 
     def obstacle(self) -> str | None:
         """Why no probe may start now, or None."""
-        now = time.monotonic()
+        now = clock.monotonic()
         if any(breaker.is_open(now) for breaker in (self._poison, *self._crashes.values())):
             return "audits are suspended, because worker groups have crashed while they ran probes"
         if self._weights_are_void:
@@ -102,7 +102,7 @@ class SglangProbes(RequestHooks):
             running.ended.set_result(str(error))
         finally:
             del self._running[rid]
-            self._settled_at = time.monotonic() + SETTLE_S
+            self._settled_at = clock.monotonic() + SETTLE_S
             if not running.ended.done():
                 self._groups.send(channel, AbortReq(rid=rid))
         result = running.ended.result() if running.ended.done() else f"no response within {PROBE_TIMEOUT_S:g} s"
@@ -121,15 +121,15 @@ class SglangProbes(RequestHooks):
             self._weights_are_void = False
         elif _voids_weights(request):
             self._weights_are_void = True
-        self._quiet_until = time.monotonic() + ABORT_TIMEOUT_S + QUIET_S
+        self._quiet_until = clock.monotonic() + ABORT_TIMEOUT_S + QUIET_S
         if self._running:
             for rid, running in self._running.items():
                 self._groups.send(running.channel, AbortReq(rid=rid))
             await asyncio.wait([running.ended for running in self._running.values()], timeout=ABORT_TIMEOUT_S)
             await asyncio.sleep(SETTLE_S)
-        elif (unsettled_s := self._settled_at - time.monotonic()) > 0:
+        elif (unsettled_s := self._settled_at - clock.monotonic()) > 0:
             await asyncio.sleep(unsettled_s)
-        self._quiet_until = time.monotonic() + QUIET_S
+        self._quiet_until = clock.monotonic() + QUIET_S
 
     def on_unjournaled_output(self, wire_rid: str, message: Any, row: int | None) -> None:
         if (running := self._running.get(wire_rid)) is None or running.ended.done():
@@ -139,7 +139,7 @@ class SglangProbes(RequestHooks):
             return
         if is_poison(reason):
             running.channel.lifecycle.poison_found = True  # so that no client's request is blamed
-            self._poison.failed(time.monotonic())
+            self._poison.failed(clock.monotonic())
         if is_non_finite(reason):
             running.ended.set_result(Scores([math.nan], cached_tokens=running.probe.scored_after))
         elif row is None or reason["type"] == "abort":
@@ -151,7 +151,7 @@ class SglangProbes(RequestHooks):
         for running in self._running.values():
             if running.channel.group == group and not running.ended.done():
                 running.ended.set_result("the group was lost")
-                self._crashes[running.probe.decode_steps].failed(time.monotonic())
+                self._crashes[running.probe.decode_steps].failed(clock.monotonic())
 
 
 def _voids_weights(request: object) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from sglang.srt.managers.io_struct import (
     UnloadLoRAAdapterReqInput,
 )
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
@@ -99,7 +99,7 @@ class Traffic(RequestHooks):
             if visits is None or not (visits.awaits_first_output or request.ended):
                 continue
             assert isinstance(request, SglangRequest)
-            now, group = time.monotonic(), self.of(visits.groups[-1])
+            now, group = clock.monotonic(), self.of(visits.groups[-1])
             dp_rank = batch.dp_ranks[row] if self._failover.plan.attn_dp_size > 1 and batch.dp_ranks else None
             if visits.awaits_first_output:
                 visits.awaits_first_output = False
@@ -151,7 +151,7 @@ class Traffic(RequestHooks):
     def on_message(self, channel: Channel, message: object) -> bool:
         if isinstance(message, FlushCacheReqOutput) and message.success:
             group = self.of(channel.group)
-            group.candidates, group.has_stale_kv, group.flushed_at = Candidates(), False, time.monotonic()
+            group.candidates, group.has_stale_kv, group.flushed_at = Candidates(), False, clock.monotonic()
         return False
 
     def on_group_lost(self, group: int, epoch: int) -> None:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stalls import Stall
 
@@ -113,14 +114,8 @@ class FailoverEvents:
     failovers push this one out, or at `close`.
     """
 
-    def __init__(
-        self,
-        metrics: NoMetrics,
-        clock: Callable[[], float] = time.monotonic,
-        wall_clock: Callable[[], float] = time.time,
-    ) -> None:
+    def __init__(self, metrics: NoMetrics, wall_clock: Callable[[], float] = time.time) -> None:
         self._metrics = metrics
-        self._clock = clock
         self._wall_clock = wall_clock
         self._history: OrderedDict[int, _Failover] = OrderedDict()
         self._count = 0
@@ -131,7 +126,7 @@ class FailoverEvents:
 
     def failover(self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str]) -> None:
         """A group was lost with the requests ``rids``. ``kind`` is one of a few words, and a label in the metrics."""
-        lost_at = self._clock() - detect_ms / 1000
+        lost_at = clock.monotonic() - detect_ms / 1000
         record = _Failover(self._wall_clock(), lost_at, group, epoch, cause, kind, detect_ms, set(rids))
         for rid in record.pending:
             self._settle(rid)
@@ -186,7 +181,7 @@ class FailoverEvents:
             return None
         record.recomputed_tokens += recomputed_tokens
         record.restored_tokens += restored_tokens
-        stall_s = max(0.0, self._clock() - record.lost_at - late)
+        stall_s = max(0.0, clock.monotonic() - record.lost_at - late)
         record.resumed(stall_s)
         self._metrics.resumed(stall_s, recomputed_tokens, restored_tokens)
         sent_to = self._sent_to.get(rid)
@@ -198,7 +193,7 @@ class FailoverEvents:
 
     def held(self, rid: str) -> None:
         """The request waits for a group. It may be new, or have lost its group."""
-        self._held_since.setdefault(rid, self._clock())
+        self._held_since.setdefault(rid, clock.monotonic())
         self._metrics.held(len(self._held_since))
         record = self._record(rid)
         if record is not None:
@@ -254,7 +249,7 @@ class FailoverEvents:
     def _released(self, rid: str) -> None:
         since = self._held_since.pop(rid, None)
         if since is not None:
-            self._metrics.hold(self._clock() - since)
+            self._metrics.hold(clock.monotonic() - since)
             self._metrics.held(len(self._held_since))
 
     def _write(self, record: _Failover) -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, TypeAlias
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.observability.latency import RollingLatency
 
@@ -73,19 +73,19 @@ class History:
         self.instance = uuid.uuid4().hex
 
     def look(self) -> None:
-        self._timeline.observe(time.monotonic(), self._states())
+        self._timeline.observe(clock.monotonic(), self._states())
 
     async def watch(self) -> None:
         while True:
             self.look()
-            await asyncio.sleep(until_next(time.monotonic(), POLL_INTERVAL_S))
+            await asyncio.sleep(until_next(clock.monotonic(), POLL_INTERVAL_S))
 
     def json(self, instance: str | None, after: int) -> dict[str, Any]:
         """The response to a dashboard that has all seconds up to ``after`` from the process ``instance``.
 
         A dashboard that has the seconds of another process gets all of them. None stands for this process.
         """
-        now = time.monotonic()
+        now = clock.monotonic()
         return {
             "instance": self.instance,
             "now": round(now, 3),

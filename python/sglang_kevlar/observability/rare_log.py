@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-import time
+
+from sglang_kevlar.core import clock
 
 #: least number of seconds between two log lines of one kind, and between two that are the same
 LOG_INTERVAL, SAME_INTERVAL = 1.0, 60.0
@@ -21,7 +22,7 @@ class RareLog:
         self._said: dict[str, tuple[object, ...]] = {}
 
     def __call__(self, kind: str, message: str, *args: object, exc_info: bool = False) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         interval = SAME_INTERVAL if self._said.get(kind) == (message, *args) else LOG_INTERVAL
         if now - self._at.get(kind, -interval) >= interval:
             self._at[kind], self._said[kind] = now, (message, *args)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.observability.events import StallRecord
@@ -19,7 +18,7 @@ class StallReports(RequestHooks):
         self.record = StallRecord()
 
     async def poll(self) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         for stall in self.detector.over(now):
             load = self._router.groups.get(stall.lifecycle.group)
             self.record.add(stall, now, 0 if load is None else load.requests)

@@ -23,6 +23,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from sglang.srt.layers.sampler import Sampler
 
+from sglang_kevlar.core import clock
+
 if TYPE_CHECKING:
     from sglang.srt.distributed.parallel_state import GroupCoordinator
 
@@ -104,9 +106,9 @@ class DeviceAborts:
         To be called after the last CUDA graph was freed. Raises RuntimeError after ``seconds``.
         """
         with self._lock:
-            deadline = time.monotonic() + seconds
+            deadline = clock.monotonic() + seconds
             for thread in self._threads or ():
-                thread.join(max(0.0, deadline - time.monotonic()))
+                thread.join(max(0.0, deadline - clock.monotonic()))
             if any(thread.is_alive() for thread in self._threads or ()):
                 raise RuntimeError(f"NCCL did not abort a communicator within {seconds:g} s: a graph may hold it")
             self._threads = None

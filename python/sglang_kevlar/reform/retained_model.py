@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from typing import TYPE_CHECKING, Any
 
 import sglang.srt.managers.scheduler as upstream
@@ -18,6 +17,7 @@ from sglang.srt.distributed import bootstrap
 from sglang.srt.model_executor import model_runner
 from sglang.srt.runtime_context import SpawnRanks, publish, spawn_world_rank
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.reform import communicators
 from sglang_kevlar.reform.device_aborts import Group
 from sglang_kevlar.upstream.adapter import flags_api
@@ -71,7 +71,7 @@ class RetainedModel:
 
     def load(self, server_args: ServerArgs, gpu_id: int, tp_rank: int, pp_rank: int) -> None:
         """Load the weights, before the rank belongs to an epoch."""
-        began = time.monotonic()
+        began = clock.monotonic()
         world_rank = spawn_world_rank(server_args, tp_rank=tp_rank, pp_rank=pp_rank)
         publish(server_args, role="scheduler", ranks=SpawnRanks(world_rank=world_rank, dp_rank=None, gpu_id=gpu_id))
         upstream.configure_scheduler_process(server_args, gpu_id)
@@ -87,7 +87,7 @@ class RetainedModel:
         self.unbind()
         communicators.release()
         communicators.finish()
-        self._loaded_in = time.monotonic() - began
+        self._loaded_in = clock.monotonic() - began
         logger.info("Weights are loaded, %.2f s; waiting for the other ranks.", self._loaded_in)
 
     def seconds_for(self, startup_time: dict[str, Any]) -> dict[str, Any]:

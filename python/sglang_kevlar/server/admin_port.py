@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import logging
 import socket
-import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -21,6 +20,7 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.ticks import until_next
 
 logger = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class _Server(uvicorn.Server):
         """Renew the ``date`` header every second. Uvicorn's loop wakes up ten times as often, to poll for its exit."""
         while not await self.on_tick(0):
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(until_next(time.monotonic(), 1.0)):
+                async with asyncio.timeout(until_next(clock.monotonic(), 1.0)):
                     await self.closing.wait()
 
 

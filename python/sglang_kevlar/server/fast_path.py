@@ -11,13 +11,13 @@ streams, which are recorded.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
@@ -166,7 +166,7 @@ class FastPathStream:
             json = _encode_json(text)
             size = len(self._before) + len(json) + len(self._after)
             cycle.transport.write(b"%x\r\n%b%b%b\r\n" % (size, self._before, json, self._after))
-            self._connection.keep_alive.written_at = time.monotonic()
+            self._connection.keep_alive.written_at = clock.monotonic()
 
     async def _write_later(self) -> None:
         while self._waiting:
@@ -217,7 +217,7 @@ class FastPathWriter:
         ):
             return False
         if now is None:
-            now = time.monotonic()
+            now = clock.monotonic()
             if now - since > STALL_MIN_S:  # `OutputProcessor` reports stalls
                 return False
         self._journal.append_tokens(entry, tokens)

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import Failure, InvalidRequestError
 from sglang_kevlar.server import connections
@@ -84,10 +84,10 @@ class GracefulShutdown:
             plugin.on_stopped()
 
     async def _ended_within(self, seconds: float) -> bool:
-        deadline = time.monotonic() + seconds
+        deadline = clock.monotonic() + seconds
         logged, last_seen = 0, -_LINGER_S
         while True:
-            now = time.monotonic()
+            now = clock.monotonic()
             requests = self._generating() + sum(map(len, self._relayed))
             requests += sum(plugin.count_draining() for plugin in self._plugins)
             if requests:

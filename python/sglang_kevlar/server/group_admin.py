@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 from fastapi import HTTPException
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.observability.events import FailoverEvents, StallRecord
@@ -19,7 +19,7 @@ class GroupAdmin:
     def __init__(self, failover: Failover[Any], events: FailoverEvents, stalls: StallRecord) -> None:
         self._failover, self._events, self._stalls = failover, events, stalls
         self._groups = failover.worker_groups
-        self._started_at = time.monotonic()
+        self._started_at = clock.monotonic()
 
     def status(self) -> dict[str, Any]:
         """The JSON of GET /kevlar/status. Its empty fields belong to SGLang or to features, and exist without them."""
@@ -29,14 +29,14 @@ class GroupAdmin:
             known = self.known(group["id"])
             group["weight_version"], group["running"], group["queued"] = None, running[known.id], 0
             group["work"] = failover.groups.router.roles.get(known.id) or known.worker_type or None
-            group["grace_left_s"] = known.migrates_in(time.monotonic())
+            group["grace_left_s"] = known.migrates_in(clock.monotonic())
             group["moves_in_s"] = group["grace_left_s"]  # the former name
             outage = failover.outages.last.get(known.id)
             group["last_outage"] = None if outage is None else outage.rounded()
         return {
             "version": __version__,
             "upstream": None,
-            "uptime_s": round(time.monotonic() - self._started_at, 3),
+            "uptime_s": round(clock.monotonic() - self._started_at, 3),
             "held": len(failover.dispatcher.hold),
             "groups": groups,
             "full_disks": [],
@@ -57,7 +57,7 @@ class GroupAdmin:
 
         The drain persists across restarts of the group. A later call replaces the deadline, and None ends the drain.
         """
-        self.known(group).migrates_at = None if grace is None else time.monotonic() + grace
+        self.known(group).migrates_at = None if grace is None else clock.monotonic() + grace
         self._failover.route()
 
     def epoch_to_restart(self, group: int) -> int:

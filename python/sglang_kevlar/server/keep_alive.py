@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 
 from starlette.types import Message, Send
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.server.request_ids import RID_HEADER
 
@@ -59,7 +59,7 @@ class KeepAlive:
             await self._send(message)
             if self._interval_s and (found := filler_for(message)) is not None:
                 self._filler, self._event_end = found
-                self.written_at = time.monotonic()
+                self.written_at = clock.monotonic()
                 self._check_in(self._interval_s)
             return
         if not message.get("more_body", False):
@@ -69,7 +69,7 @@ class KeepAlive:
             return
         self._is_between_events = False
         await self._send(message)
-        self._is_between_events, self.written_at = body.endswith(self._event_end), time.monotonic()
+        self._is_between_events, self.written_at = body.endswith(self._event_end), clock.monotonic()
 
     def stop(self) -> None:
         """Call when the response has ended, for any reason."""
@@ -81,7 +81,7 @@ class KeepAlive:
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check)
 
     def _check(self) -> None:
-        left_s = self.written_at + self._interval_s - time.monotonic()
+        left_s = self.written_at + self._interval_s - clock.monotonic()
         self._check_in(left_s if left_s > 0 else self._interval_s)
         if left_s <= 0:
             _limiter.enter(self._begin_filler)

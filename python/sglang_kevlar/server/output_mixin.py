@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -14,6 +13,7 @@ from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, Genera
 from sglang.srt.managers.tokenizer_manager import ReqState
 from sglang.srt.runtime_context import get_observability
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.observability.events import Redirect
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.output_processor import SKIPPED_RID
@@ -59,7 +59,7 @@ _logged_at: dict[str, float] = {}
 
 
 def _log_skipped(step: str, error: Exception) -> None:
-    now = time.monotonic()
+    now = clock.monotonic()
     if now - _logged_at.get(step, -LOG_INTERVAL_S) >= LOG_INTERVAL_S:
         _logged_at[step] = now
         logger.error("A request is missing from the %s. Its response is not affected", step, exc_info=error)

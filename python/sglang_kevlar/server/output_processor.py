@@ -5,7 +5,6 @@ An output counts only if the journal knows its attempt, so outputs of a fenced a
 
 from __future__ import annotations
 
-import time
 from array import array
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Any
 from sglang.srt.constants import HEALTH_CHECK_RID_PREFIX
 from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchStrOutput, BatchTokenIDOutput
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.failure import Failure, FailureKind
 from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume
@@ -69,7 +69,7 @@ class OutputProcessor:
                 self._on_unjournaled(message.rid or "", message, None)
         elif isinstance(message, StartedReqOutput):
             if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
-                request.recomputed_now, request.begun_at = message.recomputed_tokens, time.monotonic()
+                request.recomputed_now, request.begun_at = message.recomputed_tokens, clock.monotonic()
                 self._journal.mark_started(request.entry, 0 if request.is_handed_off else message.recomputed_tokens)
         elif not any(hook.on_message(channel, message) for hook in self._hooks):
             self._clients.control_reply(channel.group, channel.epoch, message)
@@ -81,7 +81,7 @@ class OutputProcessor:
         begun: list[SglangRequest] = []
         #: ends the requests that failed, after the others have their outputs
         failures: list[Callable[[], None]] = []
-        now, written = time.monotonic(), 0
+        now, written = clock.monotonic(), 0
         only_text = isinstance(batch, BatchStrOutput) and not batch.spec_correct_drafts_histogram
         accept, in_flight = self._journal.entry_of_attempt, self._dispatcher.in_flight
         for i, wire_rid in enumerate(batch.rids):
@@ -189,7 +189,7 @@ class OutputProcessor:
         if is_poison(reason):
             channel.lifecycle.poison_found = True
             message = str(reason["message"]).replace(abort.rid, entry.rid)
-            self._dispatcher.poison_cache.add(request, message, time.monotonic())
+            self._dispatcher.poison_cache.add(request, message, clock.monotonic())
             self._refuse(request, reason, "poison")
         elif is_refused_resume(entry, reason):
             self._refuse(request, reason, "not_continuable")

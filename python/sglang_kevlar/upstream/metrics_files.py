@@ -10,10 +10,11 @@ import contextlib
 import logging
 import os
 import struct
-import time
 from typing import Any, ClassVar
 
 from prometheus_client import mmap_dict, values
+
+from sglang_kevlar.core import clock
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class PreallocatedMetricsFile:
         """The file, or None if no space can be allocated for this entry."""
         if key in self._written:
             return self._values
-        now = time.monotonic()
+        now = clock.monotonic()
         if now < self._try_at:
             return None
         try:

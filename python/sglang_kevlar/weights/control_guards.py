@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +31,7 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.runtime_context import get_exec, get_memory, get_model
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.processes.port_probe import reach
 from sglang_kevlar.server.fan_out import RefusedCallError
 from sglang_kevlar.upstream.adapter import messages_api
@@ -141,14 +141,14 @@ async def _why_no_trainer(host: str, port: int) -> str | None:
     """Why no trainer can be reached at this address. The ranks would block on it for minutes, and serve nothing."""
     if not 0 < port < 1 << 16:
         return f"master_port must be 1 to 65535, got {port}"
-    deadline = time.monotonic() + TRAINER_TIMEOUT_S
+    deadline = clock.monotonic() + TRAINER_TIMEOUT_S
     while True:
         try:
             async with asyncio.timeout(TRAINER_TIMEOUT_S):
                 await asyncio.to_thread(reach, host, port, TRAINER_TIMEOUT_S)
             return None
         except (OSError, UnicodeError) as error:
-            if time.monotonic() > deadline or not isinstance(error, ConnectionError | TimeoutError):
+            if clock.monotonic() > deadline or not isinstance(error, ConnectionError | TimeoutError):
                 return f"no trainer listens at {host}:{port}: {error or type(error).__name__}"
         await asyncio.sleep(_TRAINER_POLL_INTERVAL_S)
 
@@ -207,7 +207,7 @@ async def wait_until_idle(name: str, request: Any, failover: SglangFailover, cha
 
     ``flush`` is the `GroupCommunicator` for flushes.
     """
-    deadline = time.monotonic() + RELEASE_IDLE_TIMEOUT_S
+    deadline = clock.monotonic() + RELEASE_IDLE_TIMEOUT_S
     # New requests wait while generation is paused or weights change, but not for a release of memory.
     blocks_new_requests = changes.paused or not isinstance(request, ReleaseMemoryOccupationReqInput)
     while blocks_new_requests or not await _still_running_at(failover, deadline):
@@ -217,7 +217,7 @@ async def wait_until_idle(name: str, request: Any, failover: SglangFailover, cha
         if replies[0].success:
             if blocks_new_requests or not _running(failover):
                 return
-        elif changes.paused and time.monotonic() < deadline:
+        elif changes.paused and clock.monotonic() < deadline:
             await asyncio.sleep(IDLE_POLL_INTERVAL_S)  # a KV transfer between groups may be in progress
         else:
             break
@@ -226,7 +226,7 @@ async def wait_until_idle(name: str, request: Any, failover: SglangFailover, cha
 
 
 async def _still_running_at(failover: SglangFailover, deadline: float) -> bool:
-    while _running(failover) and time.monotonic() < deadline:
+    while _running(failover) and clock.monotonic() < deadline:
         await asyncio.sleep(IDLE_POLL_INTERVAL_S)
     return _running(failover)
 

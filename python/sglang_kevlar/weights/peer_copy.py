@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 import uuid
 from collections.abc import Callable
 from typing import Any
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.observability.metrics import NoMetrics, TransferOutcome
@@ -76,10 +76,10 @@ class WeightTransfers:
         them from there, since it may hold a partial copy.
         """
         async with self._one_at_a_time:
-            deadline = time.monotonic() + self._timeout
+            deadline = clock.monotonic() + self._timeout
             failed: set[GroupEpoch] = set()
             why = "no worker group that has them serves"
-            while not channel.closed and time.monotonic() < deadline:
+            while not channel.closed and clock.monotonic() < deadline:
                 if self._changes.not_replayable is None:
                     return "", None
                 content = self._changes.content
@@ -92,11 +92,11 @@ class WeightTransfers:
                     continue
                 # `_transfer` sends its request before its first await, so any later update also reaches the donor
                 # later.
-                began = time.monotonic()
+                began = clock.monotonic()
                 busy, reason, size = await self._transfer(donor, channel, deadline)
                 changed = content != self._changes.content
                 outcome: TransferOutcome = "changed" if changed or busy else "done" if reason is None else "failed"
-                self._metrics.weight_transfer(outcome, size, time.monotonic() - began)
+                self._metrics.weight_transfer(outcome, size, clock.monotonic() - began)
                 if changed:
                     failed.clear()
                     why = "the weights are being changed"
@@ -133,17 +133,17 @@ class WeightTransfers:
 
     async def _transfer(self, donor: Channel, channel: Channel, deadline: float) -> tuple[bool, str | None, int]:
         """Returns whether to retry the same donor, why the transfer failed (or None), and the bytes transferred."""
-        ticket, began = uuid.uuid4().hex, time.monotonic()
+        ticket, began = uuid.uuid4().hex, clock.monotonic()
         logger.info("%s: copying the weights of worker group %d", channel.lifecycle, donor.group)
         network = not (donor.place.local and channel.place.local)
         offer = await self._ask(donor, ServeWeightsReq(ticket=ticket, network=network), 0.0)
         if isinstance(offer, str) or not offer.success:
             return (False, offer, 0) if isinstance(offer, str) else (offer.busy, offer.message, 0)
-        left = max(0.0, deadline - time.monotonic())
+        left = max(0.0, deadline - clock.monotonic())
         done = await self._ask(channel, FetchWeightsReq(ticket=ticket, endpoints=offer.endpoints, timeout=left), left)
         if isinstance(done, str) or not done.success:
             return (False, done, 0) if isinstance(done, str) else (done.busy, done.message, 0)
-        summary = f"{done.bytes / 1e6:.1f} MB in {time.monotonic() - began:.2f} s"
+        summary = f"{done.bytes / 1e6:.1f} MB in {clock.monotonic() - began:.2f} s"
         logger.info("%s: has the weights of worker group %d, %s", channel.lifecycle, donor.group, summary)
         return False, None, done.bytes
 

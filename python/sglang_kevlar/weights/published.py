@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 
 from sglang_kevlar.config.plan import WEIGHTS_GRACE_S
+from sglang_kevlar.core import clock
 from sglang_kevlar.weights.pulled import VERSION, is_delta
 
 if TYPE_CHECKING:
@@ -137,8 +137,8 @@ class PublishedWeights:
         if self._admin.count_up_to_date() > 1:
             self._alone_since = None
             return False
-        self._alone_since = self._alone_since or time.monotonic()
-        return time.monotonic() - self._alone_since > SECOND_GROUP_TIMEOUT_S
+        self._alone_since = self._alone_since or clock.monotonic()
+        return clock.monotonic() - self._alone_since > SECOND_GROUP_TIMEOUT_S
 
     async def _all_at_once(self, update: UpdateWeightFromDiskReqInput) -> str | None:
         done, reason, _ = await self._admin.manager.update_weights_from_disk(update, None)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Protocol
@@ -17,6 +16,7 @@ from fastapi import HTTPException
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 
 from sglang_kevlar.config.plan import WEIGHTS_GRACE_S
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
@@ -142,7 +142,7 @@ class RollingUpdater(RollingState):
         self._update, self.old = RollingUpdate(old, new, replayable), old
         self._request, self._grace, self._failure = request, grace, None
         self._versions = {old: version, new: request.weight_version}
-        self._began, self._activity, self._lost_groups = time.monotonic(), "", 0
+        self._began, self._activity, self._lost_groups = clock.monotonic(), "", 0
         self._control.rolling, self.in_progress = self, True
         logger.info("rolling update to %s: started", request.model_path)
         self._failover.spawn(self._run(self._update))
@@ -163,7 +163,7 @@ class RollingUpdater(RollingState):
             "groups_done": sorted(group for group, weights in serving.items() if weights == update.new),
             "groups_left": sorted(group for group, weights in serving.items() if weights == update.old),
             "requests_left": self._old_requests(),
-            "seconds": round((time.monotonic() if self.in_progress else self._ended) - self._began, 3),
+            "seconds": round((clock.monotonic() if self.in_progress else self._ended) - self._began, 3),
         }
 
     # ---- the update ----------------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ class RollingUpdater(RollingState):
             logger.info("rolling update to %s: done after %.1f s", self._request.model_path, self._seconds())
 
     async def _run_steps(self, update: RollingUpdate) -> None:
-        progress = time.monotonic()
+        progress = clock.monotonic()
         while True:
             await self._sync_siblings()
             step = update.next(self._serving(), self._old_requests())
@@ -190,8 +190,8 @@ class RollingUpdater(RollingState):
                 return
             if isinstance(step, Take):
                 if await self._update_group(update, self._connected.channels[step.group], step.last):
-                    progress = time.monotonic()
-                elif time.monotonic() - progress > self._timeout and not self._proven(update):
+                    progress = clock.monotonic()
+                elif clock.monotonic() - progress > self._timeout and not self._proven(update):
                     raise _UpdateError(f"no worker group could be drained within {self._timeout:g} s")
                 await asyncio.sleep(POLL_INTERVAL_S)
             elif isinstance(step, Switch):
@@ -199,12 +199,12 @@ class RollingUpdater(RollingState):
                 self._begin_with(update.new, update.old)
                 self._failover.route()
                 logger.info("rolling update to %s: new requests use the new weights", self._request.model_path)
-                progress = time.monotonic()
+                progress = clock.monotonic()
             elif isinstance(step, Refuse):
                 await self._refuse_all()
             elif isinstance(step, Wait):
                 self._activity = step.why
-                waited = time.monotonic() - progress
+                waited = clock.monotonic() - progress
                 if update.switched and waited > self._grace:
                     await self._refuse_all()
                 elif not update.switched and waited > self._timeout:
@@ -239,7 +239,7 @@ class RollingUpdater(RollingState):
         return Progress(update.old, update.new, self._versions, update.switched, groups)
 
     def _end(self) -> None:
-        self._ended, self._activity = time.monotonic(), ""
+        self._ended, self._activity = clock.monotonic(), ""
         self._changes.end_rolling()
         for channel in self._connected.channels.values():
             channel.lifecycle.is_updating_weights = False
@@ -296,7 +296,7 @@ class RollingUpdater(RollingState):
     async def _drain(self, update: RollingUpdate, channel: Channel, last: bool) -> bool:
         """Wait until the group runs no requests. Returns False if it is lost, or is needed for the old weights."""
         member = channel.group, channel.epoch
-        deadline = time.monotonic() + self._grace
+        deadline = clock.monotonic() + self._grace
         await self._sync_siblings()
         await self._failover.drainer.migrate_away(channel.group)  # regardless of the grace period
         while True:
@@ -308,13 +308,13 @@ class RollingUpdater(RollingState):
             left = self._requests.journal.running_on(*member) or self._sibling_use.runs_on(channel.group)
             if not left and not (last and self._old_requests()) and not self._control.awaits(member):
                 return True
-            if time.monotonic() > deadline + ABORT_TIMEOUT_S:
+            if clock.monotonic() > deadline + ABORT_TIMEOUT_S:
                 stuck = "it could not be drained for a weight update"
                 if not self._proven(update):
                     raise _UpdateError(f"worker group {channel.group}: {stuck}")
                 self._groups.kill(*member, stuck)
                 return False
-            if time.monotonic() > deadline:
+            if clock.monotonic() > deadline:
                 await self.refuse_old(None if last else member)
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -322,8 +322,8 @@ class RollingUpdater(RollingState):
 
     async def _refuse_all(self) -> None:
         """Refuse all requests on the old weights, including those yet to be submitted, such as the rest of a batch."""
-        until = time.monotonic() + ABORT_TIMEOUT_S
-        while self._old_requests() and time.monotonic() < until:
+        until = clock.monotonic() + ABORT_TIMEOUT_S
+        while self._old_requests() and clock.monotonic() < until:
             await self.refuse_old(None)
             await asyncio.sleep(POLL_INTERVAL_S)
             await self._sync_siblings()  # The other frontends may have refused theirs.

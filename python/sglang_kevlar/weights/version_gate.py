@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import json
 import logging
-import time
 from http import HTTPStatus
 from typing import Any, NoReturn
 
 import fastapi
 
 from sglang_kevlar.config.files import write_atomically
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import Failure, InvalidRequestError
 from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.weights.policy_versions import PublishedVersions, VersionConstraint, parse_constraint
@@ -74,11 +74,11 @@ class PolicyVersions:
         if constraint.wait and self._waiting >= self._max_waiting:
             full = f"{self._waiting} requests wait for another version of the weights already (--hold-queue)"
             self._refuse(request, Failure(HTTPStatus.SERVICE_UNAVAILABLE, full, "queue_full", RETRY_AFTER_S))
-        until = time.monotonic() + constraint.wait
+        until = clock.monotonic() + constraint.wait
         self._waiting += 1
         try:
             while not self._versions.grants(constraint):
-                left = until - time.monotonic()
+                left = until - clock.monotonic()
                 if left <= 0 or await request.is_disconnected():
                     self._refuse(request, self._not_ready(constraint, self._versions.now))
                 with contextlib.suppress(TimeoutError):

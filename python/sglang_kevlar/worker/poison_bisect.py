@@ -26,6 +26,7 @@ from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.runtime_context import get_parallel
 from sglang.srt.sampling.sampling_params import SamplingParams
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE, ResumeState
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.collectives import min_over_ranks
@@ -92,7 +93,7 @@ class Trial:
         """The messages to dispatch in this iteration. Raises TrialOverError."""
         ended = sum(req.finished() or len(req.output_ids) >= had + _TRIAL_TOKENS for req, had in self._begun.items())
         # The ranks' clocks differ, and all ranks must leave their loops in the same iteration.
-        states = np.array([time.monotonic() <= self._deadline, ended == self._count], np.int64)
+        states = np.array([clock.monotonic() <= self._deadline, ended == self._count], np.int64)
         in_time, self.passed = map(bool, min_over_ranks(states))
         if self.passed or not in_time:
             raise TrialOverError
@@ -107,7 +108,7 @@ class PoisonBisect:
         """``loop``: SGLang's event loop, which calls `KevlarScheduler.ingest_requests` in each iteration."""
         self._scheduler = scheduler
         self._loop = loop
-        self._deadline = time.monotonic() + SEARCH_TIMEOUT_S
+        self._deadline = clock.monotonic() + SEARCH_TIMEOUT_S
 
     def run(self, error: Exception) -> None:
         """The scheduler has raised ``error``. If a request is the cause, tell its frontend."""
@@ -123,7 +124,7 @@ class PoisonBisect:
             return
         message, raised = found
         cause = " ".join(f"{type(raised).__name__}: {raised}".split())[:300]
-        took = SEARCH_TIMEOUT_S - self._deadline + time.monotonic()
+        took = SEARCH_TIMEOUT_S - self._deadline + clock.monotonic()
         logger.error("Request %r crashed the scheduler (identified in %.2f s): %s", message.rid, took, cause)
         text = f"Request {message.rid} crashes the scheduler that runs it: {cause}"
         status = HTTPStatus.INTERNAL_SERVER_ERROR

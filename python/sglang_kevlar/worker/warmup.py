@@ -6,7 +6,6 @@ meanwhile, so all KV of the warm-up is written to slot 0, which SGLang never all
 
 from __future__ import annotations
 
-import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.runtime_context import get_parallel
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.worker.kv_pools import is_plain_pool
 from sglang_kevlar.worker.poison_bisect import (
     Trial,
@@ -68,7 +68,7 @@ def _request(number: int, tokens: int) -> Any:
 
 
 def _run(messages: Sequence[Any], scheduler: Scheduler, loop: Callable[[], None]) -> None:
-    scheduler.trial = Trial(messages, time.monotonic() + _ROUND_TIMEOUT_S)
+    scheduler.trial = Trial(messages, clock.monotonic() + _ROUND_TIMEOUT_S)
     try:
         loop()
     except TrialOverError:

@@ -7,15 +7,14 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.frontend_fakes import (
     AbortReq,
     BatchStrOutput,
     FakeChannel,
     FakeGroups,
-    VirtualLoop,
     make_failover,
     plan,
-    run_virtual,
     str_batch,
     tokenized,
 )
@@ -71,7 +70,7 @@ class World(ResponseSink):
         )
         self.actor = make_failover(
             clients=self, groups=self.groups, plan=plan(args), paths=Paths("run"),
-            incarnation="i", events=FailoverEvents(metrics, loop.time, loop.time), metrics=metrics,
+            incarnation="i", events=FailoverEvents(metrics, wall_clock=loop.time), metrics=metrics,
         )  # fmt: skip
 
     def channel(self, group: int, epoch: int, name: str) -> str:
@@ -190,7 +189,7 @@ def play(script: Callable[[World], Coroutine[Any, Any, None]], args: KevlarArgs 
             running.result()
         check_invariants(world.actor.journal)
 
-    run_virtual(loop, main())
+    run_virtual(main(), loop)
 
 
 def opened(world: World, name: str = "s", streaming: bool = False) -> int:

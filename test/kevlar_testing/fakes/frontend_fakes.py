@@ -1,14 +1,10 @@
-"""In-memory fakes and virtual time for the frontend's actor (`core.failover.Failover`)."""
+"""In-memory fakes for the frontend's actor (`core.failover.Failover`)."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import selectors
 from array import array
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any
-from unittest.mock import patch
 
 from sglang_cpu import torchvision_shim
 
@@ -21,75 +17,13 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput as Tokenized
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan  # noqa: E402
-from sglang_kevlar.core import dispatcher, drain, failover, kv_discards, retry  # noqa: E402
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle  # noqa: E402
 from sglang_kevlar.core.group_source import ChannelFullError, Place, QueuedChannel  # noqa: E402
 from sglang_kevlar.core.journal import Journal  # noqa: E402
 from sglang_kevlar.core.membership import GroupReady  # noqa: E402
 from sglang_kevlar.features.frontend import request_hooks  # noqa: E402
-from sglang_kevlar.kv.disaggregation import handoff  # noqa: E402
-from sglang_kevlar.observability import stall_reports  # noqa: E402
-from sglang_kevlar.server import output_processor  # noqa: E402
 from sglang_kevlar.server.failover import SglangFailover  # noqa: E402
-from sglang_kevlar.streams.resumable import hooks as stream_hooks  # noqa: E402
 from sglang_kevlar.upstream.adapter import outputs_api  # noqa: E402
-
-
-class _Skip(selectors.SelectSelector):
-    """A selector that never blocks: the clock jumps to the next timer."""
-
-    loop: VirtualLoop
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        if timeout is None:
-            raise RuntimeError("everything waits for something that never comes")
-        self.loop.now += max(0.0, timeout)
-        return []
-
-
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop whose time advances only while the loop is idle."""
-
-    def __init__(self) -> None:
-        selector = _Skip()
-        super().__init__(selector)
-        selector.loop = self
-        self.now = 1000.0
-        self._clock_resolution = 1e-6
-
-    def time(self) -> float:
-        return self.now
-
-    # The name of the time module's function, so that the loop can stand in for the module.
-    monotonic = time
-
-
-def run_virtual(loop: VirtualLoop, main: Coroutine[Any, Any, Any]) -> Any:
-    """Run ``main`` in the virtual time of ``loop``, which the actor and its helpers also use."""
-    with contextlib.ExitStack() as patches:
-        for module in (
-            drain,
-            failover,
-            handoff,
-            kv_discards,
-            output_processor,
-            stall_reports,
-            stream_hooks,
-            dispatcher,
-            retry,
-        ):
-            patches.enter_context(patch.object(module, "time", loop))
-        try:
-            return loop.run_until_complete(main)
-        finally:
-            loop.run_until_complete(_end(asyncio.all_tasks(loop)))
-            loop.close()
-
-
-async def _end(tasks: set[asyncio.Task[Any]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def plan(args: KevlarArgs) -> LaunchPlan:

@@ -16,16 +16,15 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.frontend_fakes import (
     AbortReq,
     BatchStrOutput,
     FakeChannel,
     FakeGroups,
     TokenizedGenerateReqInput,
-    VirtualLoop,
     make_failover,
     plan,
-    run_virtual,
     str_batch,
     tokenized,
     tokens_of,
@@ -43,14 +42,12 @@ from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import Event, GroupMembership
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.server import fast_path as direct_stream_module
 from sglang_kevlar.server import output_processor as outputs_module
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.output_processor import SKIPPED_RID
 from sglang_kevlar.server.response_sink import ResponseSink
 from sglang_kevlar.upstream.adapter import outputs_api
-from sglang_kevlar.weights import rolling_update as rolling_module
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
 
 STEPS = 500
@@ -496,7 +493,7 @@ class Sim(ResponseSink):
             self.served_since = now
 
     async def main(self) -> None:
-        events = CheckedEvents(NoMetrics(), self.loop.time, self.loop.time)
+        events = CheckedEvents(NoMetrics(), wall_clock=self.loop.time)
         events.sim = self
         groups = FakeGroups(self, self.args, self.kill, self.internal_error)
         self.failover = make_failover(
@@ -570,11 +567,9 @@ def simulate(
     sim = Sim(seed, actor, only)
     sim.steps = steps
     with (
-        patch.object(rolling_module, "time", sim.loop),
-        patch.object(direct_stream_module, "time", sim.loop),
         patch.object(outputs_module, "FastPathWriter", partial(ObservedFastPathWriter, sim)),
         patch.object(requests_module, "DISPATCH_TOKENS_PER_ITERATION", requests_module.REQUEST_COST * (1 + seed % 3)),
         known(sim),
     ):
-        run_virtual(sim.loop, sim.main())
+        run_virtual(sim.main(), sim.loop)
     return sim

@@ -22,7 +22,7 @@ HIGH_WATER = 12
 
 
 class Clock:
-    """Stands in for the module `time` in the classes under test."""
+    """The time of the classes under test."""
 
     def __init__(self) -> None:
         self.now = 1000.0

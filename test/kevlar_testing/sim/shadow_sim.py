@@ -8,6 +8,7 @@ target lacks.
 
 from __future__ import annotations
 
+import time
 import zlib
 from array import array
 from contextlib import ExitStack
@@ -22,6 +23,7 @@ from kevlar_testing.sim.shadow_network import Clock, Ends, Network, SourceSocket
 from kevlar_testing.sim.shadow_pool import BLOCK, LAYOUT, as_block
 from kevlar_testing.sim.shadow_rank import LONGEST, ROWS, Request, SimRank
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv import transport
 from sglang_kevlar.kv.persistent import insertion
@@ -335,9 +337,9 @@ def simulate(seed: int, only: frozenset[str] | None = None, steps: int = STEPS) 
     """Raises AssertionError, with the world in the error's ``world``."""
     with ExitStack() as stack:
         world = ShadowWorld(seed, only)
-        for module in (sender, server, rank_module, exporter):
-            stack.enter_context(patch.object(module, "time", world.clock))
         replacements = [
+            (clock, "monotonic", world.clock.monotonic),
+            (time, "thread_time", world.clock.thread_time),
             (rank_module, "Network", world.ends),
             (rank_module, "listen", world.listen),
             (sender, "WINDOW_BYTES", 0),

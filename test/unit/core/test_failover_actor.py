@@ -11,12 +11,11 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.actor_world import ARGS, LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import (
     AbortReq,
     SamplingParams,
-    VirtualLoop,
-    run_virtual,
     str_batch,
     tokenized,
     tokens_of,
@@ -384,7 +383,7 @@ def test_an_exception_in_any_task_ends_the_actor():
         with pytest.raises(ZeroDivisionError):
             await running
 
-    run_virtual(loop, main())
+    run_virtual(main(), loop)
 
 
 # ---- prefixes

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from array import array
-from unittest.mock import patch
 
 import pytest
 
@@ -14,7 +13,7 @@ from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from sglang.srt.managers import io_struct
 
 from sglang_kevlar.core.weights_name import AT_START, WeightsName
-from sglang_kevlar.integrity import auditor, traffic
+from sglang_kevlar.integrity import traffic
 from sglang_kevlar.integrity.auditor import MAX_INCONCLUSIVE_ANSWERS, MAX_KNOWN_ANSWERS, ROUND_INTERVAL_S, Auditor
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.repair import Repairs
@@ -67,11 +66,10 @@ def play_audits(script, **options) -> None:
     """Run ``script(audits)`` on a frontend with one worker group."""
 
     async def main(world: World) -> None:
-        with patch.object(auditor, "time", world.loop), patch.object(traffic, "time", world.loop):
-            world.actor.journal.weights = AT_START
-            audits = Audits(world, **options)
-            await world.ready(0)
-            await script(audits)
+        world.actor.journal.weights = AT_START
+        audits = Audits(world, **options)
+        await world.ready(0)
+        await script(audits)
 
     play(main)
 

@@ -13,12 +13,13 @@ import pytest
 import torch
 
 from sglang_cpu import torchvision_shim
+from sglang_kevlar.core import clock
 
 torchvision_shim.install()
 
 from sglang.srt.disaggregation.base.conn import KVPoll  # noqa: E402
 
-from sglang_kevlar.kv.disaggregation import incoming, outgoing, rank, startup  # noqa: E402
+from sglang_kevlar.kv.disaggregation import incoming, rank, startup  # noqa: E402
 from sglang_kevlar.kv.disaggregation.incoming import Incoming  # noqa: E402
 from sglang_kevlar.kv.disaggregation.outgoing import Outgoing  # noqa: E402
 from sglang_kevlar.kv.disaggregation.rank import MAX_TRANSFERS  # noqa: E402
@@ -212,7 +213,7 @@ def test_slots_stay_allocated_while_a_failed_sender_may_write(how: str, monkeypa
         world.acknowledged = True
     else:
         now = time.monotonic()
-        monkeypatch.setattr(incoming.time, "monotonic", lambda: now + 21)
+        monkeypatch.setattr(clock, "monotonic", lambda: now + 21)
     assert world.poll() == [] and not len(world.group)
     assert len(world.allocator.unused) == POOL and not world.tree.locks
 
@@ -254,7 +255,7 @@ def test_an_incoming_transfer_times_out(monkeypatch: pytest.MonkeyPatch) -> None
     world = ReceivingGroup()
     world.poll()
     now = time.monotonic()
-    monkeypatch.setattr(incoming.time, "monotonic", lambda: now + rank.TRANSFER_TIMEOUT_S + 1)
+    monkeypatch.setattr(clock, "monotonic", lambda: now + rank.TRANSFER_TIMEOUT_S + 1)
     assert world.poll() == [40]
 
 
@@ -291,7 +292,7 @@ def test_the_sender_aborts_if_no_receiver_connects_before_the_timeout(monkeypatc
     world = SendingGroup()
     now = time.monotonic()
     world.end.state = KVPoll.Bootstrapping
-    monkeypatch.setattr(outgoing.time, "monotonic", lambda: now + rank.TRANSFER_TIMEOUT_S + 1)
+    monkeypatch.setattr(clock, "monotonic", lambda: now + rank.TRANSFER_TIMEOUT_S + 1)
     world.group.poll()
     assert world.called() == ["abort", "clear"] and not len(world.group) and not world.tree.locks
 

@@ -13,9 +13,8 @@ import pytest
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
-from sglang_kevlar.kv.persistent import prefetch
 from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
-from sglang_kevlar.kv.replication import lookup, rank
+from sglang_kevlar.kv.replication import lookup
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq
@@ -27,6 +26,7 @@ from sglang_kevlar.kv.transport import checksum
 
 from kevlar_testing.fakes.frontend_fakes import AbortReq, tokenized  # isort: skip
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # isort: skip
+from sglang_kevlar.core import clock
 
 BLOCK = 16
 BLOCK_BYTES = 4
@@ -221,7 +221,7 @@ def test_kv_of_other_weights_is_not_promoted_ahead_of_failover(world: World, lea
 
 
 class Clock:
-    """Stands in for the module `time`."""
+    """A clock that advances by a second whenever it is read."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -237,8 +237,7 @@ class PendingHandoff(World):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, content: str = "old") -> None:
         super().__init__()
         self.clock = Clock()
-        monkeypatch.setattr(prefetch, "time", self.clock)
-        monkeypatch.setattr(rank, "time", self.clock)
+        monkeypatch.setattr(clock, "monotonic", self.clock.monotonic)
         self.tokens = array("q", LONG + SHORT[:5])
         order = CopyKvEarlyReq(rid="a", extra_key=None, cache_salt=None, tokens=self.tokens, arrives=True)
         self.rank.content = content

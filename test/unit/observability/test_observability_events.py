@@ -10,6 +10,7 @@ import pytest
 
 from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.core import clock
 
 
 class Recorder(NoMetrics):
@@ -42,7 +43,7 @@ class World:
     def __init__(self) -> None:
         self.now = 100.0
         self.metrics = Recorder()
-        self.events = FailoverEvents(self.metrics, clock=lambda: self.now, wall_clock=lambda: 1_700_000_000.25)
+        self.events = FailoverEvents(self.metrics, wall_clock=lambda: 1_700_000_000.25)
 
     def lose(self, *rids: str, group: int = 0, epoch: int = 3) -> None:
         self.events.failover(
@@ -51,8 +52,10 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world(monkeypatch: pytest.MonkeyPatch) -> World:
+    world = World()
+    monkeypatch.setattr(clock, "monotonic", lambda: world.now)
+    return world
 
 
 @pytest.fixture

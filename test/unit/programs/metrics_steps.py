@@ -125,11 +125,11 @@ class Steps:
         self.waits.observe(1)
 
     def free_disk(self) -> None:
+        from sglang_kevlar.core import clock
         from sglang_kevlar.upstream import metrics_files
 
         os.truncate(self.filler, 0)
-        real = time.monotonic
-        time.monotonic = lambda: real() + metrics_files.RETRY_INTERVAL_S
+        clock.monotonic = lambda: time.monotonic() + metrics_files.RETRY_INTERVAL_S
 
 
 steps = Steps()

@@ -24,9 +24,8 @@ from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
 
 
-def test_a_request_that_exceeds_the_drain_timeout_ends_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_that_exceeds_the_drain_timeout_ends_with_an_error() -> None:
     async def script(w: World) -> None:
-        monkeypatch.setattr(graceful_shutdown, "time", w.loop)
         await w.ready(0)
         w.submit("short"), w.submit("long")
         began = w.loop.time()
@@ -60,7 +59,6 @@ def test_the_last_request_of_an_older_connection_is_not_refused(monkeypatch: pyt
 
 def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(w: World) -> None:
-        monkeypatch.setattr(graceful_shutdown, "time", w.loop)
         monkeypatch.setattr(connections, "are_open", lambda: True)
         generating = [1, 0, 0, 1, 1, 0]
         last = GracefulShutdown(w.actor, [], lambda: generating.pop(0) if generating else 0, 60.0)

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-from types import SimpleNamespace
 
 import pytest
 from anthropic._streaming import SSEDecoder as AnthropicDecoder
 from openai._streaming import SSEDecoder as OpenAIDecoder
 
-from kevlar_testing.fakes.frontend_fakes import VirtualLoop, run_virtual
-from sglang_kevlar.server import keep_alive
+from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from sglang_kevlar.server.keep_alive import KeepAlive
 
 INTERVAL_S = 15.0
@@ -21,10 +19,9 @@ EVENT = b"data: 1\n\n"
 
 
 @pytest.fixture
-def written(monkeypatch):
+def written():
     """Plays a response in virtual time; a step that is a number is a pause. Returns (time, bytes) of each write."""
     loop = VirtualLoop()
-    monkeypatch.setattr(keep_alive, "time", SimpleNamespace(monotonic=loop.time))
 
     def play(headers, *steps, interval_s=INTERVAL_S):
         pieces, start = [], loop.time()
@@ -44,7 +41,7 @@ def written(monkeypatch):
             await response.send({"type": "http.response.body"})
             await asyncio.sleep(10 * INTERVAL_S)
 
-        run_virtual(loop, respond())
+        run_virtual(respond(), loop)
         return pieces
 
     return play

@@ -16,7 +16,6 @@ from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.streams.shared_port import siblings
 from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
-from sglang_kevlar.weights import rolling_update
 from sglang_kevlar.weights.rolling_plan import InUse
 from sglang_kevlar.weights.rolling_update import RollingUpdater
 
@@ -59,10 +58,9 @@ class TwoFrontends:
 
 
 @pytest.fixture
-def run(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+def run() -> Callable[..., None]:
     def run(script: Callable[[TwoFrontends], Awaitable[None]]) -> None:
         async def main(world: World) -> None:
-            monkeypatch.setattr(rolling_update, "time", world.loop)
             two = TwoFrontends(world)
             await two.begin()
             await world.ready(0, 1)

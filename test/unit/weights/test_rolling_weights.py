@@ -12,14 +12,13 @@ from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.rolling_weights import Control, Update, ask
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import Call
-from sglang_kevlar.weights import rolling_update as rolling_module
 from sglang_kevlar.weights.rolling_update import InUse, RollingUpdater
 
 Script = Callable[[World, Control, RollingUpdater], Awaitable[None]]
 
 
 @pytest.fixture
-def roll(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+def roll() -> Callable[..., None]:
     def run(
         script: Script,
         groups: int = 2,
@@ -29,7 +28,6 @@ def roll(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
         **flags: Any,
     ) -> None:
         async def main(w: World) -> None:
-            monkeypatch.setattr(rolling_module, "time", w.loop)
             control = Control(w, deadly)
             w.actor.journal.weights = "old"
             driver = RollingUpdater(w.actor, w.groups, control, control, patience, lambda: None)  # type: ignore

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, UpdateWeightsFromTensorReqInput
 
-from kevlar_testing.fakes.frontend_fakes import FakeChannel, VirtualLoop, run_virtual
+from kevlar_testing.event_loops import VirtualLoop, run_virtual
+from kevlar_testing.fakes.frontend_fakes import FakeChannel
 from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.weights import peer_copy as module
 from sglang_kevlar.weights.messages import (
     FetchWeightsReq,
     FetchWeightsReqOutput,
@@ -142,9 +142,7 @@ def play(script: Callable[[World], Coroutine[Any, Any, None]]) -> None:
         await script(world)
         assert not world.transfers._pending
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "time", loop)
-        run_virtual(loop, main())
+    run_virtual(main(), loop)
 
 
 def test_next_donor_is_used_when_the_donor_crashes_mid_transfer() -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import time
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from functools import partial
@@ -35,6 +34,7 @@ from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import Ended, Event, NotJoined
 from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure_detection import EXITING
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.observability.rare_log import RareLog
@@ -68,7 +68,7 @@ class SharedGroup:
         #: names of the frontends with a session
         self._joined: dict[int, str] = {}
         self._was_joined = False
-        self._began = time.monotonic()
+        self._began = clock.monotonic()
         #: whether the group exits once no frontend needs it
         self._leaving = False
         #: reasons why the group may exit soon, in addition to the suspicions about its processes
@@ -116,7 +116,7 @@ class SharedGroup:
         for address in addresses:
             if address not in dialled:
                 number = next(self._numbers)
-                end = GroupSession(self._identity, self._configuration, self.group.state(), time.monotonic(), number)
+                end = GroupSession(self._identity, self._configuration, self.group.state(), clock.monotonic(), number)
                 dialler = self._diallers[number] = Dialler(address, self._key, end, partial(self._on_session, number))
                 dialler.start()
 
@@ -129,7 +129,7 @@ class SharedGroup:
         """Whether all frontends refuse the group, or some do and no other has accepted it within the grace period."""
         if self._diallers and len(self.refused) == len(self._diallers):
             return True
-        waited = time.monotonic() - self._began > REFUSED_GRACE_S
+        waited = clock.monotonic() - self._began > REFUSED_GRACE_S
         return len(self.refused) > 0 and not self._was_joined and waited
 
     def doubt(self, why: str | None) -> None:
@@ -156,12 +156,12 @@ class SharedGroup:
 
     def tick(self) -> None:
         """Call this regularly. It reports what changes slowly."""
-        now = time.monotonic()
+        now = clock.monotonic()
         self._state_all(now)
         self._free_of_changes(now)
 
     def _on_change(self) -> None:
-        self._state_all(time.monotonic())
+        self._state_all(clock.monotonic())
 
     def _state_all(self, now: float) -> None:
         state = self.group.state()

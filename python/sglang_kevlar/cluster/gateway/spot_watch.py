@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from http.client import HTTPException
 
 from sglang_kevlar.cluster.gateway import spot_notices
 from sglang_kevlar.cluster.gateway.spot_notices import Notice
+from sglang_kevlar.core import clock
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.runtime.processes.port_probe import open_url
 
@@ -76,12 +76,12 @@ CLOUDS: dict[str, Callable[[str], Notice | None]] = {"aws": _aws, "google": _goo
 async def watch(cloud: str, url: str, on_notice: Callable[[Notice | None], None]) -> None:
     """Call ``on_notice`` with each new notice, and with None when it is withdrawn. A failed poll changes nothing."""
     log, reported = RareLog(logger), None
-    quiet_until = time.monotonic() + (AZURE_FIRST_ANSWER_S if cloud == "azure" else 0.0)
+    quiet_until = clock.monotonic() + (AZURE_FIRST_ANSWER_S if cloud == "azure" else 0.0)
     while True:
         try:
             notice = await asyncio.to_thread(CLOUDS[cloud], url)
         except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
-            if not (isinstance(error, TimeoutError) and time.monotonic() < quiet_until):
+            if not (isinstance(error, TimeoutError) and clock.monotonic() < quiet_until):
                 log("cloud", "--cloud-notices: %s does not respond as %s does: %s", url, cloud, error)
         else:
             kind = None if notice is None else (notice.why, notice.is_imminent)

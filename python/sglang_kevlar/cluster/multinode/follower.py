@@ -7,7 +7,6 @@ epochs. Without that session, it runs nothing.
 from __future__ import annotations
 
 import secrets
-import time
 from typing import Any
 
 import zmq
@@ -21,6 +20,7 @@ from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, NotJoined
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.heartbeat import loop_heartbeat
@@ -54,7 +54,7 @@ class Follower(NodeSupervisor):
         assert node is not None and plan.join is not None and plan.node_configuration is not None
         identity = Identity(kind="node", name=f"node{node.rank}", host=plan.join.host, instance=secrets.token_hex(8))
         state = GroupState(epoch=group_files.read_epoch(self._paths, self._group), phase="down")
-        end = GroupSession(identity, plan.node_configuration, state, time.monotonic())
+        end = GroupSession(identity, plan.node_configuration, state, clock.monotonic())
         key = keys.load(plan.kevlar.cluster_key_file)
         self._dialler = Dialler(node.head, key, end, self._on_event, whom="first node")
 

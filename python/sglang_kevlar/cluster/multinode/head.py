@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -26,6 +25,7 @@ from sglang_kevlar.cluster.sockets import split_address
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_messages import GroupReportMessage, LossKind
 from sglang_kevlar.runtime.supervisor.commands import meeting_port
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
@@ -79,7 +79,7 @@ class Head(NodeSupervisor):
         self._poll_local_ranks()  # the frontend decides whether the epoch is lost
         self._act(self._nodes.held_up(self._local is not None and bool(self._local.held_up)))
         self._waiting = "" if self._members or self._stop_deadline is not None else "; ".join(self._nodes.missing())
-        now = time.monotonic()
+        now = clock.monotonic()
         if self._waiting and now - self._logged_at >= _LOG_INTERVAL_S:
             self._logged_at = now
             self._log(f"waiting for other nodes ({self._waiting})")

@@ -11,12 +11,12 @@ import re
 import select
 import signal
 import sys
-import time
 from collections.abc import Sequence
 
 from sglang_kevlar.cluster.join_config import node_args
 from sglang_kevlar.config import address_flags, cli, given_flags, keys
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, NodeArgs
+from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.launcher import signals
 from sglang_kevlar.runtime.launcher.output import log
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, reap_adopted, spawn
@@ -61,12 +61,12 @@ class LaunchesTogether:
 
     def _start_due(self) -> None:
         for name, due in list(self._due.items()):
-            if not self._ending and time.monotonic() >= due:
+            if not self._ending and clock.monotonic() >= due:
                 del self._due[name]
                 self._running[name] = spawn(name, self._commands[name])
 
     def _wait(self) -> None:
-        left = min(self._due.values(), default=float("inf")) - time.monotonic()
+        left = min(self._due.values(), default=float("inf")) - clock.monotonic()
         ready, _, _ = select.select([self._signals], [], [], None if left == float("inf") else max(0.0, left))
         if ready and any(map(_terminates, self._signals.recv(64))):
             if self._ending:  # the second signal: at once
@@ -77,7 +77,7 @@ class LaunchesTogether:
     def _on_exit(self, name: str, status: int) -> None:
         if status < 0 and not self._ending:
             log(f"{name} {describe_exit(status)}; next start in {_RESTART_DELAY_S:g} s")
-            self._due[name] = time.monotonic() + _RESTART_DELAY_S
+            self._due[name] = clock.monotonic() + _RESTART_DELAY_S
             return
         self._exit_status = self._exit_status or max(0, status)
         self._end_next()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, HELD_UP, EpochWatch, Loss, is_in_long_phase
 from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.core.heartbeat import Phase
@@ -29,7 +29,7 @@ class LocalWatch:
 
     def __init__(self, args: KevlarArgs, paths: Paths, group: int, epoch: int, members: Iterable[ProcessRef]) -> None:
         self._args = args
-        self._evidence = EpochWatch(args, time.monotonic())
+        self._evidence = EpochWatch(args, clock.monotonic())
         self._processes: list[ProcessWatch] = []
         for ref in members:
             try:
@@ -110,7 +110,7 @@ class NodeSupervisor(Supervisor):
         if self._phase != "ready":
             self._end_local_watch()
             return None
-        now = time.monotonic()
+        now = clock.monotonic()
         if self._local is None:
             members = [ProcessRef(m.name, *m.process.identity) for m in self._members.values()]
             self._local = LocalWatch(self._plan.kevlar, self._paths, self._group, self._epoch, members)

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import math
 import secrets
-import time
 from collections import Counter
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
@@ -102,7 +102,7 @@ class Handoffs(RequestHooks):
         if request.is_handed_off and request.entry.had_token:
             request.is_handed_off = False
             progress = self._progress[request]
-            pause_s = (request.waits_since or time.monotonic()) - progress.last_token_at
+            pause_s = (request.waits_since or clock.monotonic()) - progress.last_token_at
             self.record.resumed(progress.source, pause_s, request.recomputed_now)
         self.begin(request)
 
@@ -116,7 +116,7 @@ class Handoffs(RequestHooks):
         if not self._groups.router.roles:
             self._copies.clear()
             return
-        now = time.monotonic()
+        now = clock.monotonic()
         for copy in [copy for copy in self._copies.values() if copy.deadline <= now]:
             self._retry_later(copy, now)
         too_large: dict[tuple[int, WeightsName], int] = {}
@@ -141,7 +141,7 @@ class Handoffs(RequestHooks):
             return
         if (
             len(self._copies) >= MAX_CONCURRENT_COPIES
-            or self._progress.setdefault(request, _Progress()).not_before > time.monotonic()
+            or self._progress.setdefault(request, _Progress()).not_before > clock.monotonic()
         ):
             return
         incoming: Counter[int] = Counter()
@@ -165,7 +165,7 @@ class Handoffs(RequestHooks):
             return False
         if path == "transfer" and not self._groups.send(source, order):
             return True  # the prefill group is lost
-        deadline = time.monotonic() + COPY_TIMEOUT_S
+        deadline = clock.monotonic() + COPY_TIMEOUT_S
         needs, has = entry.reserved_tokens, entry.context_tokens
         copy = _Copy(request, attempt, group, channel.epoch, path, needs, has, deadline, catch_ups)
         self._copies[attempt.wire_rid] = copy
@@ -178,7 +178,7 @@ class Handoffs(RequestHooks):
         if copy is None or (copy.group, copy.epoch) != (channel.group, channel.epoch):
             return
         if message.missing > MAX_MISSING_TOKENS:
-            self._retry_later(copy, time.monotonic())
+            self._retry_later(copy, clock.monotonic())
             self._failures += copy.path == "transfer" and not message.was_full
             if self._failures >= MAX_FAILED_TRANSFERS:
                 self._failures = 0
@@ -212,7 +212,7 @@ class Handoffs(RequestHooks):
     def _hand_off(self, request: SglangRequest, group: int) -> None:
         assert request.entry.attempt is not None
         progress = self._progress[request]
-        progress.source, progress.last_token_at = request.entry.attempt.group, request.waits_since or time.monotonic()
+        progress.source, progress.last_token_at = request.entry.attempt.group, request.waits_since or clock.monotonic()
         self._requests.hand_off(request, group)
 
 

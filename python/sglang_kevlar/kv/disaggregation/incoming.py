@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from sglang.srt.mem_cache.base_prefix_cache import InsertParams
 from sglang.srt.mem_cache.common import evict_from_tree_cache
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.disaggregation.rank import CHEAP_TOKENS, TRANSFER_TIMEOUT_S, TransferRank
 from sglang_kevlar.kv.messages import CopiedKvOutput, TransferKvReq
 
@@ -94,14 +94,14 @@ class Incoming:
             self._connector.submit(self._decline, order.source, order.room)
             return
         receiver = self._connector.submit(self._connect, order.source, order.room)
-        deadline = time.monotonic() + TRANSFER_TIMEOUT_S
+        deadline = clock.monotonic() + TRANSFER_TIMEOUT_S
         self._transfers.append(
             _Transfer(order.rid, order.room, key, have, room, node, lock, note, receiver, rank.passes_end(), deadline)
         )
 
     def poll(self) -> list[CopiedKvOutput]:
         """Call this in each scheduler step while transfers are pending. Returns the replies for the frontend."""
-        now = time.monotonic()
+        now = clock.monotonic()
         states = self._rank.agree([self._state(transfer, now) for transfer in self._transfers])
         self._transfers = [
             transfer

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from array import array
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from sglang.srt.disaggregation.base.conn import KVPoll
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.disaggregation.rank import CHEAP_TOKENS, HANDSHAKE_TIMEOUT_S, TRANSFER_TIMEOUT_S, TransferRank
 from sglang_kevlar.kv.messages import CopiedKvOutput, TransferKvReq
 
@@ -66,12 +66,12 @@ class Outgoing:
         pages = rank.pages(slots)
         lock = rank.tree.inc_lock_ref(node)  # these pages must not be evicted until they are sent
         sender = self._sender(mgr=rank.manager, bootstrap_addr=self.address, bootstrap_room=order.room)
-        deadline = time.monotonic() + HANDSHAKE_TIMEOUT_S
+        deadline = clock.monotonic() + HANDSHAKE_TIMEOUT_S
         self._transfers.append(_Transfer(order.room, sender, pages, node, lock, note, rank.passes_end(), deadline))
 
     def poll(self) -> list[CopiedKvOutput]:
         """Call this in each scheduler step while transfers are pending. Returns no replies: the receiver replies."""
-        now = time.monotonic()
+        now = clock.monotonic()
         states = self._rank.agree([self._state(transfer, now) for transfer in self._transfers])
         for transfer, state in zip(self._transfers, states, strict=True):
             if state == KVPoll.Failed:
@@ -108,7 +108,7 @@ class Outgoing:
     def _send(self, transfer: _Transfer) -> None:
         """Send the pages, now that the receiver has named its slots."""
         transfer.sent = True
-        transfer.deadline = time.monotonic() + TRANSFER_TIMEOUT_S
+        transfer.deadline = clock.monotonic() + TRANSFER_TIMEOUT_S
         had = transfer.sender.pop_decode_prefix_len() // self._rank.page
         pages = transfer.pages[had:]
         if not len(pages):

@@ -22,6 +22,7 @@ from sglang.srt.distributed.device_communicators.mooncake_transfer_engine import
 from sglang.srt.environ import envs
 from sglang.srt.runtime_context import get_device, get_disagg, get_parallel, get_serving
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.disaggregation.incoming import Incoming
 from sglang_kevlar.kv.disaggregation.outgoing import Outgoing
 from sglang_kevlar.kv.disaggregation.rank import TransferRank
@@ -118,13 +119,13 @@ def _listen(backend: TransferBackend, host: str, port: Callable[[], int]) -> int
     if get_parallel().tp_rank == 0:
         number = port()
         get_kv_class(backend, KVClassType.BOOTSTRAP_SERVER)(host, number)
-        deadline = time.monotonic() + _LISTEN_TIMEOUT_S
+        deadline = clock.monotonic() + _LISTEN_TIMEOUT_S
         while True:
             try:
                 reach(host, number, 1)
                 break
             except OSError:
-                if time.monotonic() > deadline:
+                if clock.monotonic() > deadline:
                     raise
                 time.sleep(0.02)
     return -int(min_over_ranks(np.array([-number]))[0])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from array import array
 from collections.abc import Callable
 from functools import partial
@@ -14,6 +13,7 @@ import torch
 from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixParams
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.persistent.allocation import Least
 from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
 from sglang_kevlar.kv.persistent.lazy_restore import CountedAsEvictable, LazyRestore
@@ -109,7 +109,7 @@ class PersistentPool:
 
     def _take_over(self) -> None:
         """Claim the pages that the previous rank has left. All ranks claim the same pages."""
-        began = time.monotonic()
+        began = clock.monotonic()
         slots = (self._pages - 1) * self.page
         if self.allocator.available_size() < slots:
             logger.info("Discarding the persistent KV cache: requests arrived before the name of the weights")
@@ -136,7 +136,7 @@ class PersistentPool:
         if restored:
             self._memory.prove(False)
             logger.info(
-                "Restored the KV of %d tokens from the persistent cache in %.2f s", restored, time.monotonic() - began
+                "Restored the KV of %d tokens from the persistent cache in %.2f s", restored, clock.monotonic() - began
             )
 
     def _find_left(self) -> PagePaths:

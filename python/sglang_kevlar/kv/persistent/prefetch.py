@@ -5,13 +5,13 @@ Each scheduler step copies one bounded piece, so that this group's own requests 
 
 from __future__ import annotations
 
-import time
 from array import array
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq
 from sglang_kevlar.kv.replication.index import Origin
 
@@ -75,7 +75,7 @@ class KvPrefetcher:
 
     def next(self) -> Any | None:
         """This step's copy order, if any."""
-        now = time.monotonic()
+        now = clock.monotonic()
         if now < self._next_poll:
             return None
         for _ in range(len(self._contexts)):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import time
 
 import msgspec
 
 from sglang_kevlar.config.files import write_atomically
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 logger = logging.getLogger(__name__)
@@ -24,9 +24,9 @@ class CountersFile:
 
     def write(self) -> None:
         """Write the counters if the interval has passed and they have changed."""
-        if time.monotonic() < self._next:
+        if clock.monotonic() < self._next:
             return
-        self._next = time.monotonic() + WRITE_INTERVAL_S
+        self._next = clock.monotonic() + WRITE_INTERVAL_S
         data = msgspec.json.encode(self._counters)
         if data == self._written:
             return

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
@@ -189,14 +190,14 @@ class Exporter:
 
     def _free_blocks(self) -> int:
         """How many blocks may be exported now."""
-        return 0 if time.monotonic() < self._not_before else self._sender.free_blocks()
+        return 0 if clock.monotonic() < self._not_before else self._sender.free_blocks()
 
     def _copy(self, copies: list[_Copy]) -> bool:
         """Read all ``copies`` from the pool at once and queue them. Returns False if there is no memory for that."""
         if not any(len(copy.slots) for copy in copies):
             rows = None
         elif (rows := self._rows.read(torch.cat([copy.slots for copy in copies]))) is None:
-            self._not_before = time.monotonic() + NO_MEMORY_PAUSE_S
+            self._not_before = clock.monotonic() + NO_MEMORY_PAUSE_S
             return False
         at = 0
         for sequence, first, slots in copies:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import random
 import threading
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.persistent.insertion import insert_copies
 from sglang_kevlar.kv.replication.blocks import pack
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
@@ -69,7 +69,7 @@ class Auditor:
 
     def choose(self, share: float) -> bool:
         """First rank only, which decides for all: whether the next request is to be audited."""
-        now = time.monotonic()
+        now = clock.monotonic()
         if now < self._busy_until or random.random() >= share:
             return False
         self._busy_until = now + AUDIT_TIMEOUT_S

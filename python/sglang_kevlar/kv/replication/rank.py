@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import math
 import threading
-import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +14,7 @@ from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.peer_copy import PeerPools
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
@@ -182,7 +182,7 @@ class RankShadow:
             if isinstance(message, CopyKvEarlyReq):
                 # The last token is computed in any case, for its logits.
                 names = self._lookups.names_of(content, (message.extra_key, message.cache_salt), message.tokens[:-1])
-                deadline = time.monotonic() + ARRIVAL_TIMEOUT_S if content else 0.0
+                deadline = clock.monotonic() + ARRIVAL_TIMEOUT_S if content else 0.0
                 self.awaited.add(Context.of(message, names, deadline))
                 continue
             if self._invalidates_kv(message):
@@ -198,10 +198,10 @@ class RankShadow:
 
     def promotions_ahead(self) -> list[PromoteReq]:
         """First rank only, when the group has nothing else to do."""
-        if time.monotonic() < self._ahead_at or not len(self._store) or not self.content or self._flushing:
+        if clock.monotonic() < self._ahead_at or not len(self._store) or not self.content or self._flushing:
             return []
         promotions = self._lookups.ahead(self.content, self.promoter.spare_tokens())
-        self._ahead_at = time.monotonic() + AHEAD_INTERVAL_S
+        self._ahead_at = clock.monotonic() + AHEAD_INTERVAL_S
         return promotions
 
     def _invalidates_kv(self, message: Any) -> bool:

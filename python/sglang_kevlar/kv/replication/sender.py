@@ -22,6 +22,7 @@ import numpy as np
 import zmq
 
 from sglang_kevlar.config.plan import window_name
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication.blocks import Rows, pack
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
 from sglang_kevlar.kv.replication.links import Links
@@ -177,7 +178,7 @@ class ShadowSender:
 
         The blocks are dropped if the sequence's session has ended before they are sent.
         """
-        link, width, now = sequence.link, self._layout.block_tokens, time.monotonic()
+        link, width, now = sequence.link, self._layout.block_tokens, clock.monotonic()
         assert link is not None
         link.known.update(sequence.chain.keys[sequence.sent : last])
         if sequence.runs:
@@ -239,7 +240,7 @@ class ShadowSender:
         poller.register(self._wake, zmq.POLLIN)
         if self._socket is not None:
             poller.register(self._socket, zmq.POLLIN)
-        pause = self._not_before - time.monotonic()
+        pause = self._not_before - clock.monotonic()
         poller.poll(min(IDLE_POLL_MS, int(pause * 1000) + 1) if pause > 0 else IDLE_POLL_MS)
         try:
             os.eventfd_read(self._wake)
@@ -248,7 +249,7 @@ class ShadowSender:
 
     def _step(self) -> None:
         """Do all work that is possible without blocking."""
-        now = time.monotonic()
+        now = clock.monotonic()
         wanted = self._wanted
         if wanted != self._target:
             self._disconnect()
@@ -275,7 +276,7 @@ class ShadowSender:
         name = window_name(self._launch, *self._at, self._last_window)
         self._target = target
         self._transport = transport = self._links.transport_to(target.endpoint)
-        self._progress_at = time.monotonic()
+        self._progress_at = clock.monotonic()
         try:
             self._window = transport.offer(name, self.window_bytes)
             self._socket = self._links.dial(target.endpoint, self._high_water_mark)
@@ -319,7 +320,7 @@ class ShadowSender:
         assert target is not None
         logger.warning("Restarting KV replication to worker group %s (epoch %d): %s", target.name, target.epoch, reason)
         self._counters.resyncs += 1
-        now = time.monotonic()
+        now = clock.monotonic()
         if now - self._resynced_at < 2 * RESYNC_BACKOFF_S:
             self._not_before = max(self._not_before, now + RESYNC_BACKOFF_S)
         self._resynced_at = now
@@ -348,7 +349,7 @@ class ShadowSender:
                 return
             except msgspec.DecodeError as error:
                 raise TransportError(f"cannot decode the target's reply: {error}") from None
-            self._progress_at = time.monotonic()
+            self._progress_at = clock.monotonic()
             target = self._target
             assert target is not None
             if isinstance(message, AcceptMessage) and message.session == self._session:
@@ -361,7 +362,7 @@ class ShadowSender:
                     self._close_socket()
                     continue
                 self._sent_sequence = self._acknowledgements = self._acked_sequence = 0
-                self._last_sent_at = time.monotonic()
+                self._last_sent_at = clock.monotonic()
                 self.link = ShadowLink(self.window_bytes, message.held)
                 self._counters.to, self._counters.linked = (target.name, target.epoch), True
                 how = self._transport.name
@@ -394,7 +395,7 @@ class ShadowSender:
     def _send_piece(self, piece: _Piece) -> bool:
         """Returns False while the window is full (an acknowledgement wakes the thread) or the bandwidth is used up."""
         assert self.link is not None and self._window is not None and self._target is not None
-        if time.monotonic() < self._not_before:
+        if clock.monotonic() < self._not_before:
             return False
         sequence_state, width = piece.sequence, self._layout.block_tokens
         keys = sequence_state.chain.keys[piece.start : piece.end]
@@ -427,17 +428,17 @@ class ShadowSender:
         self._counters.sent_tokens += len(tokens)
         self._counters.sent_bytes += size
         if self._bandwidth:
-            self._not_before = time.monotonic() + size / self._bandwidth
+            self._not_before = clock.monotonic() + size / self._bandwidth
         return True
 
     def _lag_ms(self) -> float:
         """Age of the oldest copy that the target has not acknowledged."""
         pending = [] if self.link is None else [sent.at for sent in islice(self.link.in_flight, 1)]
         pending += [item.at for link, item in list(self._queue)[:1] if link is self.link and isinstance(item, _Piece)]
-        return round((time.monotonic() - min(pending)) * 1e3, 1) if pending else 0.0
+        return round((clock.monotonic() - min(pending)) * 1e3, 1) if pending else 0.0
 
     def _next_sequence(self) -> int:
-        self._last_sent_at = time.monotonic()
+        self._last_sent_at = clock.monotonic()
         if self._acked_sequence == self._sent_sequence:
             self._progress_at = self._last_sent_at  # no reply was due until now
         self._sent_sequence += 1

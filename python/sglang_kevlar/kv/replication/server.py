@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from array import array
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from dataclasses import dataclass, field
 import msgspec
 import zmq
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication.counters import CountersFile
 from sglang_kevlar.kv.replication.keys import belong
 from sglang_kevlar.kv.replication.protocol import (
@@ -187,7 +187,7 @@ class ShadowServer:
                 self._close(other)
         if len(self._sessions) >= MAX_SESSIONS:
             self._close(next(iter(self._sessions)))
-        self._sessions[sender] = _Session(hello, opened, transport, self._store.clears, time.monotonic())
+        self._sessions[sender] = _Session(hello, opened, transport, self._store.clears, clock.monotonic())
         # Read after the session has recorded the clear count: if the store is cleared now, the session resyncs.
         held = self._store.newest(MAX_REPORTED_KEYS)
         self._send(sender, AcceptMessage(session=hello.session, held=held, window=opened.descriptor))
@@ -231,7 +231,7 @@ class ShadowServer:
         if message.sequence != session.next_sequence:
             raise TransportError(f"received frame {message.sequence}, expected {session.next_sequence}")
         session.next_sequence += 1
-        session.last_message_at = time.monotonic()
+        session.last_message_at = clock.monotonic()
         session.acknowledge = True
         if isinstance(message, ParcelMessage):
             self._take(session, message, payload)
@@ -293,7 +293,7 @@ class ShadowServer:
         self._counters.evicted_tokens = self._store.evicted * self._layout.block_tokens
 
     def _run_timers(self) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         if now - self._timers_run_at < POLL_INTERVAL_MS / 1000:
             return
         self._timers_run_at = now

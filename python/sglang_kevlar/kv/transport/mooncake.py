@@ -26,6 +26,7 @@ from typing import Any
 
 import numpy as np
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.transport.base import Incoming, Outgoing, TransportError
 
 #: a write fails after this long without progress
@@ -197,7 +198,7 @@ class OutgoingWindow(Outgoing):
 
     def push(self, offset: int, size: int) -> None:
         calls = self._engine.calls
-        started = time.monotonic()
+        started = clock.monotonic()
         source = self.bytes.ctypes.data + offset
         number = calls.transfer_submit_write(self._target, source, self._address + offset, size)
         if number in _NOT_SUBMITTED:
@@ -205,7 +206,7 @@ class OutgoingWindow(Outgoing):
         pause = size / _ASSUMED_BYTES_PER_S
         while (status := calls.transfer_check_status(number)) == 0:
             time.sleep(pause)
-            elapsed = time.monotonic() - started
+            elapsed = clock.monotonic() - started
             if elapsed > WRITE_TIMEOUT_S:
                 raise TransportError(f"Mooncake's write to {self._target} timed out")
             pause = min(max(elapsed / 10, _POLL_INTERVAL_RANGE_S[0]), _POLL_INTERVAL_RANGE_S[1])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
-import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import cached_property, partial
@@ -24,6 +23,7 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
@@ -165,12 +165,12 @@ class ExternalWorkerChannel(WorkerChannel):
 
     def _take_id(self, rid: str, client: ClientRequest, segment: int) -> str:
         self._release_id(rid)
-        wire_rid = self._worker_rids[rid] = self._wire_ids.take(client.rid, rid, segment, time.monotonic())
+        wire_rid = self._worker_rids[rid] = self._wire_ids.take(client.rid, rid, segment, clock.monotonic())
         return wire_rid
 
     def _release_id(self, rid: str) -> None:
         if (wire_rid := self._worker_rids.pop(rid, None)) is not None:
-            self._wire_ids.release(wire_rid, time.monotonic())
+            self._wire_ids.release(wire_rid, clock.monotonic())
 
     async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         headers = client.header_lines(self.http.key is not None)
@@ -201,10 +201,10 @@ class ExternalWorkerChannel(WorkerChannel):
                     no_replay_reason = "a replay from the start produced different tokens"
                     self.abort_at_worker(wire_rid)
                 except BusyError as full:
-                    full_since = time.monotonic() if full_since is None else full_since
+                    full_since = clock.monotonic() if full_since is None else full_since
                     self.put(QueueFullOutput(rid))
                     await self._wait_for_capacity(rid, full_since + BUSY_TIMEOUT_S)
-                    if time.monotonic() - full_since > BUSY_TIMEOUT_S:
+                    if clock.monotonic() - full_since > BUSY_TIMEOUT_S:
                         self._end(
                             rid, 503, f"the queue of {self.http.url} has been full for {BUSY_TIMEOUT_S:g} s: {full}"
                         )
@@ -244,7 +244,7 @@ class ExternalWorkerChannel(WorkerChannel):
             self._waiting_for_capacity.add(rid)
         try:
             await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
-            while self._waiting_for_capacity and rid not in self._waiting_for_capacity and time.monotonic() < until:
+            while self._waiting_for_capacity and rid not in self._waiting_for_capacity and clock.monotonic() < until:
                 await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
         finally:
             self._waiting_for_capacity.discard(rid)
@@ -342,11 +342,11 @@ class ExternalWorkerChannel(WorkerChannel):
     async def _embed(self, message: TokenizedEmbeddingReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         if "text" not in body and "input_ids" not in body:
             body["input_ids"] = list(message.input_ids or ())
-        until = time.monotonic() + BUSY_TIMEOUT_S
+        until = clock.monotonic() + BUSY_TIMEOUT_S
         body["rid"] = self._take_id(message.rid, client, 1)
         ask = partial(self.http.ask, "/encode", body=body, headers=client.header_lines(self.http.key is not None))
         try:
-            while (reply := await ask())[0] in QUEUE_FULL_STATUSES and time.monotonic() < until:
+            while (reply := await ask())[0] in QUEUE_FULL_STATUSES and clock.monotonic() < until:
                 self.put(QueueFullOutput(message.rid))
                 await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
             status, content = reply

@@ -13,11 +13,11 @@ import re
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeAlias
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.router.external.http import NotHttpError, WorkerHttp
 
 logger = logging.getLogger(__name__)
@@ -166,9 +166,9 @@ class FirstWorkerProbe:
         next_log_at = 0.0
         while probes and not infos and not self._stopped:
             _, probes = await asyncio.wait(probes, timeout=PROBE_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
-            if probes and not infos and len(problems) == len(self._https) and time.monotonic() > next_log_at:
+            if probes and not infos and len(problems) == len(self._https) and clock.monotonic() > next_log_at:
                 logger.info("Waiting for a worker of --worker-urls. %s.", _list(problems))
-                next_log_at = time.monotonic() + LOG_INTERVAL_S
+                next_log_at = clock.monotonic() + LOG_INTERVAL_S
         if probes:
             await asyncio.wait(probes, timeout=GRACE_PERIOD_S)
         if not infos:

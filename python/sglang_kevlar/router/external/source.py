@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -140,7 +140,7 @@ class ExternalWorkers(GroupSource):
 
     def forget(self, g: ExternalWorker) -> None:
         """Remove a worker. Its remaining requests are migrated."""
-        events = self.table.forget(g, time.monotonic())
+        events = self.table.forget(g, clock.monotonic())
         self._tasks.pop(g).cancel()
         self._states.pop(g.id, None)
         self.act(events)
@@ -186,7 +186,7 @@ class ExternalWorkers(GroupSource):
             try:
                 idle = await http.connect()
             except OSError as error:
-                self.table.mark_unreachable(g, f"the worker {await connection_error(http, error)}", time.monotonic())
+                self.table.mark_unreachable(g, f"the worker {await connection_error(http, error)}", clock.monotonic())
             else:
                 g.unreachable_since = None
                 try:
@@ -194,7 +194,7 @@ class ExternalWorkers(GroupSource):
                         await self._serve(g, facts, http, idle)
                 except Exception as error:
                     logger.exception("Monitoring of worker %s failed", g.url)
-                    loss = Loss("unfit", f"monitoring failed: {type(error).__name__}: {error}", time.monotonic())
+                    loss = Loss("unfit", f"monitoring failed: {type(error).__name__}: {error}", clock.monotonic())
                     self.act(self.table.ends(g, g.epoch, loss, loss.since))
                 finally:
                     idle.close()
@@ -258,7 +258,7 @@ class ExternalWorkers(GroupSource):
         ranks = DpRankChoice(facts.ranks, self._args) if self._args.dp_aware and facts.ranks > 1 else None
         self._states[g.id] = _EpochState(facts, http, WorkerSilence(self._args), ranks)
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
-        began = time.monotonic()
+        began = clock.monotonic()
         self.act(self.table.answers(g, facts.capacity, began, facts.worker_type))
         lifecycle = g.lifecycle
         detectors = (_wait_for_exit(http, idle), self._poll_until_lost(g), _poll_readiness(self._states[g.id]))
@@ -268,14 +268,14 @@ class ExternalWorkers(GroupSource):
             while lifecycle.is_ready:
                 done, _ = await asyncio.wait(watches, timeout=POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
                 for watch in done:
-                    self.act(self.table.ends(g, lifecycle.epoch, watch.result(), time.monotonic()))
+                    self.act(self.table.ends(g, lifecycle.epoch, watch.result(), clock.monotonic()))
         finally:
             for watch in watches:
                 watch.cancel()
             for task in subscriptions:
                 task.cancel()
         if lifecycle.kill is not None:  # the worker is alive, but was fenced
-            await asyncio.sleep(g.backoff.failed(time.monotonic() - began))
+            await asyncio.sleep(g.backoff.failed(clock.monotonic() - began))
 
     def _subscribe_to_kv_events(self, g: ExternalWorker, lifecycle: GroupLifecycle) -> list[asyncio.Task[None]]:
         """Subscribe to the worker's KV events, which correct the routing's estimate of its cached prefixes."""
@@ -289,7 +289,7 @@ class ExternalWorkers(GroupSource):
     async def _poll_until_lost(self, g: ExternalWorker) -> Loss:
         """Poll the worker. Returns when its HTTP server has been silent for --lease, or its scheduler hangs."""
         state = self._states[g.id]
-        polled_at, silent_for, tokens = time.monotonic(), 0.0, 0
+        polled_at, silent_for, tokens = clock.monotonic(), 0.0, 0
         while True:
             await asyncio.sleep(FAST_POLL_INTERVAL_S if silent_for else POLL_INTERVAL_S)
             silent = ""
@@ -299,7 +299,7 @@ class ExternalWorkers(GroupSource):
                     silent = f"{g.url} returned status {status}"
             except OSError as error:
                 silent = f"{g.url} does not respond: {type(error).__name__} {error}"
-            poll, now = await self._poll(g, responds=not silent), time.monotonic()
+            poll, now = await self._poll(g, responds=not silent), clock.monotonic()
             # Only time during which we polled counts, and a worker that generates tokens is alive however slow it is.
             elapsed, polled_at = min(now - polled_at, MAX_POLL_GAP_S), now
             silent_for = silent_for + elapsed if silent and poll.tokens == tokens else 0.0
@@ -386,7 +386,7 @@ async def _poll_readiness(worker: _EpochState) -> NoReturn:
         with suppress(OSError):
             status, _ = await worker.http.ask("/ready", seconds=POLL_INTERVAL_S)  # older releases lack this route
             if status == 503 and worker.paused_since is None and await _is_paused(worker.http):
-                worker.paused_since, worker.unready = time.monotonic(), f"{worker.http.url} is paused"
+                worker.paused_since, worker.unready = clock.monotonic(), f"{worker.http.url} is paused"
             if status != 503 or await _generates_tokens(worker.http):
                 worker.paused_since, worker.unready = None, ""
             elif worker.paused_since is None:
@@ -402,6 +402,6 @@ async def _wait_for_exit(http: WorkerHttp, idle: ServerConnection) -> Loss:
             idle = await http.connect()
             await asyncio.sleep(PROBE_INTERVAL_S)  # a proxy may close idle connections immediately
     except OSError as error:
-        return Loss("exit", f"{http.url} has exited: {error}", time.monotonic())
+        return Loss("exit", f"{http.url} has exited: {error}", clock.monotonic())
     finally:
         idle.close()

@@ -7,7 +7,6 @@ sends it a `ChannelTask`. Token mode's subclass (`external.channel`) also takes 
 from __future__ import annotations
 
 import asyncio
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -191,7 +191,7 @@ class WorkerChannel(QueuedChannel):
     async def admit_migrated(self, rid: str, tokens: int) -> None:
         """Wait until the worker may prefill a migrated request, see `prefill_throttle`."""
         await self._throttle.begin(tokens)
-        self._prefilling[rid] = tokens, time.monotonic()
+        self._prefilling[rid] = tokens, clock.monotonic()
 
     def accepted(self, rid: str, on_started: Callable[[], object]) -> None:
         """The worker has the request. ``on_started`` is called once the worker may be prefilling it."""
@@ -219,7 +219,7 @@ class WorkerChannel(QueuedChannel):
         """Release the prefill throttle. ``pause``: let the streams that this prefill stalled decode before the next."""
         tokens, since = self._prefilling.pop(rid, (0, 0.0))
         if tokens:
-            self._throttle.end(tokens, DECODE_TIME_RATIO * (time.monotonic() - since) if pause else 0.0)
+            self._throttle.end(tokens, DECODE_TIME_RATIO * (clock.monotonic() - since) if pause else 0.0)
 
     async def compute(self, path: str, body: Mapping[str, Any], prompt_tokens: int, headers: bytes = b"") -> Any:
         """Prefill a request that another worker decodes. Returns this worker's response.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import Failure
@@ -310,7 +310,7 @@ class RelayAttempt(ChannelTask):
     # ---- output and end ------------------------------------------------------------------------------------------
 
     def _write(self, events: bytes) -> None:
-        request, entry, now = self._request, self._entry, time.monotonic()
+        request, entry, now = self._request, self._entry, clock.monotonic()
         self._response.write(events, now)
         if (since := request.waits_since) is None:
             return

@@ -7,9 +7,9 @@ compiled language. Every other read takes the usual path, through the HTTP parse
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
@@ -60,7 +60,7 @@ class DirectPath:
 
     def copy(self, data: bytes) -> bool:
         """Send one read to the client. Returns False if the read has to take the usual path."""
-        now, was_aligned = time.monotonic(), self._is_aligned
+        now, was_aligned = clock.monotonic(), self._is_aligned
         self._is_aligned = data.endswith(_ALIGNED_END)
         if not (
             was_aligned

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, TypeAlias
 
 import msgspec
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.http import BAD_GATEWAY, JSON_HEADER, ServerConnection, message_of, parsed
 from sglang_kevlar.router.external.pd_pairs import BusyError, PrefillRefusedError, PrefillRequest, Prompt
@@ -113,12 +113,12 @@ class WorkerClient:
 
     async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
         """The client has part of the response, so this waits for capacity if the worker's queue is full."""
-        deadline = time.monotonic() + BUSY_TIMEOUT_S
+        deadline = clock.monotonic() + BUSY_TIMEOUT_S
         while True:
             try:
                 return await self._stream_once(path, msgspec.json.encode(body), take)
             except BusyError as full:
-                if time.monotonic() > deadline:
+                if clock.monotonic() > deadline:
                     raise WorkerRefusedError(503, f"its queue has been full for {BUSY_TIMEOUT_S:g} s: {full}") from None
             await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import uuid
 from typing import Any
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
@@ -97,7 +97,7 @@ class StandaloneRouter:
             workers = self.workers.table.groups
             self._metrics.keep(workers)
             self._metrics.requests({group: self.relay.load(worker) for group, worker in workers.items()})
-            await asyncio.sleep(until_next(time.monotonic(), OBSERVE_INTERVAL_S))
+            await asyncio.sleep(until_next(clock.monotonic(), OBSERVE_INTERVAL_S))
 
     # ---- `AdminApi` ----------------------------------------------------------------------------------------------
 

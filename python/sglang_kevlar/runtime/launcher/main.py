@@ -12,7 +12,6 @@ import selectors
 import signal
 import socket
 import sys
-import time
 from collections.abc import Callable, Sequence
 from importlib.metadata import PackageNotFoundError, version
 from typing import Protocol
@@ -29,6 +28,7 @@ from sglang_kevlar.config.plan import (
     NodeArgs,
     Paths,
 )
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, signals
 from sglang_kevlar.runtime.launcher.commands import FRONTEND, Commands, Internal, engine_commands
@@ -200,7 +200,7 @@ class Launcher:
         return status if status > 0 else 1
 
     def _start_due(self) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         for role in self._roles:
             if self._ending is None and role.due is not None and now >= role.due:
                 try:
@@ -256,14 +256,14 @@ class Launcher:
         deadlines += [role.due for role in self._roles if role.due is not None]
         if self._may_hang():
             deadlines.append(self._hangs.next_poll)
-        left = min(deadlines) - time.monotonic()
+        left = min(deadlines) - clock.monotonic()
         for key, _ in self._selector.select(None if left == float("inf") else max(0.0, left)):
             # An earlier handler in this loop iteration may have closed this file.
             if self._selector.get_map().get(key.fd) is key:
                 key.data()
-        if time.monotonic() >= self._progress.due:
+        if clock.monotonic() >= self._progress.due:
             self._progress.poll(self._not_ready())
-        if time.monotonic() >= self._deadline:
+        if clock.monotonic() >= self._deadline:
             self._on_shutdown_timeout()
 
     def _may_hang(self) -> list[Child]:
@@ -272,7 +272,7 @@ class Launcher:
         return [role.child for role in running if role.child is not None]
 
     def _check_health(self) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         if now >= self._hangs.next_poll:
             for note in self._full_disks.new():
                 log(note)
@@ -313,7 +313,7 @@ class Launcher:
                 role.was_ready = True
                 if role.name == FRONTEND:
                     self._standby.schedule()
-                role.ready_at = role.ready_at or time.monotonic()
+                role.ready_at = role.ready_at or clock.monotonic()
             else:
                 role.cause = str(message.get("cause", ""))
         if role.status.closed:
@@ -355,10 +355,10 @@ class Launcher:
             # No client was served yet, and a retry would fail for the same reason.
             self._fail(f"{what} {describe_exit(status)} before it was ready (its own messages are above)", role, 1)
         else:
-            delay = role.backoff.failed(0.0 if role.ready_at is None else time.monotonic() - role.ready_at)
+            delay = role.backoff.failed(0.0 if role.ready_at is None else clock.monotonic() - role.ready_at)
             if role.name == FRONTEND and self._standby.pids:
                 delay = 0.0
-            role.due = time.monotonic() + delay
+            role.due = clock.monotonic() + delay
             name = what if role.group is None else f"supervisor of {what}"
             log(f"{name} (pid {child.pid}) {describe_exit(status)}; next start in {delay:g} s")
 
@@ -376,7 +376,7 @@ class Launcher:
         self._ending = "frontend"
         self._standby.end()
         self._ports.keep([])  # the next server may start while this one drains
-        self._deadline = time.monotonic() + self._kevlar.drain_timeout + FINAL_RESPONSES_TIMEOUT_S
+        self._deadline = clock.monotonic() + self._kevlar.drain_timeout + FINAL_RESPONSES_TIMEOUT_S
         for role in self._roles:
             role.due = None
         running = self._running(frontend=True)
@@ -389,7 +389,7 @@ class Launcher:
 
     def _end_groups(self) -> None:
         self._ending = "groups"
-        self._deadline = time.monotonic() + STOP_TIMEOUT_S
+        self._deadline = clock.monotonic() + STOP_TIMEOUT_S
         for role in self._running(frontend=False):
             assert role.child is not None
             role.child.signal(signal.SIGTERM)

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from collections.abc import Callable
 from typing import NamedTuple
 
 from sglang_cpu import cgroups
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher.output import FrontendOutput
 from sglang_kevlar.runtime.processes.process import Child
@@ -65,7 +65,7 @@ class StandbyFrontend:
 
     def _spawn_in(self, seconds: float) -> None:
         if self._is_wanted and self._started is None:
-            self.due = time.monotonic() + seconds
+            self.due = clock.monotonic() + seconds
 
     def spawn(self) -> None:
         self.due = float("inf")

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
+
+from sglang_kevlar.core import clock
 
 #: the time between two lines
 LOG_INTERVAL_S = 10.0
@@ -19,12 +20,12 @@ class StartupProgress:
     def begin(self, what: str) -> None:
         """Announce a startup stage that may take long."""
         self._log(what)
-        self._began = time.monotonic()
+        self._began = clock.monotonic()
         self.due = self._began + LOG_INTERVAL_S
 
     def poll(self, late: Sequence[str]) -> None:
         """``late``: what is not ready yet; empty when the startup is complete."""
-        now = time.monotonic()
+        now = clock.monotonic()
         if not late:
             self.due = float("inf")
         elif now >= self.due:

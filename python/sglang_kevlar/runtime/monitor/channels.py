@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import time
 from typing import Any
 
 import zmq
@@ -13,6 +12,7 @@ from sglang.srt.managers import io_struct
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Channel, ChannelFullError, Place
 from sglang_kevlar.runtime.monitor.loads import LoadFile
@@ -78,9 +78,9 @@ class GroupChannel(Channel):
         return self._assigns_shadow
 
     async def connected(self) -> bool:
-        deadline = time.monotonic() + CONNECT_TIMEOUT_S
+        deadline = clock.monotonic() + CONNECT_TIMEOUT_S
         while not self.closed and not self._requests.poll(0, zmq.POLLOUT):
-            if time.monotonic() > deadline:
+            if clock.monotonic() > deadline:
                 return False
             await asyncio.sleep(CONNECT_POLL_INTERVAL_S)
         return not self.closed

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +17,7 @@ import zmq
 import zmq.asyncio
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, SUPERVISOR, SUSPECT_POLL_INTERVAL_S
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.group_source import GroupSource, processes
@@ -112,7 +112,7 @@ class GroupMonitor(GroupSource):
         report = self._watched[group.id].report
         return {
             "pids": processes(self.pids(group.id)),
-            "retry_in": round(group.retry_in(time.monotonic()), 3),
+            "retry_in": round(group.retry_in(clock.monotonic()), 3),
             "next_epoch": "none" if report is None else report.next_epoch,
         }
 
@@ -141,7 +141,7 @@ class GroupMonitor(GroupSource):
         self._watched[report.group].sender = sender
         self._has_report.set()
         gone = self._watch(report)
-        self.act(self.table.on_report(report, time.monotonic(), gone))
+        self.act(self.table.on_report(report, clock.monotonic(), gone))
 
     def _watch(self, report: GroupReportMessage) -> frozenset[str]:
         """Watch the processes that the report names, and no others. Returns the names of those that are dead."""
@@ -179,7 +179,7 @@ class GroupMonitor(GroupSource):
         if watch is None:
             return
         self._unwatch(watch)
-        self.act(self.table.on_process_exit(group, watched.epoch, ref.name, time.monotonic()))
+        self.act(self.table.on_process_exit(group, watched.epoch, ref.name, clock.monotonic()))
 
     def _watch_threads(self, group: int, ref: ProcessRef, watch: ProcessWatch) -> None:
         for pidfd in watch.watch_threads():
@@ -215,11 +215,11 @@ class GroupMonitor(GroupSource):
                     self._log(f"observe {g.id}", "observing group %d epoch %d failed", g.id, g.epoch, exc_info=True)
             calm = not any(g.lifecycle.suspicions for g in serving)
             await asyncio.sleep(
-                until_next(time.monotonic(), HEALTHY_POLL_INTERVAL_S if calm else SUSPECT_POLL_INTERVAL_S)
+                until_next(clock.monotonic(), HEALTHY_POLL_INTERVAL_S if calm else SUSPECT_POLL_INTERVAL_S)
             )
 
     def _observe_group(self, group: int) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         watched = self._watched[group]
         for ref, watch in watched.processes.items():
             if not watch.thread_pidfds:
@@ -232,7 +232,7 @@ class GroupMonitor(GroupSource):
 
     def _observe_supervisor(self, group: int) -> None:
         supervisor = self._watched[group].supervisor()
-        if supervisor is not None and self.table.needs_another_supervisor(group, time.monotonic()):
+        if supervisor is not None and self.table.needs_another_supervisor(group, clock.monotonic()):
             self._log(f"supervisor {group}", "the supervisor of group %d hangs, and is killed", group)
             supervisor.kill()  # the launcher restarts it
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 
 from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.runtime.monitor.heartbeat import IDLE_INTERVAL_S, loop_heartbeat
 
@@ -31,7 +31,7 @@ class Repeated:
     async def _run(self) -> None:
         while True:
             self._act()
-            await asyncio.sleep(until_next(time.monotonic(), self._seconds))
+            await asyncio.sleep(until_next(clock.monotonic(), self._seconds))
 
 
 def beats(paths: Paths) -> Repeated:

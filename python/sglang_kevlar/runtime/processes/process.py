@@ -16,9 +16,10 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, NamedTuple, NoReturn
+
+from sglang_kevlar.core import clock
 
 #: pid of the process that started this one with `spawn`
 PARENT_ENV = "SGLANG_KEVLAR_PARENT"
@@ -417,8 +418,8 @@ def _wait_all(pidfds: Iterable[int], timeout: float) -> bool:
     waiting = set(pidfds)
     for pidfd in waiting:
         poller.register(pidfd, select.POLLIN)
-    deadline = time.monotonic() + timeout
-    while waiting and (left := deadline - time.monotonic()) > 0:
+    deadline = clock.monotonic() + timeout
+    while waiting and (left := deadline - clock.monotonic()) > 0:
         for pidfd, _ in poller.poll(left * 1000):
             poller.unregister(pidfd)
             waiting.discard(pidfd)

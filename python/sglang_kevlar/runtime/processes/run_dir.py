@@ -19,6 +19,7 @@ import tempfile
 import time
 
 from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.processes.process import identify, kill_recorded, recorded
 
 #: longest path of a unix socket: sun_path of unix(7) without its last zero
@@ -63,8 +64,8 @@ def create(override: str | None, groups: int) -> RunDir:
     launch_id = secrets.token_hex(4)
     path = os.path.abspath(override) if override is not None else f"{base}/{_prefix()}{launch_id}"
     _check_length(path, groups)
-    deadline = time.monotonic() + _HANDOVER_TIMEOUT_S
-    while time.monotonic() < deadline:
+    deadline = clock.monotonic() + _HANDOVER_TIMEOUT_S
+    while clock.monotonic() < deadline:
         run_dir = _claim(path, launch_id)
         if run_dir is not None:
             return run_dir
@@ -97,8 +98,8 @@ def remove_dead(path: str, expected_launch_id: str | None = None) -> bool:
 
 def remove_after(path: str, launch_id: str) -> None:
     """Remove the run directory of a launcher that is exiting, and may hold the lock for another moment."""
-    deadline = time.monotonic() + _HANDOVER_TIMEOUT_S
-    while time.monotonic() < deadline and not remove_dead(path, launch_id):
+    deadline = clock.monotonic() + _HANDOVER_TIMEOUT_S
+    while clock.monotonic() < deadline and not remove_dead(path, launch_id):
         try:
             with open(Paths(path).lock, "rb") as lock:
                 if _launch_id(lock.fileno()) != launch_id:

@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.runtime.processes.process import Child, adopted, spawn
@@ -77,7 +78,7 @@ class ForkServerClient:
 
     def step(self) -> Child | None:
         """Kill a fork server that has timed out, or start one when it is due. Returns one that was just started."""
-        now = time.monotonic()
+        now = clock.monotonic()
         if now >= self._deadline and self._channel is not None and select.select([self._channel], [], [], 0)[0]:
             self._on_message()  # the reply came in time, but this process was not scheduled
         elif now >= self._deadline:
@@ -134,7 +135,7 @@ class ForkServerClient:
 
     def succeeded(self) -> None:
         """To be called when the epoch is ready."""
-        now = time.monotonic()
+        now = clock.monotonic()
         if self.suspect:
             self._breaker.failed(now)
             if self._breaker.is_open(now):
@@ -154,7 +155,7 @@ class ForkServerClient:
 
     def forget(self) -> bool:
         """Allow warm starts again, because an operator may have removed the cause. Returns whether they were off."""
-        was_open = self._breaker.is_open(time.monotonic())
+        was_open = self._breaker.is_open(clock.monotonic())
         if was_open:
             self._due = 0.0
         self._breaker.succeeded()
@@ -181,7 +182,7 @@ class ForkServerClient:
         """The fork server has reported that it is ready or cannot be forked, or it has exited."""
         message = self._receive()
         if message.get("ready"):
-            self._ready_at, self._deadline = time.monotonic(), float("inf")
+            self._ready_at, self._deadline = clock.monotonic(), float("inf")
         elif reason := message.get("unfit"):
             self._give_up(str(reason))
         else:
@@ -198,7 +199,7 @@ class ForkServerClient:
 
     def _discard(self, reason: str) -> None:
         """Kill this fork server, and start another one later. Until then, starts are cold."""
-        now = time.monotonic()
+        now = clock.monotonic()
         delay = self._backoff.failed(0.0 if self._ready_at is None else now - self._ready_at)
         self._log(f"fork server discarded: {reason}; next start in {delay:g} s")
         self.end()

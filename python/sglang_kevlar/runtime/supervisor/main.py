@@ -28,6 +28,7 @@ import zmq
 
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_messages import (
     REPORT_INTERVAL_S,
     SHADOW_ENDPOINT,
@@ -115,7 +116,7 @@ class Supervisor(EpochController[Member]):
             list(commands),
             makes_next=plan.makes_next,
             fork_server=self._forks,
-            clock=time.monotonic,
+            clock=clock.monotonic,
             exit_on_failed_start=exit_on_failed_start,
             on_device=plan.on_device,
         )
@@ -133,7 +134,7 @@ class Supervisor(EpochController[Member]):
         adopt_orphans()
         while not self._finished():
             self._poll_other_nodes()
-            now = time.monotonic()
+            now = clock.monotonic()
             if self._stop_deadline is None and (started := self._forks.step()) is not None:
                 # Not under the group's name, because processes recorded there are killed with their epoch.
                 record(self._paths.processes, f"template{self._group}", started.identity)
@@ -158,7 +159,7 @@ class Supervisor(EpochController[Member]):
 
     def _timeout_ms(self) -> int:
         deadline = min(self._next_report, self._next_deadline(), self._forks.next_deadline, self._early.next_deadline)
-        return max(0, int((deadline - time.monotonic()) * 1000) + 1)
+        return max(0, int((deadline - clock.monotonic()) * 1000) + 1)
 
     def _watch(self, source: object, handler: Callable[[], None], flags: int = zmq.POLLIN) -> None:
         self._handlers[source] = handler
@@ -352,7 +353,7 @@ class Supervisor(EpochController[Member]):
         self._end_soon("order", _STACKS_WITHIN_S, lambda: self._given_up(cause))
 
     def _report(self) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         self._next_report = now + REPORT_INTERVAL_S
         down = self._phase in ("down", "stopped")
         ready = self._phase == "ready"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE, member_record
+from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS, describe_exit, open_threads, spawn
 from sglang_kevlar.runtime.processes.status import StatusReader
 from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
@@ -141,12 +141,12 @@ class EarlyEnds:
         self._threads.discard(thread)
         self._unwatch(thread)
         os.close(thread)
-        now = time.monotonic()
+        now = clock.monotonic()
         self._checks += [(now + delay, member) for delay in THREAD_END_CHECKS]
 
     def step(self) -> None:
         """Check the processes that are due."""
-        now = time.monotonic()
+        now = clock.monotonic()
         due = [member for when, member in self._checks if when <= now]
         self._checks = [(when, member) for when, member in self._checks if when > now]
         for member in due:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import time
 from collections.abc import Mapping
 from typing import Protocol
 
@@ -22,6 +21,7 @@ from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, Joined, NotJoined
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.keys import ClusterKey
+from sglang_kevlar.core import clock
 from sglang_kevlar.streams.peers.protocol import PeerMessage, decoder, encode
 
 logger = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class PeerLinks:
         self._addresses = addresses
 
         def dialler_of(key: str, address: str) -> Dialler:
-            end = GroupSession(identity, configuration, _STATE, time.monotonic())
+            end = GroupSession(identity, configuration, _STATE, clock.monotonic())
             return Dialler(address, cluster_key, end, functools.partial(self._on_dialled, key), tick=tick)
 
         self._dialler_of = dialler_of
@@ -105,7 +105,7 @@ class PeerLinks:
 
     def _dial(self, addresses: list[str]) -> None:
         """Dial the frontends at these addresses, and no others."""
-        now = time.monotonic()
+        now = clock.monotonic()
         for address in list(self._diallers):
             if address not in addresses or now - self._skipped_since.get(address, now) > REDIAL_INTERVAL_S:
                 self._diallers.pop(address).close("the address is no longer in --peers")
@@ -183,7 +183,7 @@ class PeerLinks:
 
     def _welcomed(self, key: str, peer: Identity | None) -> None:
         if peer is not None and self._lookup is not None and peer.name <= self._identity.name:
-            self._skipped_since[key] = time.monotonic()
+            self._skipped_since[key] = clock.monotonic()
             self._diallers[key].leave(f"frontend {peer.name} dials {self._identity.name}, not the other way")
         elif peer is None or peer.kind != "frontend" or (self._lookup is None and peer.name != key):
             found = "no frontend with --peers" if peer is None else f"frontend {peer.name}"

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from sglang_kevlar.cluster import protocol
+from sglang_kevlar.core import clock
 from sglang_kevlar.streams.peers.directory import Adopt, Directory, Identity, Run
 from sglang_kevlar.streams.peers.links import PeerLinks
 from sglang_kevlar.streams.peers.protocol import (
@@ -74,7 +74,7 @@ class PeerRecords:
 
         ``memory`` bounds the records, in bytes. A lost peer's records expire after ``retention`` seconds.
         """
-        self.directory = Directory(name, tag, expected, time.monotonic(), LOST_PEER_TIMEOUT_S)
+        self.directory = Directory(name, tag, expected, clock.monotonic(), LOST_PEER_TIMEOUT_S)
         self._replication = Replication()
         self._memory = memory
         self._retention = retention
@@ -167,7 +167,7 @@ class PeerRecords:
     def joined(self, peer: protocol.Identity) -> None:
         """A session has begun. Messages sent from now on arrive in order, or else the session ends."""
         name = peer.name
-        adopted = self.directory.joined(name, peer.instance, time.monotonic())
+        adopted = self.directory.joined(name, peer.instance, clock.monotonic())
         self.urls[name] = peer.url
         self._received[name] = 0
         self._outboxes[name] = []
@@ -182,7 +182,7 @@ class PeerRecords:
         self._leaving.pop(name).set_result(None)
         self._replication.left(name)
         self._wake()
-        now = time.monotonic()
+        now = clock.monotonic()
         adopted = self.directory.lost(name, now)
         if self._closed:
             return

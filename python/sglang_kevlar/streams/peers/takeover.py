@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from http import HTTPStatus
 from typing import Any, TypeAlias
 
 from aiohttp import ClientResponse
 from starlette.types import Receive, Scope, Send
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.streams.peers.directory import (
@@ -115,7 +115,7 @@ class PeerTakeover:
         unsure: Refusal | None = None
         while True:
             where = self.records.directory.find(
-                identity, rid, principal, last_event, time.monotonic(), asked, begun, forwarded
+                identity, rid, principal, last_event, clock.monotonic(), asked, begun, forwarded
             )
             if isinstance(where, Local):
                 found = self._runs.find_rid(principal, where.rid)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from typing import Any
 
 from sglang.srt.managers.io_struct import AbortReq
 
 from sglang_kevlar.cluster import wire
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
@@ -75,7 +75,7 @@ class ResumableStreamHooks(RequestHooks):
                 dispatcher.end_aborted(request, AbortReq(rid=rid))
             else:
                 self._failover.journal.end_takeover(request.entry)
-                request.waits_since = time.monotonic()
+                request.waits_since = clock.monotonic()
                 dispatcher.place_first(request)
 
     async def _replay_message(self, request: SglangRequest, progress: Progress, message: Any) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
@@ -19,6 +18,7 @@ from sglang.srt.managers.io_struct import PauseGenerationReqInput
 from starlette.types import Scope
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.streams.peers.forward import Forwarder, UnreachableError
 from sglang_kevlar.streams.shared_port.call_table import CALLS
 from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
@@ -149,7 +149,7 @@ class SiblingFrontends:
 
     def drained(self) -> dict[int, float]:
         """The drained groups, each with the seconds until its requests migrate."""
-        now, known = time.monotonic(), map(self._groups.known, self._groups.ids())
+        now, known = clock.monotonic(), map(self._groups.known, self._groups.ids())
         return {g.id: seconds for g in known if g is not None and (seconds := g.migrates_in(now)) is not None}
 
     # ---- changes -------------------------------------------------------------------------------------------------

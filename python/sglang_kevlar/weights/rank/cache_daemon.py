@@ -22,6 +22,7 @@ from sglang.srt.platforms import current_platform
 from sglang.srt.weight_cache.protocol import get_socket_path, recv_msg, send_msg
 
 from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE
+from sglang_kevlar.core import clock
 from sglang_kevlar.upstream.adapter import kv_api
 
 logger = logging.getLogger(__name__)
@@ -72,9 +73,9 @@ def holds(loaded: Any) -> bool:
 
 
 def _wait(path: str) -> None:
-    next_log = time.monotonic()
+    next_log = clock.monotonic()
     while _daemon_at(path) is None:
-        if time.monotonic() >= next_log:
+        if clock.monotonic() >= next_log:
             logger.warning("Waiting for the weight cache daemon at %s, which had the weights of this rank.", path)
             next_log += _LOG_INTERVAL_S
         time.sleep(_POLL_INTERVAL_S)

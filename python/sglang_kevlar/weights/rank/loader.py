@@ -26,6 +26,7 @@ from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.weights_name import AT_START, CHANGING
 from sglang_kevlar.kv.persistent.startup import weight_files
 from sglang_kevlar.kv.replication.sockets import Network, is_network
@@ -180,7 +181,7 @@ class StartWeights:
         return loaded
 
     def _from_files(self, options: dict[str, Any]) -> Any:
-        began = time.monotonic()
+        began = clock.monotonic()
         try:
             loaded = self._load(**options)
         except Exception as error:
@@ -189,7 +190,7 @@ class StartWeights:
             if loaded is None:
                 raise
             return loaded
-        Path(self._paths.disk_load_seconds(self._rank)).write_text(str(time.monotonic() - began), encoding="utf-8")
+        Path(self._paths.disk_load_seconds(self._rank)).write_text(str(clock.monotonic() - began), encoding="utf-8")
         return loaded
 
     def _files_took(self) -> float | None:
@@ -204,7 +205,7 @@ class StartWeights:
         remote_offers = self._remote_offers()
         if not remote_offers and not self._offers():
             return None
-        began, loaded, memory = time.monotonic(), None, None
+        began, loaded, memory = clock.monotonic(), None, None
         try:
             loaded = self._without_weights(options)
             memory = WeightMemory({"": loaded.model}, just_loaded=True)
@@ -214,7 +215,7 @@ class StartWeights:
         except Exception as error:
             logger.warning("The weights of another group cannot be copied: %s", error)
         else:
-            spent = time.monotonic() - began
+            spent = clock.monotonic() - began
             logger.info("Copied the weights from worker group %d: %.1f MB in %.2f s.", group, length / 1e6, spent)
             self._origin = f"group {group}"
             return loaded
@@ -239,7 +240,7 @@ class StartWeights:
             if not offers:
                 raise TransferError("; ".join(failed.values()) or "no group offers them any more")
             for endpoint, group in offers.items():
-                left = deadline - time.monotonic()
+                left = deadline - clock.monotonic()
                 try:
                     self._target(memory, endpoint, left).fetch()
                     return group

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -21,6 +20,7 @@ import msgspec
 import torch
 from sglang.srt.model_loader import loader as upstream
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.kv.persistent.allocation import TensorsBy
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
@@ -115,12 +115,12 @@ class PersistentGpuWeights:
         if isinstance(self._tensors, BorrowedTensors):
             return self._take_borrowed(manifest, without_weights), True
         if manifest is not None and manifest.name == AT_START and owner and manifest.owner == owner:
-            began = time.monotonic()
+            began = clock.monotonic()
             with self._persistent_allocation():
                 loaded = without_weights()
             self._model = _Model(loaded.model)
             if (problem := _fill(self._model.memory, manifest, checked=True)) is None:
-                logger.info("Restored the weights from persistent GPU memory in %.2f s.", time.monotonic() - began)
+                logger.info("Restored the weights from persistent GPU memory in %.2f s.", clock.monotonic() - began)
                 self.name = self._announced = AT_START
                 return loaded, True
             logger.warning("Cannot use the persistent GPU weights; loading the model instead: %s", problem)
@@ -183,17 +183,17 @@ class PersistentGpuWeights:
         """Record the frontend's name for the current weights. The name is empty during an update."""
         if self._model is not None and name != self._announced:
             self.change()
-            self._announced, self._announced_at = name, time.monotonic()
+            self._announced, self._announced_at = name, clock.monotonic()
 
     @property
     def are_due(self) -> bool:
         """Whether `keep` should be called as soon as nothing writes to the weights."""
-        return self.name != self._announced and time.monotonic() - self._announced_at >= _DEBOUNCE_S
+        return self.name != self._announced and clock.monotonic() - self._announced_at >= _DEBOUNCE_S
 
     def keep(self) -> None:
         """Write the manifest for the current weights, so that the next rank can restore them."""
         assert self._model is not None
-        began = time.monotonic()
+        began = clock.monotonic()
         try:
             if (moved := self._model.first_change()) is not None:
                 raise ValueError(f"{moved} has moved or changed since loading")
@@ -201,7 +201,7 @@ class PersistentGpuWeights:
         except (ValueError, OSError, torch.OutOfMemoryError) as error:
             self.give_up(str(error))
         else:
-            logger.info("Persisted the updated weights; their checksums took %.2f s.", time.monotonic() - began)
+            logger.info("Persisted the updated weights; their checksums took %.2f s.", clock.monotonic() - began)
 
     def give_up(self, reason: str) -> None:
         """Stop persisting the weights: the next rank will load its own."""

@@ -24,6 +24,7 @@ import msgspec
 import torch
 import xxhash
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.weights.layout import difference
 from sglang_kevlar.weights.protocol import WeightLayout
 from sglang_kevlar.weights.rank.memory import PIECE_BYTES, WeightMemory, tensors_of
@@ -91,9 +92,9 @@ class SharedWeights:
         """Lock the file and yield its descriptor, or None on timeout. The kernel unlocks it if the holder crashes."""
         file = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
         try:
-            deadline = time.monotonic() + self._lock_timeout_s
+            deadline = clock.monotonic() + self._lock_timeout_s
             while not _lock(file):
-                if time.monotonic() > deadline:
+                if clock.monotonic() > deadline:
                     yield None
                     return
                 time.sleep(_LOCK_POLL_INTERVAL_S)
@@ -116,7 +117,7 @@ def _put(file: int, owner: str, model: torch.nn.Module) -> None:
 
     If that fails, the model still has its weights.
     """
-    began = time.monotonic()
+    began = clock.monotonic()
     try:
         memory = WeightMemory({"": model}, just_loaded=True)
         checksums = [(storage.nbytes(), _checksum(storage)) for storage in memory.storages]
@@ -142,13 +143,13 @@ def _put(file: int, owner: str, model: torch.nn.Module) -> None:
     logger.info(
         "Moved the weights to shared memory for other ranks, %.1f MB in %.2f s.",
         (offsets.end - _HEAD_BYTES) / 1e6,
-        time.monotonic() - began,
+        clock.monotonic() - began,
     )
 
 
 def _map(file: int, there: WeightLayout, model: torch.nn.Module) -> None:
     """Map the file's weights into ``model``. Raises ValueError if the layouts differ."""
-    began = time.monotonic()
+    began = clock.monotonic()
     memory = WeightMemory({"": model}, just_loaded=True)
     if (reason := difference(there, memory.layout)) is not None:
         raise ValueError(f"their layout differs: {reason}")
@@ -160,7 +161,7 @@ def _map(file: int, there: WeightLayout, model: torch.nn.Module) -> None:
     logger.info(
         "Weights are shared with other ranks, %.1f MB in %.2f s.",
         (offsets.end - _HEAD_BYTES) / 1e6,
-        time.monotonic() - began,
+        clock.monotonic() - began,
     )
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 import math
 import threading
-import time
 from collections.abc import Callable
 
 import msgspec
 import zmq
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.weights.layout import digest, pieces
 from sglang_kevlar.weights.protocol import (
     BeginMessage,
@@ -122,12 +122,12 @@ class WeightSource:
 
     def _receive(self, timeout_s: float, stoppable: bool = True) -> ToSource:
         """The next message from the peer that presented the ticket. Other peers are refused."""
-        deadline = time.monotonic() + timeout_s
+        deadline = clock.monotonic() + timeout_s
         while True:
             if stoppable:
                 self._raise_if_stopped()
             if not self._socket.poll(_IDLE_POLL_INTERVAL_MS if self._peer is None else _POLL_INTERVAL_MS):
-                if time.monotonic() > deadline:
+                if clock.monotonic() > deadline:
                     raise TransferError(f"the target rank sent nothing for {max(timeout_s, 0):.0f} s")
                 continue
             sender, *frames = self._socket.recv_multipart()

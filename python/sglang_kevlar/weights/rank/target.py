@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import time
 
 import msgspec
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.weights.layout import difference, digest, pieces, size
@@ -54,7 +54,7 @@ class WeightTarget:
         self._network = network
         self._endpoint = endpoint
         self._ticket = ticket
-        self._deadline = time.monotonic() + timeout
+        self._deadline = clock.monotonic() + timeout
         self._begin_timeout_s = begin_timeout_s
 
     def fetch(self) -> int:
@@ -91,7 +91,7 @@ class WeightTarget:
             raise TransferError(f"its weights do not fit: {reason}")
         hasher = digest(layout)
         self._say(CreditMessage(MAX_PIECES_IN_FLIGHT))
-        began, whole, taken = time.monotonic(), size(layout), 0
+        began, whole, taken = clock.monotonic(), size(layout), 0
         for number, piece in enumerate(pieces(layout, PIECE_BYTES)):
             message, data = self._receive(source.MESSAGE_TIMEOUT_S)
             length = piece.end - piece.start
@@ -102,7 +102,7 @@ class WeightTarget:
             # The digest is computed from the memory, and not from the message, so that a failed write is noticed, too.
             hasher.update(self._memory.read(piece))
             taken += length
-            spent = time.monotonic() - began
+            spent = clock.monotonic() - began
             if spent > PACE_CHECK_AFTER_S and began + spent * whole / taken > self._deadline:
                 raise TransferError(f"it would take {spent * whole / taken:.0f} s")
         message, _ = self._receive(source.MESSAGE_TIMEOUT_S)
@@ -113,10 +113,10 @@ class WeightTarget:
         return whole
 
     def _receive(self, timeout_s: float) -> tuple[FromSource, memoryview | None]:
-        until = min(self._deadline, time.monotonic() + timeout_s)
+        until = min(self._deadline, clock.monotonic() + timeout_s)
         lost = False
         while True:
-            ready = dict(self._poller.poll(0 if lost else max(0, int((until - time.monotonic()) * 1000))))
+            ready = dict(self._poller.poll(0 if lost else max(0, int((until - clock.monotonic()) * 1000))))
             if self._socket in ready:
                 message, *data = self._socket.recv_multipart(copy=False)
                 decoded = decode(message.buffer, _decoder)
@@ -129,7 +129,7 @@ class WeightTarget:
                 continue  # messages from before the loss may still have to be read
             if lost:
                 raise TransferError("the connection was lost, or the source rank crashed")
-            if time.monotonic() >= until:
+            if clock.monotonic() >= until:
                 late = "it took too long" if until == self._deadline else f"it said nothing for {timeout_s:.0f} s"
                 raise TransferError(late)
 

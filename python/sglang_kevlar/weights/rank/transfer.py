@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -21,6 +20,7 @@ from sglang.srt.runtime_context import get_exec, get_model
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.transport import TransportError
@@ -170,7 +170,7 @@ class RankWeights:
             with suppress(TransferError):  # the weights are incomplete
                 self._check_servable()
                 self._gpu_weights.keep()
-        now = time.monotonic()
+        now = clock.monotonic()
         if self._pending is None or now < self._next_poll:
             return None
         self._next_poll = now + _POLL_INTERVAL_S
@@ -240,7 +240,7 @@ class RankWeights:
 
     def _expect(self, request: ServeWeightsReq | FetchWeightsReq, timeout: float) -> None:
         if self._rank == 0:
-            self._pending = request, time.monotonic() + timeout
+            self._pending = request, clock.monotonic() + timeout
 
     def _report(self, statement: RankStatement) -> None:
         try:
