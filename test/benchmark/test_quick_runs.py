@@ -29,12 +29,13 @@ BENCHMARKS = ROOT / "benchmark"
 ROUTER_PYTHON = Path(os.environ.get("KEVLAR_ROUTERS", ROOT / ".venv/routers")) / "bin/python"
 #: Programs that benchmarks start, and that measure nothing themselves.
 HELPERS = {"plain_stand_in.py", "stand_in.py", "extra/turn_meter.py"}
+#: Files that only start another benchmark.
+SECOND_PATHS = {"shadow_resume.py", "extra/recovery.py", "extra/shadow_rounding.py"}
 PROGRAMS = sorted(
     name
     for file in BENCHMARKS.rglob("*.py")
-    if not file.is_symlink()
-    and '__name__ == "__main__"' in file.read_text()
-    and (name := str(file.relative_to(BENCHMARKS))) not in HELPERS
+    if '__name__ == "__main__"' in file.read_text()
+    and (name := str(file.relative_to(BENCHMARKS))) not in HELPERS | SECOND_PATHS
 )
 #: The expected output of each benchmark. Unlisted benchmarks must print a Markdown table with at least one row.
 RESULT_PATTERNS = {
@@ -133,11 +134,3 @@ def test_a_quick_run_prints_results(program: str, tmp_path: Path) -> None:
 def test_a_quick_run_with_stand_in_engines_prints_results(tmp_path: Path) -> None:
     """This mode shares no measuring code with the default one."""
     check_quick_run("frontend_cost.py", ["--stand-ins", "--router", str(ROUTER_PYTHON)], tmp_path)
-
-
-@pytest.mark.parametrize("alias", sorted(file.name for file in BENCHMARKS.glob("*.py") if file.is_symlink()))
-def test_a_benchmark_starts_by_its_alias(alias: str) -> None:
-    """Published commands name these symbolic links. The program has to find its imports through them."""
-    result = subprocess.run([sys.executable, BENCHMARKS / alias, "--help"], capture_output=True, text=True)
-    assert result.returncode == 0, result.stderr
-    assert "--quick" in result.stdout

@@ -11,7 +11,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-SCRIPT = Path(__file__).parents[2] / "tools" / "pack_for_gpu.py"
+SCRIPT = Path(__file__).parents[2] / "scripts" / "pack_for_gpu.py"
 
 
 def pack_script() -> Any:

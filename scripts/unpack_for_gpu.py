@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Unpack the bundle of `tools/pack_for_gpu.py`, which copies this script beside the pieces.
+"""Unpack the bundle of `scripts/pack_for_gpu.py`, which copies this script beside the pieces.
 
     python3 unpack.py [FOLDER]        default: /tmp/kevlar-gpu
 

@@ -1,1 +1,0 @@
-extra/copy_cost.py

@@ -1,1 +1,0 @@
-extra/decode_speed.py

@@ -1,1 +1,0 @@
-extra/frontend_failover.py

@@ -1,1 +1,0 @@
-extra/group_memory.py

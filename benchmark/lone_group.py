@@ -1,1 +1,0 @@
-extra/lone_group.py

@@ -1,1 +1,0 @@
-extra/long_turns.py

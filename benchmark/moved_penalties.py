@@ -1,1 +1,0 @@
-extra/moved_penalties.py

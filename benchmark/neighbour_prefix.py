@@ -1,1 +1,0 @@
-extra/neighbour_prefix.py

@@ -1,1 +1,0 @@
-extra/network_failover.py

@@ -1,1 +1,0 @@
-extra/others_wait.py

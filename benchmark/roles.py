@@ -1,1 +1,0 @@
-extra/roles.py

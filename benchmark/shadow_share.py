@@ -1,1 +1,0 @@
-extra/shadow_share.py

@@ -1,1 +1,0 @@
-../tools/differential.py

@@ -1,1 +1,0 @@
-../tools/tiny_models/make_models.py

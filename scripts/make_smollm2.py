@@ -1,1 +1,0 @@
-../tools/make_smollm2.py

@@ -1,1 +1,0 @@
-../tools/try_release.py
