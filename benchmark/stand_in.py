@@ -5,9 +5,6 @@
 
 The launcher and the frontends are the real ones. In place of each supervisor with its ranks runs `Group`, which makes a
 token for every request at a steady pace. With ``--stock`` the same stands behind SGLang's own server.
-
-``STAND_IN_TOGETHER=1`` lets the first group's process be all groups, so that hundreds fit any machine. With
-``STAND_IN_TURNS=FILE`` the frontend writes its longest turns there (`turn_meter`).
 """
 
 from __future__ import annotations
@@ -15,7 +12,6 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import os
-import signal
 import sys
 import time
 from array import array
@@ -172,7 +168,7 @@ class Group:
             self._controls.append(control)
         self._told = 0.0
 
-    def turn(self, longest: float) -> None:
+    def turn(self) -> None:
         import msgspec
 
         from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, KillGroupMessage
@@ -185,7 +181,7 @@ class Group:
                     order = msgspec.msgpack.decode(control.recv(), type=KillGroupMessage)
                     if order.epoch == self._epoch:
                         sys.exit(1)
-        self._engine.turn(longest)
+        self._engine.turn()
 
 
 def plan_of(run_dir: str) -> Any:
@@ -201,12 +197,6 @@ def group(run_dir: str, number: int, status_fd: int) -> None:
     from sglang_kevlar.runtime.processes.status import StatusWriter
 
     die_with_parent()
-    numbers = [number]
-    if os.environ.get("STAND_IN_TOGETHER"):
-        if number:
-            StatusWriter(status_fd).send({"status": "ready"})
-            signal.pause()
-        numbers = list(range(plan_of(run_dir).kevlar.worker_groups))
     from sglang_cpu import torchvision_shim
 
     torchvision_shim.install()
@@ -214,13 +204,10 @@ def group(run_dir: str, number: int, status_fd: int) -> None:
     from sglang_kevlar.worker.messages import register_wire_types
 
     register_wire_types(*wire_types())
-    groups = [Group(run_dir, each) for each in numbers]
+    mock = Group(run_dir, number)
     StatusWriter(status_fd).send({"status": "ready"})
     while True:
-        for each in groups:
-            each.turn(0.1 if len(groups) == 1 else 0.0)
-        if len(groups) > 1:
-            time.sleep(0.005)
+        mock.turn()
 
 
 def scheduler(server_args: Any, port_args: Any, *rest: Any, **_: Any) -> None:
@@ -281,10 +268,7 @@ def serve(argv: list[str]) -> int:
         def command(role: str, number: int) -> list[str]:
             if role == "supervisor":
                 return [*own, str(number)]
-            argv = real(role, number)
-            if role == "frontend" and "STAND_IN_TURNS" in os.environ:
-                argv = [sys.executable, str(Path(__file__).parent / "extra/turn_meter.py"), *argv[3:]]
-            return argv
+            return real(role, number)
 
         return command
 

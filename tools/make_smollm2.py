@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Print the folder of SmolLM2-135M-Instruct, the model of `sglang-kevlar serve --demo`, for benchmarks.
+"""Print the folder of SmolLM2-135M-Instruct, the model of `sglang-kevlar serve --demo`.
 
 The model is fetched from the Hugging Face hub, unless its cache has it. Its weights are in bf16. Exact
 comparisons of outputs need `--dtype float32`.

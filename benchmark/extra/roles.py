@@ -15,6 +15,7 @@ import os
 import random
 import re
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -30,7 +31,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from load import Stream, client_session, random_prompt
-from network_failover import new_key
 from options import parse_with_quick
 from retrying_client import RequestRecord, RequestSpec, send_with_retries
 from servers import START_TIMEOUT, Launch, Server, WorkerGroup, exit_on_sigterm, make_model, vocabulary
@@ -53,6 +53,15 @@ WAYS: dict[str, tuple[str, ...] | None] = {
     "sglang-pair": None,
 }
 NO_KILL = "none"
+
+
+def new_key(directory: Path) -> Path:
+    command = [sys.executable, "-m", "sglang_kevlar.cluster.keys"]
+    made = subprocess.run(command, check=True, capture_output=True, text=True)
+    file = directory / "cluster.key"
+    file.touch(0o600)
+    file.write_text(made.stdout)
+    return file
 
 
 class Groups:

@@ -9,7 +9,6 @@ import importlib.util
 import multiprocessing
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -21,14 +20,13 @@ from typing import Any
 import pytest
 
 from kevlar_testing import warm
-from kevlar_testing.net.hosts import unavailable
 from sglang_kevlar.kv import transport
 
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmark"
 ROUTER_PYTHON = Path(os.environ.get("KEVLAR_ROUTERS", ROOT / ".venv/routers")) / "bin/python"
 #: Programs that benchmarks start, and that measure nothing themselves.
-HELPERS = {"plain_stand_in.py", "stand_in.py", "extra/turn_meter.py"}
+HELPERS = {"plain_stand_in.py", "stand_in.py"}
 #: Files that only start another benchmark.
 SECOND_PATHS = {"shadow_resume.py", "extra/recovery.py", "extra/shadow_rounding.py"}
 PROGRAMS = sorted(
@@ -66,10 +64,6 @@ def missing_requirement(program: str, arguments: Sequence[str]) -> str | None:
         return f"no sglang-router in {ROUTER_PYTHON.parents[1]}: install it there, or set KEVLAR_ROUTERS"
     if program in ("compare.py", "experiment/run.py") and importlib.util.find_spec("matplotlib") is None:
         return "no matplotlib: pip install matplotlib"
-    if program == "extra/shadow_share.py" and shutil.which("py-spy") is None:
-        return "no py-spy on PATH: pip install py-spy"
-    if program in ("extra/network_failover.py", "extra/frontend_failover.py"):
-        return unavailable(wire=True)
     if program == "extra/roles.py":
         try:
             transport.require("mooncake")

@@ -1,17 +1,12 @@
 """The frontend's work for one message does not grow with the running requests, and grows little with the groups.
 
-`benchmark/extra/growth.py` measures the same in seconds. The work for sessions, cache salts, resumable streams and
-shadow partners is checked beside their other tests.
+The work for sessions, cache salts, resumable streams and shadow partners is checked beside their other tests.
 """
 
 from __future__ import annotations
 
 import asyncio
-import sys
-from pathlib import Path
 from typing import Any
-
-import pytest
 
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq
@@ -142,16 +137,3 @@ def test_hold_timeout_check_does_not_scan_all_held_requests() -> None:
         return lambda: queue.expired(0.0)
 
     assert exponent(look, 100, 10_000) < 0.1
-
-
-def test_the_benchmark_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmark/extra")
-    import growth as benchmark
-    import growth_world
-
-    monkeypatch.setattr(growth_world, "WATCHED", 0.1)
-    measured = benchmark.measure(growth_world.Point(requests=3, context=256))
-    assert measured["redirect"]["thread"] > 0
-    assert benchmark.measure(2)["status"]["thread"] > 0
-    for name in ("growth", "growth_world", "report", "servers"):
-        sys.modules.pop(name, None)

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.core import clock
 
 
 class Recorder(NoMetrics):
