@@ -25,9 +25,6 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# Reports that scripts/watch_upstream.py writes.
-not_in_nav: /upstream/
-
 nav:
   - Overview: README.md
   - Getting started:

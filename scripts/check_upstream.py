@@ -5,7 +5,7 @@
     scripts/check_upstream.py --wheel FILE        check this wheel
     scripts/check_upstream.py --installed         check the installed SGLang
     ... --base 0.5.21                             compare with the declarations of another supported version
-    ... --markdown FILE                           also write the report as Markdown, as in docs/upstream
+    ... --markdown FILE                           also write the report as Markdown
 
 Only reads source files, and does not import SGLang. The exit status is 1 if anything changed, or is new and unlisted.
 """
@@ -56,7 +56,7 @@ class Report(NamedTuple):
         return "\n".join([*lines, self.conclusion])
 
     def markdown(self) -> str:
-        """Render the report for ``docs/upstream``."""
+        """Render the report as Markdown."""
         command = f"scripts/check_upstream.py {self.version} --base {self.base}"
         lines = [f"# SGLang {self.version}, read against what is declared for {self.base}", ""]
         lines += [f"`{command}`: {self.conclusion}."]

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Check the SGLang releases that are newer than the supported ones, and write a report for each. For a scheduled job.
 
-    .venv/bin/python scripts/watch_upstream.py [--reports DIR]    write DIR/VERSION.md; default: docs/upstream
+    .venv/bin/python scripts/watch_upstream.py [--reports DIR]    write DIR/VERSION.md; default: build/upstream
     ... --base 0.5.21                                             compare the releases after this one with it
 
 Releases come from pip's configured package index (pip.conf, PIP_INDEX_URL, PIP_FIND_LINKS, proxies).
@@ -53,7 +53,7 @@ def main() -> int:
     parser.add_argument(
         "--reports",
         type=Path,
-        default=Path(__file__).resolve().parents[1] / "docs" / "upstream",
+        default=Path(__file__).resolve().parents[1] / "build" / "upstream",
         help="the folder for the reports",
     )
     parser.add_argument(
