@@ -60,7 +60,6 @@ nav:
       - Router failover: reference/router-failover.md
       - Relay mode: reference/relay-mode.md
       - Signals and debuggers: reference/signals.md
-      - Performance: reference/performance.md
       - Conformance: reference/conformance.md
       - GPU status: reference/gpu-status.md
   - Design:
