@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import os
 import signal
@@ -13,13 +12,14 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from urllib.request import Request, urlopen
 
 import psutil
 
-if TYPE_CHECKING:
-    from kevlar_testing.net.hosts import Host
+sys.path.append(str(Path(__file__).resolve().parents[1] / "test"))
+
+from kevlar_testing import shared_memory
 
 ROOT = Path(__file__).resolve().parents[1]
 START_TIMEOUT = 300.0
@@ -29,9 +29,6 @@ _ROLES = {
     "scheduler": "sglang::scheduler",
     "detokenizer": "sglang::detokenizer",
 }
-SHARED_MEMORY = Path("/dev/shm")
-#: Prefixes of the files that killed SGLang processes leave in shared memory.
-_LEFT = ("sglang_loads_", "sgl_shm_mq_", "sem.mp-")
 #: On a CPU, `--dtype auto` makes float16 of a float32 model, which is slower.
 TINY_MODEL_FLAGS = ("--dtype", "float32", "--random-seed", "7")
 #: Starts each launcher. The tests of the quick runs replace it, to fork launchers that have SGLang imported already.
@@ -39,19 +36,16 @@ start_process: Callable[..., Any] = subprocess.Popen
 
 
 class Launch:
-    """A launcher and its descendants, on this host or another (`test/net`). A context manager."""
+    """A launcher and its descendants. A context manager."""
 
-    def __init__(
-        self, command: list[str], log: Path, host: Host | None = None, variables: Mapping[str, str] | None = None
-    ) -> None:
+    def __init__(self, command: list[str], log: Path, variables: Mapping[str, str] | None = None) -> None:
         """``variables`` are added to the environment of this process."""
         self.log = log
-        self._shared_before = {*SHARED_MEMORY.iterdir()}
+        shared_memory.isolate()  # a killed SGLang leaves files there
         self._output = log.open("wb")
         # With tiny models, several threads per engine only compete for the cores.
         environment = {"OMP_NUM_THREADS": "1", **os.environ, **(variables or {})}
-        start = start_process if host is None else functools.partial(host.popen, start=start_process)
-        self.process = start(
+        self.process = start_process(
             command, stdout=self._output, stderr=subprocess.STDOUT, env=environment, start_new_session=True
         )
 
@@ -70,17 +64,6 @@ class Launch:
                 process.kill()
         self.process.wait()
         self._output.close()
-        self._sweep()
-
-    def _sweep(self) -> None:
-        """Remove the files left in shared memory since the start, unless a process has them mapped."""
-        mapped = ""
-        for pid in psutil.pids():
-            with contextlib.suppress(OSError):
-                mapped += Path(f"/proc/{pid}/maps").read_text()
-        for file in {*SHARED_MEMORY.iterdir()} - self._shared_before:
-            if file.name.startswith(_LEFT) and str(file) not in mapped:
-                file.unlink(missing_ok=True)
 
     def cpu_seconds(self) -> float:
         """The total CPU time of all processes."""
@@ -116,8 +99,8 @@ class Launch:
 class WorkerGroup(Launch):
     """One ``python -m sglang_kevlar.launch_worker_group``."""
 
-    def __init__(self, log: Path, *flags: str, host: Host | None = None) -> None:
-        super().__init__([sys.executable, "-m", "sglang_kevlar.launch_worker_group", *flags], log, host)
+    def __init__(self, log: Path, *flags: str) -> None:
+        super().__init__([sys.executable, "-m", "sglang_kevlar.launch_worker_group", *flags], log)
 
 
 class Server(Launch):
@@ -132,7 +115,6 @@ class Server(Launch):
         groups: int = 2,
         stock: bool = False,
         joined: int = 0,
-        host: Host | None = None,
         variables: Mapping[str, str] | None = None,
         default_flags: Sequence[str] = TINY_MODEL_FLAGS,
     ) -> None:
@@ -143,7 +125,7 @@ class Server(Launch):
         command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", str(model)]
         command += ["--port", str(port), *default_flags, *flags]
         command += ["--stock"] if stock else ["--worker-groups", str(groups)]
-        super().__init__(command, log, host, variables)
+        super().__init__(command, log, variables)
 
     # ---- state
 

@@ -19,6 +19,10 @@ from kevlar_testing.paths import REPOSITORY, TESTS
 
 # The programs that tests start import `kevlar_testing` too.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TESTS)]))
+# Tests run the commands of pytest's environment, also if that environment is not activated.
+os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+# Tests start many processes with tiny models, which more than one thread each would only slow down.
+os.environ["OMP_NUM_THREADS"] = "1"
 
 # SGLang 1.0 then checks in every step that each request is in exactly one of the scheduler's lists.
 os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
@@ -29,7 +33,7 @@ httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
-    for name in ("tiers", "resumable_run", "disturbances", "async_tests"):
+    for name in ("tiers", "async_tests", "alone", "leftovers", "disturbances", "durations", "resumable_run"):
         pluginmanager.import_plugin(f"kevlar_testing.plugins.{name}")
 
 

@@ -51,3 +51,18 @@ jobs:
       - run: ./scripts/test --full "$PART"
         env:
           PART: ${{ matrix.part }}
+
+  disturbed:
+    name: Default tier with pauses and a busy loop
+    runs-on: ubuntu-24.04
+    timeout-minutes: 100
+    container:
+      image: buildpack-deps:bookworm
+      # As in test.yml.
+      options: --privileged --init --shm-size 8g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: .ci/run --disturbed

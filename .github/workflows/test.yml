@@ -14,10 +14,14 @@ concurrency:
 
 jobs:
   default:
-    name: Default tier
+    name: Default tier (${{ matrix.shard }})
     runs-on: ubuntu-24.04
     # Above the timeout in .ci/run, which lets pytest report what hung.
     timeout-minutes: 100
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4]
     container:
       image: buildpack-deps:bookworm
       # Tests create network namespaces, kill processes whose orphans must be reaped, and keep KV in /dev/shm.
@@ -27,4 +31,9 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: .ci/run
+      - run: .ci/run --shard ${{ matrix.shard }}/${{ strategy.job-total }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: durations-${{ matrix.shard }}
+          path: build/test-durations.json

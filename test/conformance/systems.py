@@ -35,6 +35,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from kill_busiest import is_gone
 
+from kevlar_testing import shared_memory
 from kevlar_testing.conformance import results_table
 from kevlar_testing.conformance.results_table import Column
 from kevlar_testing.e2e.sglang_worker import SglangWorker
@@ -58,7 +59,6 @@ ROUTER_FLAGS += ["--health-check-timeout-secs", "10", "--cb-timeout-duration-sec
 DYNAMO_FLAGS = ["--discovery-backend", "file", "--migration-limit", "3", "--enable-anthropic-api"]
 DYNAMO_FLAGS += ["--router-session-affinity-ttl-secs", "600", "--router-session-affinity-mode", "soft"]
 DYNAMO_SESSION = ["--header", "x-dynamo-session-id: conformance"]
-SHARED = Path("/dev/shm")
 #: the file among a system's logs that names the machine and the versions of its run
 SETUP = "setup.txt"
 BEGIN, END = "<!-- generated: conformance -->", "<!-- end of generated -->"
@@ -96,7 +96,7 @@ class Processes:
     def __init__(self, logs: Path) -> None:
         self._logs = logs
         self._temporary = tempfile.mkdtemp(prefix="conformance-")
-        self._shared_before = set(SHARED.iterdir())
+        shared_memory.isolate()  # a killed SGLang leaves files there
         self._started: list[subprocess.Popen[bytes]] = []
 
     def start(self, name: str, command: list[str]) -> subprocess.Popen[bytes]:
@@ -119,19 +119,6 @@ class Processes:
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
         shutil.rmtree(self._temporary, ignore_errors=True)
-        self._sweep()
-
-    def _sweep(self) -> None:
-        """Remove the shared memory that a killed SGLang leaks, except for files that a process still has mapped."""
-        mapped = set()
-        for process in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(OSError):
-                mapped |= {
-                    line.split()[-1] for line in (process / "maps").read_text().splitlines() if str(SHARED) in line
-                }
-        for file in set(SHARED.iterdir()) - self._shared_before:
-            if str(file) not in mapped and file.name.startswith(("sglang_", "sem.mp-")):
-                file.unlink(missing_ok=True)
 
 
 class Workers:

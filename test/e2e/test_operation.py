@@ -293,6 +293,7 @@ def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Serv
     assert len(server.status()["failovers"]) == failovers + 1
 
 
+@pytest.mark.alone
 @pytest.mark.timeout(600)
 def test_slowness_and_short_stops_cause_no_false_alarm(server: Server) -> None:
     """A starved machine, long prefills, and stops shorter than the grace period are not failures."""

@@ -303,7 +303,7 @@ def test_the_last_tokens_are_decoded_again_in_low_precision(models: Path, tmp_pa
         answers = run_through_a_kill(server, cases, generated=60)
         moved = [answer for answer in answers if answer.redirects]
         assert moved and max(answer.recomputed for answer in moved) <= RECOMPUTED
-        # `run` has checked that no delivered token changed. benchmark/extra/shadow_rounding.py measures how often a
+        # `run` has checked that no delivered token changed. benchmark/shadow_rounding.py measures how often a
         # near-tie flips: in bf16 that depends on the rest of the batch.
         for case, answer in zip(cases, answers, strict=True):
             assert answer.done and not answer.error

@@ -43,6 +43,8 @@ from typing import Any, NoReturn
 
 import setproctitle
 
+from kevlar_testing import shared_memory
+
 #: the modules that are forked when a server starts them; all others are executed normally
 MODULES = {
     "sglang_kevlar.entrypoints.launcher",
@@ -86,7 +88,6 @@ _SUPERVISION = (
 _MESSAGE = 1 << 17
 _IMPORTS = 300.0
 _CLONE_NEWNET = 0x40000000
-_CLONE_NEWNS, _MS_REC, _MS_PRIVATE = 0x00020000, 0x4000, 1 << 18
 #: a command prefix that gives the command a private /dev/shm
 _APART = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh")
 #: If one of these exists, imports may initialize the driver, which does not survive a fork.
@@ -466,7 +467,7 @@ def _fork(
             if network is not None:
                 _enter(network)
             if private_shm:
-                _take_own_shared_memory()
+                shared_memory.mount_private()
             for target, source in standard.items():
                 os.dup2(source, target)
             for descriptor in map(int, os.listdir("/proc/self/fd")):
@@ -484,16 +485,6 @@ def _fork(
     os.read(begun, 1)
     os.close(begun)
     return pid
-
-
-def _take_own_shared_memory() -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if (
-        libc.unshare(_CLONE_NEWNS)
-        or libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None)  # or the next mount would propagate
-        or libc.mount(b"none", b"/dev/shm", b"tmpfs", 0, None)
-    ):
-        raise OSError(ctypes.get_errno(), "no shared memory of its own")
 
 
 def _look_like(command: Sequence[str], environment: Mapping[str, str]) -> None:

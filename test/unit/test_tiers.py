@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import mmap
 import os
 import re
 import shutil
@@ -13,14 +15,13 @@ from pathlib import Path
 
 import pytest
 
+from kevlar_testing import shared_memory
+from kevlar_testing.plugins import durations
+
 ROOT = Path(__file__).parents[2]
 SAMPLES = Path(__file__).with_name("tier_samples")
-PLUGINS = (
-    "kevlar_testing.plugins.tiers",
-    "kevlar_testing.plugins.resumable_run",
-    "_hypothesis_pytestplugin",
-    "xdist.plugin",
-)
+OURS = ("tiers", "async_tests", "alone", "leftovers", "disturbances", "durations", "resumable_run")
+PLUGINS = (*(f"kevlar_testing.plugins.{name}" for name in OURS), "_hypothesis_pytestplugin", "xdist.plugin")
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def run(tmp_path):
     for sample in SAMPLES.glob("*.py"):
         shutil.copy(sample, tmp_path / f"test_{sample.name}")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("KEVLAR_", "PYTEST_"))}
-    inherited |= {"PYTHONPATH": str(ROOT / "test"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    inherited["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
 
     def run(*arguments, ignoring=(), **variables):
         return subprocess.run(
@@ -112,3 +113,64 @@ def test_every_folder_of_tests_is_collected_and_is_a_part_of_the_full_tier():
 def test_unknown_part_is_refused_with_the_list_of_parts():
     done = subprocess.run([ROOT / "scripts/test", "--full", "e3e"], capture_output=True, text=True)
     assert done.returncode == 2 and "there is no part 'e3e'" in done.stderr and " e2e " in done.stderr
+
+
+def test_no_test_runs_beside_one_that_is_marked_alone(run, tmp_path):
+    done = run("test_neighbours.py", "--numprocesses", "2")
+    assert done.returncode == 0, done.stdout
+    lines = (tmp_path / "log").read_text().splitlines()
+    at = lines.index("begin alone")
+    assert lines[at + 1] == "end alone"
+    assert sum(line.startswith("begin") for line in lines[:at]) == at / 2, "an earlier test had not ended"
+
+
+@pytest.mark.parametrize(
+    ("name", "errors"),
+    [("kevlar-0a1b2c3d-media", 1), ("sglang_loads_kevlar-0a1b2c3d-g0e1_x.shm", 1), ("sglang_loads_tmp1_ab.shm", 0)],
+)
+def test_a_file_left_in_shared_memory_fails_unless_upstream_left_it(run, name, errors):
+    if not shared_memory.isolate():
+        pytest.skip("a private /dev/shm needs root")
+    done = run("test_shared_memory_files.py", LEFT=name)
+    assert done.returncode == errors and counts(done).get("error", 0) == errors, done.stdout
+    assert (f"['/dev/shm/{name}']" in done.stdout) == bool(errors)
+    assert name not in os.listdir("/dev/shm"), "the run's /dev/shm was not private"
+
+
+def test_without_root_only_new_and_unused_files_of_upstream_are_removed():
+    older = {*os.listdir("/dev/shm"), "torch_1_older"}
+    paths = [Path("/dev/shm", name) for name in ("torch_1_older", "torch_1_mapped", "torch_1_left", "of-a-user")]
+    try:
+        for path in paths:
+            path.write_bytes(b"x")
+        with paths[1].open("r+b") as file, mmap.mmap(file.fileno(), 1):
+            shared_memory.remove_unused_upstream_files(older)
+        assert [path.name for path in paths if not path.exists()] == ["torch_1_left"]
+    finally:
+        for path in paths:
+            path.unlink(missing_ok=True)
+
+
+def test_pauses_expire_timeouts_only_on_the_wall_clock(run):
+    done = run("test_pauses.py", "--pause-every", "0.2")
+    assert done.returncode == 0 and counts(done) == {"passed": 3}, done.stdout
+
+
+def test_shards_cover_each_file_once_and_a_run_writes_its_durations(run, tmp_path):
+    (tmp_path / "test").mkdir()
+    for name in ("long", "medium", "short", "new"):
+        shutil.copy(SAMPLES / "random_inputs.py", tmp_path / f"test/test_{name}.py")
+    recorded = {"test/test_long.py": 10, "test/test_medium.py": 6, "test/test_short.py": 2, "test/test_deleted.py": 99}
+    (tmp_path / durations.COMMITTED).write_text(json.dumps(recorded))
+    shards = []
+    for shard in ("1/2", "2/2"):
+        done = run("test", "--rootdir", ".", "--shard", shard)
+        assert done.returncode == 0, done.stdout
+        shards.append(list(json.loads((tmp_path / durations.WRITTEN).read_text())))
+    assert shards == [["test/test_long.py"], ["test/test_medium.py", "test/test_new.py", "test/test_short.py"]]
+
+
+@pytest.mark.parametrize("shard", ["0/2", "3/2", "2"])
+def test_a_shard_that_does_not_exist_is_an_error(run, shard):
+    done = run("--shard", shard)
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR and "expected I/N" in done.stderr

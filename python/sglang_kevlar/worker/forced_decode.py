@@ -2,7 +2,7 @@
 
 After a failover, the new group usually has the KV of all but the last few tokens of a request. A prefill could compute
 the rest, but prefill and decode round differently: in bf16, about one stream in ten would then diverge from the
-failure-free output (benchmark/extra/shadow_rounding.py). So the request resumes where its KV ends, and decodes the
+failure-free output (benchmark/shadow_rounding.py). So the request resumes where its KV ends, and decodes the
 missing tokens as ordinary steps of the batch. In each step, the sampled token is replaced on the device by the
 delivered token, before anything reads it. The client does not get these tokens a second time.
 

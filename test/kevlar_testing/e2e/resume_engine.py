@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import multiprocessing
 import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 from unittest import mock
-
-import psutil
 
 from kevlar_testing import warm
 from sglang_cpu import torchvision_shim
@@ -72,23 +68,6 @@ def run_detokenizer(*args: Any, **kwargs: Any) -> None:
     run_detokenizer_process(*args, TextDetokenizer, **kwargs)
 
 
-def _shared_memory(processes: list[psutil.Process]) -> list[Path]:
-    """Files in /dev/shm that a process has mapped. By inode: glibc renames a semaphore after mapping it."""
-    mapped = set()
-    for process in processes:
-        with contextlib.suppress(OSError):
-            lines = Path(f"/proc/{process.pid}/maps").read_text().splitlines()
-            mapped |= {(device, inode) for _, _, _, device, inode, *_ in map(str.split, lines)}
-    found = []
-    for path in Path("/dev/shm").iterdir():
-        with contextlib.suppress(FileNotFoundError):
-            status = path.stat()
-            device = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}"
-            if (device, str(status.st_ino)) in mapped:
-                found.append(path)
-    return found
-
-
 @dataclass
 class Request:
     """One request in SGLang's terms; ``extra`` are further arguments of ``Engine.async_generate``."""
@@ -129,19 +108,15 @@ class ResumeEngine(Engine):
             self.recomputed.append(report.recomputed_tokens)
 
     def shutdown(self) -> None:
-        """Shut down only this engine's processes, and remove the shared memory that they leave behind.
+        """Shut down only this engine's processes.
 
         SGLang's own shutdown would kill all descendants of this process, such as the fork server.
         """
-        started = multiprocessing.active_children()
-        left = _shared_memory([psutil.Process(process.pid) for process in started])
-        for process in started:
+        for process in multiprocessing.active_children():
             process.kill()
             process.join()
         with mock.patch("sglang.srt.entrypoints.engine.kill_process_tree"):
             super().shutdown()
-        for path in left:
-            path.unlink(missing_ok=True)
 
     def _dispatch_resumed(self, message: Any, *more: Any, **options: Any) -> Any:
         if isinstance(message, TokenizedGenerateReqInput) and message.rid in self._resumes:

@@ -44,8 +44,6 @@ class Daemon:
         if self._process is not None:
             self._process.kill()
             self._process.wait()
-            for left in Path("/dev/shm").glob(f"torch_{self._process.pid}_*"):
-                left.unlink()
 
     def forget(self) -> None:
         """Remove the files of a killed daemon. The daemon removes them itself on any other exit, or on restart."""

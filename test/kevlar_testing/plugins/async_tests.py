@@ -11,6 +11,10 @@ import pytest
 from kevlar_testing.event_loops import run_virtual, run_with_io
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "io: an async test with sockets or threads, for which virtual time cannot wait")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
     test = pyfuncitem.obj

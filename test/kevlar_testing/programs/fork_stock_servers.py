@@ -17,13 +17,10 @@ import sglang.srt.managers.scheduler
 
 # isort: split
 import sglang.srt.managers.detokenizer_manager  # noqa: F401
-from sglang.srt.managers import load_snapshot
 
 
 def main() -> None:
-    address, path_of = sys.argv[1], load_snapshot.shm_path_for
-    # Servers that are killed leave these files.
-    load_snapshot.shm_path_for = lambda name: address + os.path.basename(path_of(name))
+    address = sys.argv[1]
     start_method = multiprocessing.set_start_method
     multiprocessing.set_start_method = lambda method, force=False: start_method("fork", force=True)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)

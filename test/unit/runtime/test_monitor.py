@@ -314,6 +314,7 @@ def test_cpu_time_of_children_still_counts_after_they_exit():
     process.communicate(b"\n")
 
 
+@pytest.mark.alone
 def test_cpu_starvation_is_not_a_failure():
     async def scenario(world: World) -> None:
         group = world.group()

@@ -208,6 +208,7 @@ def test_a_stopped_process_is_continued(server: FakeServer, tmp_path: Path, monk
             assert state == "S", name
 
 
+@pytest.mark.alone
 def test_resource_hogs_exit_with_the_run(server: FakeServer, tmp_path: Path) -> None:
     hogs = [{"at": 0.1, "do": "starve", "seconds": 600, "loops": 2}, {"at": 0.1, "do": "memory", "seconds": 600}]
     hogs[1]["leave"] = 100_000  # GiB, so nothing is allocated

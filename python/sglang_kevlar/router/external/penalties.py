@@ -35,7 +35,8 @@ def add_bias(given: dict[str, Any], more: Iterable[tuple[int, float]]) -> None:
 def near(given: dict[str, Any], params: Any, counts: Counter[int], caches: bool) -> int | None:
     """Change sampling parameters to approximate a presence or repetition penalty.
 
-    benchmark/figures.md has the error. Returns after how many tokens the bias must be refreshed, or None for never.
+    Returns after how many tokens the bias must be refreshed, or None for never. benchmark/extra/moved_penalties.py
+    measures the error.
 
     * **Presence**: ``logit_bias`` is exact for the existing tokens. New tokens have no penalty until the next refresh.
       Without a prefix cache, refreshing would cost too much. Then the worker applies the penalty too, and only rare
