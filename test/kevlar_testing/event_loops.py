@@ -40,20 +40,23 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().__init__(self._selector)
         self._clock_resolution = 1e-6
         # From here on, because the loop has registered a socket of its own.
-        self._selector.register = self.run_in_executor = _refuse_io
+        self._selector.register = self.run_in_executor = self._refuse_io
+        self._has_tried_io = False
 
     def time(self) -> float:
         return self.now
 
     def _skip(self, timeout: float | None) -> list[Any]:
+        if self._has_tried_io:  # a background task or a library may have swallowed the first failure
+            self._refuse_io()
         if timeout is None:
             raise RuntimeError("deadlock: every task waits, and no timer is set")
         self.now += max(0.0, timeout)
         return []
 
-
-def _refuse_io(*_: object) -> NoReturn:
-    pytest.fail("virtual time does not wait for sockets or threads: use `run_with_io`, or the marker `io`")
+    def _refuse_io(self, *_: object) -> NoReturn:
+        self._has_tried_io = True
+        pytest.fail("virtual time does not wait for sockets or threads: use `run_with_io`, or the marker `io`")
 
 
 class IoLoop(asyncio.SelectorEventLoop):

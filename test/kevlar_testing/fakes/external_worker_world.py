@@ -11,6 +11,7 @@ from fastapi import FastAPI
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from kevlar_testing.fakes.frontend_fakes import AbortReq, make_failover, plan, tokenized, tokens_of
 from kevlar_testing.fakes.mock_worker import Letters, StandIn, answer
@@ -193,7 +194,7 @@ def play(
             for server in servers:
                 await server.die()
 
-    asyncio.run(main())
+    run_with_io(main())
 
 
 class Calls:

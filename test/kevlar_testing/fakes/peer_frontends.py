@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.cluster_world import SAME, eventually
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import Identity
@@ -110,4 +111,4 @@ def play(script: Callable[[list[Frontend]], Any], *frontends: Callable[[], Front
             for frontend in made:
                 frontend.close()
 
-    asyncio.run(main())
+    run_with_io(main())

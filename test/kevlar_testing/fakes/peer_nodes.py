@@ -16,6 +16,7 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, StreamingResponse
 from starlette.middleware import Middleware
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.cluster_world import eventually, made_key
 from kevlar_testing.fakes.peer_frontends import Frontend
 from sglang_kevlar.core.failure import Failure
@@ -201,7 +202,7 @@ def play(script: Callable[[Cluster], Awaitable[None]], names: str = "ab", **opti
         finally:
             await cluster.close()
 
-    asyncio.run(main())
+    run_with_io(main())
 
 
 class Events:

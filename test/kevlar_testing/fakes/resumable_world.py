@@ -10,6 +10,7 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, StreamingResponse
 from starlette.middleware import Middleware
 
+from kevlar_testing.event_loops import run_virtual
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.middleware import OutcomeMiddleware
@@ -113,7 +114,7 @@ def play(test: Callable[[World], Coroutine[Any, Any, None]], **bounds: Any) -> N
             for run in list(world.runs._runs.values()):
                 run.abandon()
 
-    asyncio.run(run())
+    run_virtual(run())
 
 
 def events(count: int) -> Callable[[Exchange], bool]:

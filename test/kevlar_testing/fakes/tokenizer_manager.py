@@ -9,6 +9,7 @@ from typing import Any
 
 import fastapi
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.frontend_fakes import plan
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
@@ -55,7 +56,7 @@ def run(manager: Any, test: Callable[[], Coroutine[Any, Any, None]]) -> None:
             await test()
         manager.long_prompts.threads.close()
 
-    asyncio.run(main())
+    run_with_io(main())
 
 
 class Client:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import socket
@@ -87,40 +86,36 @@ def start(peers: list[subprocess.Popen[bytes]], listener: Listener, name: str, k
     return peers[-1].pid
 
 
-def test_messages_arrive_in_order_both_ways_on_an_event_loop() -> None:
-    async def run() -> None:
-        key = made_key()
-        with listening(key) as (listener, at_frontend), dialling(listener.address, key) as (dialler, at_group):
-            listener.start()
-            dialler.start()
-            await eventually(lambda: at_frontend.of(Joined) and at_group.of(WelcomeMessage))
-            session = at_frontend.of(Joined)[0].session
-            for number in range(3000):
-                listener.requests(session, 1, b"request %d" % number)
-                dialler.outputs(1, b"output %d" % number)
-            dialler.change_state(GroupState(epoch=1, phase="down", cause="it fell"))
-            listener.kill(session, 1, "slow", planned=True)
-            await eventually(lambda: at_group.of(KillMessage) and len(at_frontend.of(StateMessage)) == 2)
-            assert [e.payload for e in at_group.of(RequestsMessage)] == [b"request %d" % i for i in range(3000)]
-            assert [e.payload for e in at_frontend.of(OutputsMessage)] == [b"output %d" % i for i in range(3000)]
-            assert at_frontend.of(StateMessage)[-1].state.cause == "it fell"
-            assert not at_frontend.of(Ended)
-
-    asyncio.run(run())
+@pytest.mark.io
+async def test_messages_arrive_in_order_both_ways_on_an_event_loop() -> None:
+    key = made_key()
+    with listening(key) as (listener, at_frontend), dialling(listener.address, key) as (dialler, at_group):
+        listener.start()
+        dialler.start()
+        await eventually(lambda: at_frontend.of(Joined) and at_group.of(WelcomeMessage))
+        session = at_frontend.of(Joined)[0].session
+        for number in range(3000):
+            listener.requests(session, 1, b"request %d" % number)
+            dialler.outputs(1, b"output %d" % number)
+        dialler.change_state(GroupState(epoch=1, phase="down", cause="it fell"))
+        listener.kill(session, 1, "slow", planned=True)
+        await eventually(lambda: at_group.of(KillMessage) and len(at_frontend.of(StateMessage)) == 2)
+        assert [e.payload for e in at_group.of(RequestsMessage)] == [b"request %d" % i for i in range(3000)]
+        assert [e.payload for e in at_frontend.of(OutputsMessage)] == [b"output %d" % i for i in range(3000)]
+        assert at_frontend.of(StateMessage)[-1].state.cause == "it fell"
+        assert not at_frontend.of(Ended)
 
 
-def test_a_frontend_polls_before_it_has_an_event_loop() -> None:
-    async def run() -> None:
-        key = made_key()
-        with listening(key) as (listener, at_frontend), dialling(listener.address, key) as (dialler, at_group):
-            # The group drops outputs until it knows that it is admitted.
-            turn(listener, dialler, until=lambda: at_frontend.of(Joined) and at_group.of(WelcomeMessage))
-            listener.start()
-            dialler.start()
-            dialler.outputs(1, b"x")
-            await eventually(lambda: at_frontend.of(OutputsMessage))
-
-    asyncio.run(run())
+@pytest.mark.io
+async def test_a_frontend_polls_before_it_has_an_event_loop() -> None:
+    key = made_key()
+    with listening(key) as (listener, at_frontend), dialling(listener.address, key) as (dialler, at_group):
+        # The group drops outputs until it knows that it is admitted.
+        turn(listener, dialler, until=lambda: at_frontend.of(Joined) and at_group.of(WelcomeMessage))
+        listener.start()
+        dialler.start()
+        dialler.outputs(1, b"x")
+        await eventually(lambda: at_frontend.of(OutputsMessage))
 
 
 def test_killed_process_is_detected_long_before_its_lease_expires(peers: list[subprocess.Popen[bytes]]) -> None:

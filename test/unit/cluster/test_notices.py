@@ -10,6 +10,7 @@ from email.utils import format_datetime
 
 import pytest
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.cloud_stand_in import Cloud
 from sglang_kevlar.cluster.gateway import spot_notices as control
 from sglang_kevlar.cluster.gateway import spot_watch
@@ -40,7 +41,7 @@ def heard(cloud: Cloud, kind: str, count: int = 1) -> list[Notice]:
         await asyncio.sleep(0.1)
         watching.cancel()
 
-    asyncio.run(main())
+    run_with_io(main())
     assert len(got) == count, "a notice is told once"
     return got
 
@@ -78,7 +79,8 @@ def test_azure_preemption_notice_is_reported(cloud: Cloud) -> None:
     assert heard(cloud, "azure") == [Notice("Azure is to preempt the machine", 0.0)]
 
 
-def test_azure_notice_is_imminent_only_near_its_time_and_can_be_withdrawn(cloud: Cloud) -> None:
+@pytest.mark.io
+async def test_azure_notice_is_imminent_only_near_its_time_and_can_be_withdrawn(cloud: Cloud) -> None:
     header, name = ("Metadata", "true"), "GET /metadata/instance/compute/name?api-version=2021-02-01&format=text"
     cloud.items = {name: (header, "me")}
 
@@ -97,7 +99,7 @@ def test_azure_notice_is_imminent_only_near_its_time_and_can_be_withdrawn(cloud:
         watching.cancel()
         return got
 
-    assert [notice and notice.is_imminent for notice in asyncio.run(main())] == [False, None, False, True]
+    assert [notice and notice.is_imminent for notice in await main()] == [False, None, False, True]
 
 
 def test_azure_events_for_other_machines_and_short_pauses_are_ignored() -> None:
@@ -112,17 +114,14 @@ def test_azure_events_for_other_machines_and_short_pauses_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("protocol", ["HTTP/1.0", "SSH-2.0"])
-def test_missing_metadata_service_is_logged_and_yields_no_notice(
+@pytest.mark.io
+async def test_missing_metadata_service_is_logged_and_yields_no_notice(
     cloud: Cloud, caplog: pytest.LogCaptureFixture, protocol: str
 ) -> None:
     cloud.server.RequestHandlerClass.protocol_version = protocol
     assert control.of_aws(None, None, NOW) is None and control.of_google("FALSE") is None
-
-    async def main() -> None:
-        watching = asyncio.ensure_future(spot_watch.watch("google", cloud.url, lambda _: pytest.fail("a notice")))
-        async with asyncio.timeout(20):
-            while "does not respond as google does" not in caplog.text:
-                await asyncio.sleep(0.01)
-        watching.cancel()
-
-    asyncio.run(main())
+    watching = asyncio.ensure_future(spot_watch.watch("google", cloud.url, lambda _: pytest.fail("a notice")))
+    async with asyncio.timeout(20):
+        while "does not respond as google does" not in caplog.text:
+            await asyncio.sleep(0.01)
+    watching.cancel()

@@ -23,49 +23,39 @@ def channel(sent: list[bytes] | None = None, **fields: Any) -> SessionChannel:
     return SessionChannel(lifecycle(2), Place("a", local=False), send, lambda: None, **fields)
 
 
-def test_messages_are_delivered_in_order_and_none_after_the_fence() -> None:
-    async def main() -> None:
-        sent: list[bytes] = []
-        c = channel(sent)
-        waiting = asyncio.ensure_future(c.arrival())
-        await asyncio.sleep(0)
-        assert not waiting.done()
-        outputs = [str_batch((str(i), [i], "", None)) for i in range(3)]
-        assert all(c.put(output) for output in outputs)
-        await waiting
-        assert c.take() is outputs[0] and c.take_all() == outputs[1:]
-        c.send(tokenized("r", [1]))
-        assert [wire.decode_request(payload).rid for payload in sent] == ["r"]
-        last = asyncio.ensure_future(c.arrival())
-        await asyncio.sleep(0)
-        c.close()
-        await asyncio.wait_for(last, 1)
-        assert not c.put(outputs[0]) and c.take_all() == [] and not await c.connected()
-        c.send(tokenized("s", [1]))
-        assert len(sent) == 1
-
-    asyncio.run(main())
+async def test_messages_are_delivered_in_order_and_none_after_the_fence() -> None:
+    sent: list[bytes] = []
+    c = channel(sent)
+    waiting = asyncio.ensure_future(c.arrival())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    outputs = [str_batch((str(i), [i], "", None)) for i in range(3)]
+    assert all(c.put(output) for output in outputs)
+    await waiting
+    assert c.take() is outputs[0] and c.take_all() == outputs[1:]
+    c.send(tokenized("r", [1]))
+    assert [wire.decode_request(payload).rid for payload in sent] == ["r"]
+    last = asyncio.ensure_future(c.arrival())
+    await asyncio.sleep(0)
+    c.close()
+    await asyncio.wait_for(last, 1)
+    assert not c.put(outputs[0]) and c.take_all() == [] and not await c.connected()
+    c.send(tokenized("s", [1]))
+    assert len(sent) == 1
 
 
-def test_unconsumed_outputs_are_bounded(monkeypatch) -> None:
+async def test_unconsumed_outputs_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(session_channel, "MAX_WAITING", 2)
-
-    async def main() -> None:
-        c = channel()
-        assert [c.put(AbortReq(rid=str(i))) for i in range(3)] == [True, True, False]
-
-    asyncio.run(main())
+    c = channel()
+    assert [c.put(AbortReq(rid=str(i))) for i in range(3)] == [True, True, False]
 
 
-def test_unsupported_request_is_refused_by_name() -> None:
-    async def main() -> None:
-        primary = channel(is_primary=lambda: True)
-        assert primary.refusal(FlushCacheReqInput()) is None
-        assert "UpdateWeightsFromIPCReqInput" in (primary.refusal(UpdateWeightsFromIPCReqInput(zmq_handles={})) or "")
-        for c in (channel(), channel(is_primary=lambda: True, may_change=False)):
-            assert "FlushCacheReqInput only from the first" in (c.refusal(FlushCacheReqInput()) or "")
-            assert c.refusal(GetInternalStateReq()) is None
-        with pytest.raises(CannotSendError, match="UpdateWeightsFromIPCReqInput"):
-            primary.send(UpdateWeightsFromIPCReqInput(zmq_handles={}))
-
-    asyncio.run(main())
+async def test_unsupported_request_is_refused_by_name() -> None:
+    primary = channel(is_primary=lambda: True)
+    assert primary.refusal(FlushCacheReqInput()) is None
+    assert "UpdateWeightsFromIPCReqInput" in (primary.refusal(UpdateWeightsFromIPCReqInput(zmq_handles={})) or "")
+    for c in (channel(), channel(is_primary=lambda: True, may_change=False)):
+        assert "FlushCacheReqInput only from the first" in (c.refusal(FlushCacheReqInput()) or "")
+        assert c.refusal(GetInternalStateReq()) is None
+    with pytest.raises(CannotSendError, match="UpdateWeightsFromIPCReqInput"):
+        primary.send(UpdateWeightsFromIPCReqInput(zmq_handles={}))

@@ -40,6 +40,7 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightFromDiskReqInput,
 )
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.ports import free_port
 
 LENGTH = {"type": "length", "length": 1}
@@ -170,7 +171,7 @@ def play(monkeypatch) -> Callable[[Callable[[World], Coroutine[Any, Any, None]]]
             async with world.running():
                 await script(world)
 
-        asyncio.run(main())
+        run_with_io(main())
 
     return run
 

@@ -11,7 +11,7 @@ from sglang_kevlar.core.loop_budget import PerIterationLimiter
 
 
 @pytest.mark.parametrize("left", [0, 300])
-def test_no_loop_iteration_exceeds_the_budget(left) -> None:
+async def test_no_loop_iteration_exceeds_the_budget(left) -> None:
     passed: list[int] = []
     gate = PerIterationLimiter(16)
 
@@ -34,17 +34,14 @@ def test_no_loop_iteration_exceeds_the_budget(left) -> None:
 
     for _ in range(2):  # the limiter resets in a new event loop
         passed.clear()
-        asyncio.run(come())
+        await come()
 
 
-def test_actions_within_the_budget_run_at_once() -> None:
-    async def come() -> None:
-        gate = PerIterationLimiter(16)
-        for _ in range(5):
-            with pytest.raises(StopIteration):
-                gate.passed().send(None)
-
-    asyncio.run(come())
+async def test_actions_within_the_budget_run_at_once() -> None:
+    gate = PerIterationLimiter(16)
+    for _ in range(5):
+        with pytest.raises(StopIteration):
+            gate.passed().send(None)
 
 
 def test_without_an_event_loop_actions_run_at_once() -> None:

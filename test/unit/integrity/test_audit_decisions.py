@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import random
 from array import array
@@ -179,18 +178,18 @@ def group_with(suspect: float, control: float, cached_tokens: int = 167):
 @pytest.mark.parametrize(
     ("suspect", "control", "is_corrupt"), [(0.3, 0.04, True), (math.nan, 0.04, True), (0.3, 0.25, False)]
 )
-def test_suspect_kv_is_corrupt_only_if_the_control_is_clean(suspect, control, is_corrupt):
+async def test_suspect_kv_is_corrupt_only_if_the_control_is_clean(suspect, control, is_corrupt):
     level = HealthyLevel(HALF_FLOOR)
     audit = KvAudit(group_with(suspect, control), context(200), level)
-    assert asyncio.run(audit.compare()) is None
-    assert asyncio.run(audit.confirm()).is_corrupt is is_corrupt
+    assert await audit.compare() is None
+    assert (await audit.confirm()).is_corrupt is is_corrupt
     assert level.median == pytest.approx(control if is_corrupt else suspect)
 
 
-def test_a_probe_that_misses_the_cache_does_not_count():
+async def test_a_probe_that_misses_the_cache_does_not_count():
     audit = KvAudit(group_with(0, 0, cached_tokens=20), context(200), HealthyLevel(HALF_FLOOR))
     with pytest.raises(InconclusiveError, match="not in the cache"):
-        asyncio.run(audit.compare())
+        await audit.compare()
 
 
 @pytest.mark.parametrize(
@@ -203,13 +202,13 @@ def test_a_probe_that_misses_the_cache_does_not_count():
         pytest.param([4, 9, -2], True, id="different garbage each time"),
     ],
 )
-def test_a_wrong_answer_must_repeat(offsets, is_corrupt):
+async def test_a_wrong_answer_must_repeat(offsets, is_corrupt):
     answers = iter(offsets)
 
     async def ask():
         return off_by(next(answers))
 
-    verdict = asyncio.run(known_answer.check(ask, off_by(0), HealthyLevel(HALF_FLOOR)))
+    verdict = await known_answer.check(ask, off_by(0), HealthyLevel(HALF_FLOOR))
     assert verdict.is_corrupt is is_corrupt and next(answers, None) is None
 
 

@@ -81,35 +81,26 @@ class World:
         ("discard", "a group is busy", ["discard"], "repair failed"),
     ],
 )
-def test_corrupt_kv_is_discarded_unless_only_reports_are_wanted(mode, problem, done, state):
-    async def run():
-        world = World(mode, discard_problem=problem)
-        world.repairs.on_corrupt_kv(0, CORRUPT, 0.0, None)
-        assert (await world.settle(), world.done, world.warning, world.repairs.discards) == (state, done, "", 0)
-
-    asyncio.run(run())
+async def test_corrupt_kv_is_discarded_unless_only_reports_are_wanted(mode, problem, done, state):
+    world = World(mode, discard_problem=problem)
+    world.repairs.on_corrupt_kv(0, CORRUPT, 0.0, None)
+    assert (await world.settle(), world.done, world.warning, world.repairs.discards) == (state, done, "", 0)
 
 
-def test_a_wrong_group_keeps_serving_by_default_and_its_requests_are_marked():
-    async def run():
-        world = World("discard")
-        assert [await world.answer(False), await world.answer(False)] == ["reported"] * 2
-        assert world.done == [] and "wrong answer" in world.warning
-        assert (await world.answer(True), world.done, world.warning) == ("repaired", ["discard"], "")
-
-    asyncio.run(run())
+async def test_a_wrong_group_keeps_serving_by_default_and_its_requests_are_marked():
+    world = World("discard")
+    assert [await world.answer(False), await world.answer(False)] == ["reported"] * 2
+    assert world.done == [] and "wrong answer" in world.warning
+    assert (await world.answer(True), world.done, world.warning) == ("repaired", ["discard"], "")
 
 
 @pytest.mark.parametrize(("others_serve", "is_undrained"), [(True, False), (False, True)])
-def test_after_the_last_restart_only_the_last_group_serves_again(others_serve, is_undrained):
-    async def run():
-        world = World("restart", others_serve)
-        states = [await world.answer(False) for _ in range(10 * MAX_RESTARTS)]
-        assert states[MAX_RESTARTS - 1 : MAX_RESTARTS + 1] == ["repairing", "repair failed"]
-        assert world.done.count("restart") == MAX_RESTARTS
-        assert ("undrain" in world.done) is is_undrained and world.warning
+async def test_after_the_last_restart_only_the_last_group_serves_again(others_serve, is_undrained):
+    world = World("restart", others_serve)
+    states = [await world.answer(False) for _ in range(10 * MAX_RESTARTS)]
+    assert states[MAX_RESTARTS - 1 : MAX_RESTARTS + 1] == ["repairing", "repair failed"]
+    assert world.done.count("restart") == MAX_RESTARTS
+    assert ("undrain" in world.done) is is_undrained and world.warning
 
-        assert await world.answer(True) == "repaired"
-        assert world.done[-2:] == ["discard", "undrain"] and not world.repairs.is_wrong(0)
-
-    asyncio.run(run())
+    assert await world.answer(True) == "repaired"
+    assert world.done[-2:] == ["discard", "undrain"] and not world.repairs.is_wrong(0)

@@ -13,6 +13,7 @@ from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 # isort: split
 from sglang.srt.managers import io_struct
 
+from kevlar_testing.event_loops import run_virtual
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.integrity import sglang_probes
 from sglang_kevlar.integrity.candidates import Context
@@ -48,7 +49,7 @@ def no_pauses(monkeypatch):
 
 
 def in_a_world(test):
-    return lambda: asyncio.run(test(World()))
+    return lambda: run_virtual(test(World()))
 
 
 @in_a_world
@@ -64,7 +65,7 @@ async def test_a_control_request_waits_until_the_probe_has_ended(world):
     assert world.probes.obstacle() is None
 
 
-def test_a_group_that_never_replies_delays_neither_probe_nor_control_request_for_ever(monkeypatch):
+async def test_a_group_that_never_replies_delays_neither_probe_nor_control_request_for_ever(monkeypatch):
     monkeypatch.setattr(sglang_probes, "ABORT_TIMEOUT_S", 0.01)
     monkeypatch.setattr(sglang_probes, "PROBE_TIMEOUT_S", 0.05)
 
@@ -74,7 +75,7 @@ def test_a_group_that_never_replies_delays_neither_probe_nor_control_request_for
         with pytest.raises(InconclusiveError, match="no response"):
             await probe
 
-    asyncio.run(run(World()))
+    await run(World())
 
 
 @in_a_world

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
 
 import pytest
 
+from kevlar_testing.event_loops import run_virtual
 from sglang_kevlar.integrity.comparison import ExternalAnswer, WorkerComparison, scores_in
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.report import MAX_FINDINGS, IntegrityReport
@@ -30,7 +30,7 @@ class Fleet:
         return ExternalAnswer(Scores([-3 - offset] * 8), version)
 
     def results(self) -> list[str]:
-        return [row["result"] for row in asyncio.run(self._comparison.audit_now())]
+        return [row["result"] for row in run_virtual(self._comparison.audit_now())]
 
 
 def test_a_wrong_worker_is_reported_once_and_its_recovery_too():

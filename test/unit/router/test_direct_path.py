@@ -39,7 +39,8 @@ def erratic(tokens: int, seed: int):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_stream_that_was_copied_directly_resumes_after_its_last_token(monkeypatch, seed):
+@pytest.mark.io
+async def test_a_stream_that_was_copied_directly_resumes_after_its_last_token(monkeypatch, seed):
     copied, copy = [], direct_path.DirectPath.copy
 
     def counted(self, data: bytes) -> bool:
@@ -60,6 +61,6 @@ def test_a_stream_that_was_copied_directly_resumes_after_its_last_token(monkeypa
             finally:
                 await port.close()
 
-    *events, done, rest = asyncio.run(main())
+    *events, done, rest = await main()
     assert [token for event in events for token in json.loads(event[6:])["output_ids"]] == [*range(1, 211)]
     assert (done, rest) == ("data: [DONE]", "") and True in copied and False in copied

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, chunk, head, scripted_http
 from sglang_kevlar.router.external import http
 from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
@@ -47,7 +48,7 @@ def talk(server: Server, script: Any) -> None:
             streams.close()
             listening.close()
 
-    asyncio.run(main())
+    run_with_io(main())
 
 
 async def first(connection: ServerConnection, count: int) -> list[bytes]:
@@ -157,19 +158,17 @@ def test_idle_connections_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     talk(server, script)
 
 
-def test_path_prefix_of_a_proxy_is_used() -> None:
+@pytest.mark.io
+async def test_path_prefix_of_a_proxy_is_used() -> None:
     async def answer(_: ReceivedRequest, write: Write) -> None:
         await write(head(2) + b"{}")
 
-    async def main() -> None:
-        async with scripted_http(answer) as server:
-            at = WorkerHttp(f"{server.url}/engine", None)
-            assert await at.ask("/model_info") == (200, {})
-            async with at.stream("/generate", {}) as (_, connection):
-                await connection.read()
-            assert [asked.path for asked in server.asked] == ["/engine/model_info", "/engine/generate"]
-
-    asyncio.run(main())
+    async with scripted_http(answer) as server:
+        at = WorkerHttp(f"{server.url}/engine", None)
+        assert await at.ask("/model_info") == (200, {})
+        async with at.stream("/generate", {}) as (_, connection):
+            await connection.read()
+        assert [asked.path for asked in server.asked] == ["/engine/model_info", "/engine/generate"]
 
 
 def test_interim_103_response_is_skipped() -> None:

@@ -338,27 +338,24 @@ def test_sampled_response_refreshes_its_presence_penalty_in_segments(tmp_path) -
     play(script, tmp_path)
 
 
-def test_migrated_prompts_are_prefilled_in_sequence_shortest_first() -> None:
-    async def main() -> None:
-        turns, order = PrefillThrottle(), []
+async def test_migrated_prompts_are_prefilled_in_sequence_shortest_first() -> None:
+    turns, order = PrefillThrottle(), []
 
-        async def compute(tokens: int) -> None:
-            await turns.begin(tokens)
-            order.append(tokens)
-            await asyncio.sleep(0.01)
-            turns.end(tokens, pause=0.01)
-
-        await turns.begin(MAX_PREFILL_TOKENS)
-        tasks = [asyncio.create_task(compute(tokens)) for tokens in (20_000, 6000, 5000, 3000, 30_000)]
-        gone = asyncio.create_task(compute(100))
+    async def compute(tokens: int) -> None:
+        await turns.begin(tokens)
+        order.append(tokens)
         await asyncio.sleep(0.01)
-        assert not order
-        gone.cancel()
-        turns.end(MAX_PREFILL_TOKENS)
-        await asyncio.gather(*tasks)
-        assert order == [3000, 5000, 6000, 20_000, 30_000]
+        turns.end(tokens, pause=0.01)
 
-    asyncio.run(main())
+    await turns.begin(MAX_PREFILL_TOKENS)
+    tasks = [asyncio.create_task(compute(tokens)) for tokens in (20_000, 6000, 5000, 3000, 30_000)]
+    gone = asyncio.create_task(compute(100))
+    await asyncio.sleep(0.01)
+    assert not order
+    gone.cancel()
+    turns.end(MAX_PREFILL_TOKENS)
+    await asyncio.gather(*tasks)
+    assert order == [3000, 5000, 6000, 20_000, 30_000]
 
 
 @pytest.mark.parametrize("sampling", [{}, {"beam_width": 2}])
@@ -395,7 +392,7 @@ def test_request_is_retried_when_the_queue_is_full(tmp_path, whole) -> None:
     play(script, tmp_path)
 
 
-def test_migrated_requests_are_retried_first_on_a_full_worker(monkeypatch) -> None:
+async def test_migrated_requests_are_retried_first_on_a_full_worker(monkeypatch) -> None:
     monkeypatch.setattr(channel, "BUSY_RETRY_INTERVAL_S", 0.01)
     one, order = object.__new__(channel.ExternalWorkerChannel), []
     one._waiting_for_capacity = set()
@@ -404,14 +401,11 @@ def test_migrated_requests_are_retried_first_on_a_full_worker(monkeypatch) -> No
         await one._wait_for_capacity(rid, math.inf)
         order.append(rid)
 
-    async def main() -> None:
-        await asyncio.gather(*map(wait, ("new", f"moved{MIGRATED_SUFFIX}", f"other{MIGRATED_SUFFIX}")))
-
-    asyncio.run(main())
+    await asyncio.gather(*map(wait, ("new", f"moved{MIGRATED_SUFFIX}", f"other{MIGRATED_SUFFIX}")))
     assert order[-1] == "new"
 
 
-def test_embedding_is_retried_when_the_queue_is_full(monkeypatch) -> None:
+async def test_embedding_is_retried_when_the_queue_is_full(monkeypatch) -> None:
     said: list[Any] = [(503, {"detail": "full"}), (200, [{"embedding": [0.5], "meta_info": {}}])]
     got: list[Any] = []
 
@@ -422,7 +416,7 @@ def test_embedding_is_retried_when_the_queue_is_full(monkeypatch) -> None:
     one = object.__new__(channel.ExternalWorkerChannel)
     one.http, one.put = SimpleNamespace(ask=ask, url="", key=None), got.append
     one._worker_rids, one._wire_ids = {}, WireIds()
-    asyncio.run(one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest()))
+    await one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest())
     assert got[-1].embeddings == [[0.5]]
 
 

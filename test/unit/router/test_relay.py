@@ -67,96 +67,87 @@ async def hang(*_: object) -> None:
 # ---- while nothing fails
 
 
-def test_response_is_relayed_byte_for_byte():
-    async def main() -> None:
-        async with worker(respond_json) as server, router(server) as ours:
-            response = await ours.ask("/v1/chat/completions?a=%2F", {"model": "m", "messages": MESSAGES}, accept="x")
-            assert response.body == ODD_JSON and response.headers["x-own"] == "1"
-            assert "access-control-allow-origin" not in response.headers, "our own middleware says that"
-            assert response.headers["content-length"] == str(len(response.body))
-            assert (response.headers[MODE], response.headers[REASON]) == ("relay", "standalone")
-            asked = server.asked[0]
-            assert asked.path == "/v1/chat/completions?a=%2F" and json.loads(asked.body)["messages"] == MESSAGES
-            assert asked.headers["accept"] == "x" and "user-agent" not in asked.headers
-        async with worker(stream) as streams, router(streams) as ours:
-            response = await ours.ask("/generate", {"text": "a", "stream": True})
-            assert response.body == b"".join(EVENTS) and response.headers["content-type"].startswith("text/event")
-            assert len(response.sent) > 3, "the events came in one piece"
-            assert UNPROTECTED not in response.headers
-            status = (await ours.ask("/kevlar/status", method="GET")).json()
-            assert status["mode"]["default"] == "relay" and status["mode"]["requests"] == {"token": 0, "relay": 1}
-            assert status["unprotected"]["requests"] == 0
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_response_is_relayed_byte_for_byte():
+    async with worker(respond_json) as server, router(server) as ours:
+        response = await ours.ask("/v1/chat/completions?a=%2F", {"model": "m", "messages": MESSAGES}, accept="x")
+        assert response.body == ODD_JSON and response.headers["x-own"] == "1"
+        assert "access-control-allow-origin" not in response.headers, "our own middleware says that"
+        assert response.headers["content-length"] == str(len(response.body))
+        assert (response.headers[MODE], response.headers[REASON]) == ("relay", "standalone")
+        asked = server.asked[0]
+        assert asked.path == "/v1/chat/completions?a=%2F" and json.loads(asked.body)["messages"] == MESSAGES
+        assert asked.headers["accept"] == "x" and "user-agent" not in asked.headers
+    async with worker(stream) as streams, router(streams) as ours:
+        response = await ours.ask("/generate", {"text": "a", "stream": True})
+        assert response.body == b"".join(EVENTS) and response.headers["content-type"].startswith("text/event")
+        assert len(response.sent) > 3, "the events came in one piece"
+        assert UNPROTECTED not in response.headers
+        status = (await ours.ask("/kevlar/status", method="GET")).json()
+        assert status["mode"]["default"] == "relay" and status["mode"]["requests"] == {"token": 0, "relay": 1}
+        assert status["unprotected"]["requests"] == 0
 
 
-def test_health_probes_are_served_by_the_router():
-    async def main() -> None:
-        for path in (FRONTEND_READY, "/ready"):
-            assert route_table.kind_of(None, path, only_routes=True) is route_table.RouteKind.OWN
-        alive, ready = ("/health", "/healthz", "/liveness"), ("/ready", "/readyz", "/readiness")
-        keys = HttpArgs(api_key="k")
-        async with worker(respond_json) as server, router(server, http=keys) as ours:
-            assert {(await ours.ask(path, method="GET")).status for path in (*alive, *ready)} == {200}
-            assert not server.asked
-        async with router(dead_url(), http=keys) as ours:
-            assert {(await ours.ask(path, method="GET")).status for path in alive} == {200}
-            assert {(await ours.ask(path, method="GET")).status for path in ready} == {503}
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_health_probes_are_served_by_the_router():
+    for path in (FRONTEND_READY, "/ready"):
+        assert route_table.kind_of(None, path, only_routes=True) is route_table.RouteKind.OWN
+    alive, ready = ("/health", "/healthz", "/liveness"), ("/ready", "/readyz", "/readiness")
+    keys = HttpArgs(api_key="k")
+    async with worker(respond_json) as server, router(server, http=keys) as ours:
+        assert {(await ours.ask(path, method="GET")).status for path in (*alive, *ready)} == {200}
+        assert not server.asked
+    async with router(dead_url(), http=keys) as ours:
+        assert {(await ours.ask(path, method="GET")).status for path in alive} == {200}
+        assert {(await ours.ask(path, method="GET")).status for path in ready} == {503}
 
 
-def test_unknown_routes_are_relayed():
-    async def main() -> None:
-        async with worker(respond_json) as server, router(server) as ours:
-            assert (await ours.ask("/v2/thoughts", {"a": 1})).headers[UNPROTECTED] == "route"
-            assert UNPROTECTED not in (await ours.ask("/v2/thoughts", method="GET")).headers, "it can be sent again"
-            assert MODE not in (await ours.ask("/server_info", method="GET")).headers
-            assert (await ours.ask("/v1/models", method="HEAD")).status == 200
-            assert [asked.method for asked in server.asked] == ["POST", "GET", "GET", "HEAD"]
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_unknown_routes_are_relayed():
+    async with worker(respond_json) as server, router(server) as ours:
+        assert (await ours.ask("/v2/thoughts", {"a": 1})).headers[UNPROTECTED] == "route"
+        assert UNPROTECTED not in (await ours.ask("/v2/thoughts", method="GET")).headers, "it can be sent again"
+        assert MODE not in (await ours.ask("/server_info", method="GET")).headers
+        assert (await ours.ask("/v1/models", method="HEAD")).status == 200
+        assert [asked.method for asked in server.asked] == ["POST", "GET", "GET", "HEAD"]
 
 
-def test_client_disconnect_reaches_the_worker():
-    async def main() -> None:
-        async with worker(counting(3, hang)) as server, router(server) as ours:
-            exchange = ours.begin("/generate", count_to(9))
-            await exchange.until(lambda response: len(response.events) == 3)
-            await exchange.leave()
-            await asyncio.wait_for(server.left.wait(), 20)
-            assert ours.relay.load(ours.workers[0]) == 0 and not len(ours.core.failover.journal)
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_client_disconnect_reaches_the_worker():
+    async with worker(counting(3, hang)) as server, router(server) as ours:
+        exchange = ours.begin("/generate", count_to(9))
+        await exchange.until(lambda response: len(response.events) == 3)
+        await exchange.leave()
+        await asyncio.wait_for(server.left.wait(), 20)
+        assert ours.relay.load(ours.workers[0]) == 0 and not len(ours.core.failover.journal)
 
 
-def test_slow_client_causes_backpressure_on_its_worker_and_loses_no_event():
-    async def main() -> None:
-        written, event = 0, b"data: " + b"x" * 65536 + b"\n\n"
+@pytest.mark.io
+async def test_slow_client_causes_backpressure_on_its_worker_and_loses_no_event():
+    written, event = 0, b"data: " + b"x" * 65536 + b"\n\n"
 
-        async def flood(asked: ReceivedRequest, write: Write) -> None:
-            nonlocal written
-            await write(CHUNKED)
-            for _ in range(1000):
-                await write(chunk(event))
-                written += 1
-            await write(chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
+    async def flood(asked: ReceivedRequest, write: Write) -> None:
+        nonlocal written
+        await write(CHUNKED)
+        for _ in range(1000):
+            await write(chunk(event))
+            written += 1
+        await write(chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
 
-        async with worker(flood) as server, router(server, hang_timeout=HANG_TIMEOUT_S) as ours:
-            exchange = ours.begin("/v1/chat/completions", {"messages": MESSAGES, "stream": True}, read=1)
-            (channel,) = ours.relay.serving()
-            await eventually(lambda: channel.paused)
-            await asyncio.sleep(HANG_TIMEOUT_S + 2.5)  # and two polls of the hang detector
-            (request,) = ours.core.failover.dispatcher.in_flight.values()
-            assert written < 500 and request.response._backlog_bytes < 20 * client_response.MAX_BACKLOG_BYTES
-            assert ours.workers[0].shown == "ready"
-            exchange.read(10_000)
-            assert (await exchange.end()).body == event * 1000 + b"data: [DONE]\n\n"
-
-    asyncio.run(main())
+    async with worker(flood) as server, router(server, hang_timeout=HANG_TIMEOUT_S) as ours:
+        exchange = ours.begin("/v1/chat/completions", {"messages": MESSAGES, "stream": True}, read=1)
+        (channel,) = ours.relay.serving()
+        await eventually(lambda: channel.paused)
+        await asyncio.sleep(HANG_TIMEOUT_S + 2.5)  # and two polls of the hang detector
+        (request,) = ours.core.failover.dispatcher.in_flight.values()
+        assert written < 500 and request.response._backlog_bytes < 20 * client_response.MAX_BACKLOG_BYTES
+        assert ours.workers[0].shown == "ready"
+        exchange.read(10_000)
+        assert (await exchange.end()).body == event * 1000 + b"data: [DONE]\n\n"
 
 
-def test_a_finished_request_is_freed_without_the_garbage_collector():
+@pytest.mark.io
+async def test_a_finished_request_is_freed_without_the_garbage_collector():
     async def main() -> None:
         async with worker(counting()) as server, router(server) as ours:
             exchange = ours.begin("/generate", count_to(3))
@@ -168,7 +159,7 @@ def test_a_finished_request_is_freed_without_the_garbage_collector():
 
     gc.disable()
     try:
-        asyncio.run(main())
+        await main()
     finally:
         gc.enable()
 
@@ -176,7 +167,8 @@ def test_a_finished_request_is_freed_without_the_garbage_collector():
 # ---- a worker is lost
 
 
-def test_crash_before_the_first_byte_is_retried_on_another_worker():
+@pytest.mark.io
+async def test_crash_before_the_first_byte_is_retried_on_another_worker():
     async def crash_behind_headers(asked: ReceivedRequest, write: Write) -> None:
         await write(CHUNKED)
         raise CrashError
@@ -186,14 +178,11 @@ def test_crash_before_the_first_byte_is_retried_on_another_worker():
         await asyncio.sleep(0.05)
         raise CrashError
 
-    async def main() -> None:
-        for script in (crash, drop_connection, crash_behind_headers, crash_within_the_body):
-            async with worker(script) as bad, worker(respond_json) as good, router(dead_url(), bad, good) as ours:
-                responses = [await ours.ask("/generate", {"text": "a"}) for _ in range(4)]
-                assert [(response.status, response.body) for response in responses] == [(200, ODD_JSON)] * 4
-                assert bad.asked
-
-    asyncio.run(main())
+    for script in (crash, drop_connection, crash_behind_headers, crash_within_the_body):
+        async with worker(script) as bad, worker(respond_json) as good, router(dead_url(), bad, good) as ours:
+            responses = [await ours.ask("/generate", {"text": "a"}) for _ in range(4)]
+            assert [(response.status, response.body) for response in responses] == [(200, ODD_JSON)] * 4
+            assert bad.asked
 
 
 async def half_an_event(write: Write) -> None:
@@ -207,68 +196,61 @@ async def end_early(write: Write) -> None:
 
 
 @pytest.mark.parametrize("then", [None, half_an_event, end_early], ids=["crash", "mid-event", "proxy-ends-cleanly"])
-def test_a_stream_resumes_after_each_of_two_failures(then):
-    async def main() -> None:
-        async with worker(counting(3, then)) as a, worker(counting(4, then)) as b, worker(counting(6, then)) as c:
-            async with router(a, b, c, **IN_ORDER) as ours:
-                response = await ours.ask("/generate", count_to(12))
-                assert tokens_of(response) == [*range(1, 13)] and response.body.endswith(b"data: [DONE]\n\n")
-                failovers = ours.core.kevlar_status()["failovers"]
-                assert [each["redirected"] for each in failovers] == ([] if then is end_early else [1, 1])
-                mark = json.loads(response.events[-2][6:])["meta_info"].get("kevlar")
-                assert mark == (None if then is end_early else {"redirects": 2})
-                assert all(each["stall_ms"] and not each["pending"] for each in failovers)
-                assert ours.relay.settings.budget.used_bytes == 0
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_a_stream_resumes_after_each_of_two_failures(then):
+    async with worker(counting(3, then)) as a, worker(counting(4, then)) as b, worker(counting(6, then)) as c:
+        async with router(a, b, c, **IN_ORDER) as ours:
+            response = await ours.ask("/generate", count_to(12))
+            assert tokens_of(response) == [*range(1, 13)] and response.body.endswith(b"data: [DONE]\n\n")
+            failovers = ours.core.kevlar_status()["failovers"]
+            assert [each["redirected"] for each in failovers] == ([] if then is end_early else [1, 1])
+            mark = json.loads(response.events[-2][6:])["meta_info"].get("kevlar")
+            assert mark == (None if then is end_early else {"redirects": 2})
+            assert all(each["stall_ms"] and not each["pending"] for each in failovers)
+            assert ours.relay.settings.budget.used_bytes == 0
 
 
-def test_a_stream_waits_for_its_only_worker_to_restart():
-    async def main() -> None:
-        async with worker(counting(5)) as server, router(server) as ours:
-            exchange = ours.begin("/generate", count_to(8))
-            await eventually(lambda: len(ours.core.failover.dispatcher.hold))
-            await server.restart()
-            assert tokens_of(await exchange.end()) == [*range(1, 9)]
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_a_stream_waits_for_its_only_worker_to_restart():
+    async with worker(counting(5)) as server, router(server) as ours:
+        exchange = ours.begin("/generate", count_to(8))
+        await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+        await server.restart()
+        assert tokens_of(await exchange.end()) == [*range(1, 9)]
 
 
-def test_a_stream_is_not_resumed_by_a_worker_with_another_model():
-    async def main() -> None:
-        async with worker(counting(2)) as old, worker(counting(), model_path="other") as new, router(old) as ours:
-            exchange = ours.begin("/generate", count_to(8))
-            await eventually(lambda: len(ours.core.failover.dispatcher.hold))
-            assert (await ours.ask("/workers", {"url": new.url})).status == 202
-            assert "another model" in error_of(await exchange.end())["message"] and tokens_of(exchange) == [1, 2]
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_a_stream_is_not_resumed_by_a_worker_with_another_model():
+    async with worker(counting(2)) as old, worker(counting(), model_path="other") as new, router(old) as ours:
+        exchange = ours.begin("/generate", count_to(8))
+        await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+        assert (await ours.ask("/workers", {"url": new.url})).status == 202
+        assert "another model" in error_of(await exchange.end())["message"] and tokens_of(exchange) == [1, 2]
 
 
-def test_poison_request_does_not_crash_every_worker():
+@pytest.mark.io
+async def test_poison_request_does_not_crash_every_worker():
     async def crash_soon(asked: ReceivedRequest, write: Write) -> None:
         await asyncio.sleep(0.02)
         raise CrashError
 
-    async def main() -> None:
-        async with worker(crash_soon) as a, worker(crash_soon) as b, worker(crash_soon) as c:
-            async with router(a, b, c, poison_deaths=2) as ours:
-                response = await ours.ask("/generate", {"text": "a"})
-                assert response.status == 500 and "one after the other" in response.message
-                assert len(a.asked) + len(b.asked) + len(c.asked) == 2
-        async with worker(drop_connection) as a, worker(drop_connection) as b:
-            async with router(a, b) as ours:
-                response = await ours.ask("/v2/orders", {"text": "a"})
-                assert response.status == 502 and "not sent twice" in response.message
-                assert response.headers["x-should-retry"] == "false" and len(a.asked) + len(b.asked) == 1
-            async with router(a, b, max_redirects=0) as ours:  # no request may be retried
-                response = await ours.ask("/generate", {"text": "a"})
-                assert response.status == 502 and len(a.asked) + len(b.asked) == 2
-
-    asyncio.run(main())
+    async with worker(crash_soon) as a, worker(crash_soon) as b, worker(crash_soon) as c:
+        async with router(a, b, c, poison_deaths=2) as ours:
+            response = await ours.ask("/generate", {"text": "a"})
+            assert response.status == 500 and "one after the other" in response.message
+            assert len(a.asked) + len(b.asked) + len(c.asked) == 2
+    async with worker(drop_connection) as a, worker(drop_connection) as b:
+        async with router(a, b) as ours:
+            response = await ours.ask("/v2/orders", {"text": "a"})
+            assert response.status == 502 and "not sent twice" in response.message
+            assert response.headers["x-should-retry"] == "false" and len(a.asked) + len(b.asked) == 1
+        async with router(a, b, max_redirects=0) as ours:  # no request may be retried
+            response = await ours.ask("/generate", {"text": "a"})
+            assert response.status == 502 and len(a.asked) + len(b.asked) == 2
 
 
-def test_truncated_response_does_not_look_complete(monkeypatch):
+@pytest.mark.io
+async def test_truncated_response_does_not_look_complete(monkeypatch):
     async def cut(asked: ReceivedRequest, write: Write) -> None:
         if b'"stream": true' not in asked.body:
             await write(head(1000) + b'{"text": "a')
@@ -277,149 +259,132 @@ def test_truncated_response_does_not_look_complete(monkeypatch):
         await asyncio.sleep(0.05)
         raise ConnectionResetError
 
-    async def main() -> None:
-        async with worker(cut) as server, router(server) as ours:
-            response = await ours.ask("/v1/audio/transcriptions", {"stream": True})
-            assert response.body.startswith(b'data: {"a": 1}\n\ndata: {"b"\n\ndata: {"error"')
-            assert "cannot resume" in error_of(response)["message"] and response.headers[UNPROTECTED] == "route"
-            response = await ours.ask("/generate", {"text": "a", "stream": True})
-            assert response.body.startswith(b'data: {"a": 1}\n\ndata: {"error"') and error_of(response)["retryable"]
-            monkeypatch.setattr(attempt, "MAX_BUFFERED_BYTES", 5)
-            response = await ours.ask("/generate", {"text": "a"})
-            assert response.body == b'{"text": "a' and not response.complete
-
-    asyncio.run(main())
+    async with worker(cut) as server, router(server) as ours:
+        response = await ours.ask("/v1/audio/transcriptions", {"stream": True})
+        assert response.body.startswith(b'data: {"a": 1}\n\ndata: {"b"\n\ndata: {"error"')
+        assert "cannot resume" in error_of(response)["message"] and response.headers[UNPROTECTED] == "route"
+        response = await ours.ask("/generate", {"text": "a", "stream": True})
+        assert response.body.startswith(b'data: {"a": 1}\n\ndata: {"error"') and error_of(response)["retryable"]
+        monkeypatch.setattr(attempt, "MAX_BUFFERED_BYTES", 5)
+        response = await ours.ask("/generate", {"text": "a"})
+        assert response.body == b'{"text": "a' and not response.complete
 
 
-def test_stream_that_exceeds_the_transcript_budget_continues_but_cannot_resume(monkeypatch):
-    async def main() -> None:
-        monkeypatch.setattr(transcript, "BLOCK_BYTES", 256)
-        async with worker(counting(50)) as a, worker(counting()) as b, router(a, b, **IN_ORDER) as ours:
-            ours.relay.settings.budget.total_bytes = 300
-            cut, whole = [await ours.ask("/generate", count_to(60)) for _ in range(2)]
-            assert tokens_of(cut) == [*range(1, 51)] and "--relay-memory" in error_of(cut)["message"]
-            assert tokens_of(whole) == [*range(1, 61)] and ours.relay.settings.budget.used_bytes == 0
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_stream_that_exceeds_the_transcript_budget_continues_but_cannot_resume(monkeypatch):
+    monkeypatch.setattr(transcript, "BLOCK_BYTES", 256)
+    async with worker(counting(50)) as a, worker(counting()) as b, router(a, b, **IN_ORDER) as ours:
+        ours.relay.settings.budget.total_bytes = 300
+        cut, whole = [await ours.ask("/generate", count_to(60)) for _ in range(2)]
+        assert tokens_of(cut) == [*range(1, 51)] and "--relay-memory" in error_of(cut)["message"]
+        assert tokens_of(whole) == [*range(1, 61)] and ours.relay.settings.budget.used_bytes == 0
 
 
-def test_resume_retries_a_full_worker_until_the_busy_timeout(monkeypatch):
-    async def main() -> None:
-        monkeypatch.setattr(worker_client, "BUSY_RETRY_INTERVAL_S", 0.01)
-        for refusals, timeout_s in ((3, 60), (10**9, 0.1)):
-            monkeypatch.setattr(worker_client, "BUSY_TIMEOUT_S", timeout_s)
+@pytest.mark.io
+async def test_resume_retries_a_full_worker_until_the_busy_timeout(monkeypatch):
+    monkeypatch.setattr(worker_client, "BUSY_RETRY_INTERVAL_S", 0.01)
+    for refusals, timeout_s in ((3, 60), (10**9, 0.1)):
+        monkeypatch.setattr(worker_client, "BUSY_TIMEOUT_S", timeout_s)
 
-            async def busy(asked: ReceivedRequest, write: Write, refusals: int = refusals) -> None:
-                is_full = asked.path == "/generate" and sum(each.path == "/generate" for each in b.asked) <= refusals
-                await (respond_with(503) if is_full else counting())(asked, write)
+        async def busy(asked: ReceivedRequest, write: Write, refusals: int = refusals) -> None:
+            is_full = asked.path == "/generate" and sum(each.path == "/generate" for each in b.asked) <= refusals
+            await (respond_with(503) if is_full else counting())(asked, write)
 
-            async with worker(counting(2)) as a, worker(busy) as b, router(a, b, **IN_ORDER) as ours:
-                response = await ours.ask("/generate", count_to(5))
-                if refusals == 3:
-                    assert tokens_of(response) == [1, 2, 3, 4, 5]
-                else:
-                    assert "full" in error_of(response)["message"]
-
-    asyncio.run(main())
+        async with worker(counting(2)) as a, worker(busy) as b, router(a, b, **IN_ORDER) as ours:
+            response = await ours.ask("/generate", count_to(5))
+            if refusals == 3:
+                assert tokens_of(response) == [1, 2, 3, 4, 5]
+            else:
+                assert "full" in error_of(response)["message"]
 
 
-def test_requests_wait_while_no_worker_is_reachable():
-    async def main() -> None:
-        async with router(dead_url(), hold_timeout=0.01) as ours:
-            response = await ours.ask("/generate", {"text": "a"})
-            assert response.status == 503 and "retry-after" in response.headers
-        async with router() as ours:
-            assert "POST /workers" in (await ours.ask("/generate", {"text": "a"})).message
-        async with worker(respond_json) as server, router(server, hold_timeout=60.0) as ours:
-            server.crash()
-            await eventually(lambda: not ours.relay.serving())
-            exchange = ours.begin("/generate", {"text": "a"})
-            assert (await ours.ask("/server_info", method="GET")).status == 503  # at once
-            await server.restart()
-            assert (await exchange.end()).status == 200
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_requests_wait_while_no_worker_is_reachable():
+    async with router(dead_url(), hold_timeout=0.01) as ours:
+        response = await ours.ask("/generate", {"text": "a"})
+        assert response.status == 503 and "retry-after" in response.headers
+    async with router() as ours:
+        assert "POST /workers" in (await ours.ask("/generate", {"text": "a"})).message
+    async with worker(respond_json) as server, router(server, hold_timeout=60.0) as ours:
+        server.crash()
+        await eventually(lambda: not ours.relay.serving())
+        exchange = ours.begin("/generate", {"text": "a"})
+        assert (await ours.ask("/server_info", method="GET")).status == 503  # at once
+        await server.restart()
+        assert (await exchange.end()).status == 200
 
 
-def test_held_requests_are_not_sent_until_the_worker_serves():
-    async def main() -> None:
-        async with worker(respond_json) as server, router(server, hold_timeout=60.0) as ours:
-            ours.core.registry.withhold(ours.workers[0], "its pod is not ready")
-            exchange = ours.begin("/generate", {"text": "a"})
-            await eventually(lambda: len(ours.core.failover.dispatcher.hold))
-            assert not server.asked
-            ours.core.registry.withhold(ours.workers[0], "")
-            assert (await exchange.end()).status == 200
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_held_requests_are_not_sent_until_the_worker_serves():
+    async with worker(respond_json) as server, router(server, hold_timeout=60.0) as ours:
+        ours.core.registry.withhold(ours.workers[0], "its pod is not ready")
+        exchange = ours.begin("/generate", {"text": "a"})
+        await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+        assert not server.asked
+        ours.core.registry.withhold(ours.workers[0], "")
+        assert (await exchange.end()).status == 200
 
 
-def test_requests_on_a_hung_worker_resume_once_the_worker_is_declared_lost():
-    async def main() -> None:
-        async def good_script(asked: ReceivedRequest, write: Write) -> None:
-            await (respond_json if asked.path == "/encode" else counting())(asked, write)
+@pytest.mark.io
+async def test_requests_on_a_hung_worker_resume_once_the_worker_is_declared_lost():
+    async def good_script(asked: ReceivedRequest, write: Write) -> None:
+        await (respond_json if asked.path == "/encode" else counting())(asked, write)
 
-        async def bad_script(asked: ReceivedRequest, write: Write) -> None:
-            await (hang if asked.path == "/encode" else counting(2, hang))(asked, write)
+    async def bad_script(asked: ReceivedRequest, write: Write) -> None:
+        await (hang if asked.path == "/encode" else counting(2, hang))(asked, write)
 
-        async with worker(bad_script) as bad, worker(good_script) as good, router(bad, good) as ours:
-            await ours.core.drain_group(1, 1000)  # so that both requests go to the first worker
-            streamed, other = ours.begin("/generate", count_to(5)), ours.begin("/encode", {"text": "a"})
-            await streamed.until(lambda response: len(response.events) == 2)
-            await eventually(lambda: len(bad.asked) == 2)
-            await ours.core.undrain_group(1)
-            await ours.core.restart_group(0)
-            assert (await other.end()).body == ODD_JSON and tokens_of(await streamed.end()) == [1, 2, 3, 4, 5]
-
-    asyncio.run(main())
+    async with worker(bad_script) as bad, worker(good_script) as good, router(bad, good) as ours:
+        await ours.core.drain_group(1, 1000)  # so that both requests go to the first worker
+        streamed, other = ours.begin("/generate", count_to(5)), ours.begin("/encode", {"text": "a"})
+        await streamed.until(lambda response: len(response.events) == 2)
+        await eventually(lambda: len(bad.asked) == 2)
+        await ours.core.undrain_group(1)
+        await ours.core.restart_group(0)
+        assert (await other.end()).body == ODD_JSON and tokens_of(await streamed.end()) == [1, 2, 3, 4, 5]
 
 
-def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
-    async def main() -> None:
-        flags = {"hang_timeout": 0.5, "hang_per_ktoken": 0.0, **IN_ORDER}
-        patient = flags | {"hang_timeout": HANG_TIMEOUT_S}
-        async with worker(counting(2, hang)) as a, worker(counting()) as b, router(a, b, **patient) as ours:
-            assert tokens_of(await ours.ask("/generate", count_to(5))) == [1, 2, 3, 4, 5]
-            assert [each["kind"] for each in ours.core.kevlar_status()["failovers"]] == ["hang"]
+@pytest.mark.io
+async def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
+    flags = {"hang_timeout": 0.5, "hang_per_ktoken": 0.0, **IN_ORDER}
+    patient = flags | {"hang_timeout": HANG_TIMEOUT_S}
+    async with worker(counting(2, hang)) as a, worker(counting()) as b, router(a, b, **patient) as ours:
+        assert tokens_of(await ours.ask("/generate", count_to(5))) == [1, 2, 3, 4, 5]
+        assert [each["kind"] for each in ours.core.kevlar_status()["failovers"]] == ["hang"]
 
-        async def slow(asked: ReceivedRequest, write: Write) -> None:
-            await asyncio.sleep(3.5)
-            await respond_json(asked, write)
+    async def slow(asked: ReceivedRequest, write: Write) -> None:
+        await asyncio.sleep(3.5)
+        await respond_json(asked, write)
 
-        async with worker(slow) as server, router(server, **flags) as ours:
-            with_tools = {"input": "a", "tools": [{}], "stream": True}
-            exchanges = ours.begin("/generate", {"text": "a"}), ours.begin("/v1/responses", with_tools)
-            assert [(await exchange.end()).body for exchange in exchanges] == [ODD_JSON] * 2
-            assert len(server.asked) == 2 and not ours.core.kevlar_status()["failovers"]
-
-    asyncio.run(main())
+    async with worker(slow) as server, router(server, **flags) as ours:
+        with_tools = {"input": "a", "tools": [{}], "stream": True}
+        exchanges = ours.begin("/generate", {"text": "a"}), ours.begin("/v1/responses", with_tools)
+        assert [(await exchange.end()).body for exchange in exchanges] == [ODD_JSON] * 2
+        assert len(server.asked) == 2 and not ours.core.kevlar_status()["failovers"]
 
 
-def test_removed_worker_migrates_exactly_resumable_streams_and_finishes_the_others():
-    async def main() -> None:
-        finish = asyncio.Event()
+@pytest.mark.io
+async def test_removed_worker_migrates_exactly_resumable_streams_and_finishes_the_others():
+    finish = asyncio.Event()
 
-        async def script(asked: ReceivedRequest, write: Write) -> None:
-            if asked.path == "/generate":
-                return await counting(2, hang)(asked, write)
-            await write(CHUNKED + chunk(b"data: 1\n\n"))
-            await finish.wait()
-            await write(chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
+    async def script(asked: ReceivedRequest, write: Write) -> None:
+        if asked.path == "/generate":
+            return await counting(2, hang)(asked, write)
+        await write(CHUNKED + chunk(b"data: 1\n\n"))
+        await finish.wait()
+        await write(chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
 
-        async with worker(script) as old, worker(counting()) as new, router(old) as ours:
-            exact, other = ours.begin("/generate", count_to(5)), ours.begin("/v2/new", {"stream": True})
-            await exact.until(lambda response: len(response.events) == 2)
-            await other.until(lambda response: response.events)
-            await ours.ask("/workers", {"url": new.url})
-            await ours.until_serving(2)
-            old_id = (await ours.ask("/workers", method="GET")).json()["workers"][0]["id"]
-            await ours.ask(f"/workers/{old_id}", method="DELETE")
-            assert tokens_of(await exact.end()) == [1, 2, 3, 4, 5] and 0 in ours.workers
-            finish.set()
-            assert (await other.end()).body.endswith(b"[DONE]\n\n")
-            await eventually(lambda: 0 not in ours.workers)
-
-    asyncio.run(main())
+    async with worker(script) as old, worker(counting()) as new, router(old) as ours:
+        exact, other = ours.begin("/generate", count_to(5)), ours.begin("/v2/new", {"stream": True})
+        await exact.until(lambda response: len(response.events) == 2)
+        await other.until(lambda response: response.events)
+        await ours.ask("/workers", {"url": new.url})
+        await ours.until_serving(2)
+        old_id = (await ours.ask("/workers", method="GET")).json()["workers"][0]["id"]
+        await ours.ask(f"/workers/{old_id}", method="DELETE")
+        assert tokens_of(await exact.end()) == [1, 2, 3, 4, 5] and 0 in ours.workers
+        finish.set()
+        assert (await other.end()).body.endswith(b"[DONE]\n\n")
+        await eventually(lambda: 0 not in ours.workers)
 
 
 @pytest.mark.parametrize(
@@ -429,126 +394,110 @@ def test_removed_worker_migrates_exactly_resumable_streams_and_finishes_the_othe
         b'data: {"meta_info": {"finish_reason": {"type": "abort", "status_code": 503, "message": "full"}}}\n\n',
     ],
 )
-def test_stream_refused_by_a_full_worker_is_retried_on_another_worker(event):
+@pytest.mark.io
+async def test_stream_refused_by_a_full_worker_is_retried_on_another_worker(event):
     async def full(asked: ReceivedRequest, write: Write) -> None:
         await write(CHUNKED + chunk(event) + chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
 
-    async def main() -> None:
-        async with worker(full) as a, worker(counting()) as b:
-            async with router(a, b, **IN_ORDER) as ours:
-                assert tokens_of(await ours.ask("/generate", count_to(2))) == [1, 2] and a.asked
-            async with router(a) as ours:
-                assert (await ours.ask("/generate", count_to(2))).body.startswith(event), "the worker's own refusal"
-
-    asyncio.run(main())
+    async with worker(full) as a, worker(counting()) as b:
+        async with router(a, b, **IN_ORDER) as ours:
+            assert tokens_of(await ours.ask("/generate", count_to(2))) == [1, 2] and a.asked
+        async with router(a) as ours:
+            assert (await ours.ask("/generate", count_to(2))).body.startswith(event), "the worker's own refusal"
 
 
 # ---- routing, keys and limits
 
 
-def test_workers_get_their_own_key_and_clients_cannot_choose_the_host():
-    async def main() -> None:
-        shared = HttpArgs(api_key="shared")
-        async with worker(respond_json) as server:
-            async with router(server) as ours:
-                await ours.ask("/generate", {}, authorization="Bearer mine")
-            async with router(server, http=shared) as ours:
-                assert (await ours.ask("/generate", {}, authorization="Bearer mine")).status == 401
-                await ours.ask("/generate", {}, authorization="Bearer shared")
-            async with router(server, http=shared, worker_api_key="theirs") as ours:
-                for path in ("/generate", "@127.0.0.1:9/x", "//127.0.0.1:9/x", "/\\127.0.0.1:9"):
-                    assert (await ours.ask(path, {}, host="127.0.0.1:9", authorization="Bearer shared")).status == 200
-            keys = [asked.headers["authorization"] for asked in server.asked[:3]]
-            assert keys == ["Bearer mine", "Bearer shared", "Bearer theirs"]
-            assert {asked.headers["host"] for asked in server.asked} == {server.url.removeprefix("http://")}
-            assert all(asked.path.startswith("/") for asked in server.asked)
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_workers_get_their_own_key_and_clients_cannot_choose_the_host():
+    shared = HttpArgs(api_key="shared")
+    async with worker(respond_json) as server:
+        async with router(server) as ours:
+            await ours.ask("/generate", {}, authorization="Bearer mine")
+        async with router(server, http=shared) as ours:
+            assert (await ours.ask("/generate", {}, authorization="Bearer mine")).status == 401
+            await ours.ask("/generate", {}, authorization="Bearer shared")
+        async with router(server, http=shared, worker_api_key="theirs") as ours:
+            for path in ("/generate", "@127.0.0.1:9/x", "//127.0.0.1:9/x", "/\\127.0.0.1:9"):
+                assert (await ours.ask(path, {}, host="127.0.0.1:9", authorization="Bearer shared")).status == 200
+        keys = [asked.headers["authorization"] for asked in server.asked[:3]]
+        assert keys == ["Bearer mine", "Bearer shared", "Bearer theirs"]
+        assert {asked.headers["host"] for asked in server.asked} == {server.url.removeprefix("http://")}
+        assert all(asked.path.startswith("/") for asked in server.asked)
 
 
-def test_single_worker_update_is_refused_and_flush_is_broadcast():
-    async def main() -> None:
-        async with worker(respond_json) as one, worker(respond_json) as other:
-            async with router(one, other) as ours:
-                response = await ours.ask("/update_weights_from_disk", {"model_path": "m"})
-                assert response.status == 400 and one.url in response.message and other.url in response.message
-                assert (await ours.ask("/load_lora_adapter", {})).status == 400 and not one.asked
-                assert (await ours.ask("/flush_cache")).status == 200
-                assert [asked.path for asked in one.asked + other.asked] == ["/flush_cache"] * 2
-                loads = (await ours.ask("/get_loads", method="GET")).json()
-                assert loads == {"workers": [{"worker": one.url, "load": 0}, {"worker": other.url, "load": 0}]}
-            async with router(one, dead := dead_url()) as ours:
-                response = await ours.ask("/flush_cache")
-                assert response.status == 500 and dead in response.body.decode()
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_single_worker_update_is_refused_and_flush_is_broadcast():
+    async with worker(respond_json) as one, worker(respond_json) as other:
+        async with router(one, other) as ours:
+            response = await ours.ask("/update_weights_from_disk", {"model_path": "m"})
+            assert response.status == 400 and one.url in response.message and other.url in response.message
+            assert (await ours.ask("/load_lora_adapter", {})).status == 400 and not one.asked
+            assert (await ours.ask("/flush_cache")).status == 200
+            assert [asked.path for asked in one.asked + other.asked] == ["/flush_cache"] * 2
+            loads = (await ours.ask("/get_loads", method="GET")).json()
+            assert loads == {"workers": [{"worker": one.url, "load": 0}, {"worker": other.url, "load": 0}]}
+        async with router(one, dead := dead_url()) as ours:
+            response = await ours.ask("/flush_cache")
+            assert response.status == 500 and dead in response.body.decode()
 
 
-def test_abort_spares_requests_of_other_routers():
-    async def main() -> None:
-        async def script(asked: ReceivedRequest, write: Write) -> None:
-            await (hang if asked.path == "/generate" else respond_json)(asked, write)
+@pytest.mark.io
+async def test_abort_spares_requests_of_other_routers():
+    async def script(asked: ReceivedRequest, write: Write) -> None:
+        await (hang if asked.path == "/generate" else respond_json)(asked, write)
 
-        async with worker(script) as server, router(server) as ours:
-            exchange = ours.begin("/generate", {"rid": "a"})
-            await eventually(lambda: server.asked)
-            refused = await ours.ask("/abort_request", {"rid": "", "abort_all": True})
-            assert refused.status == 400 and server.url in refused.message
-            assert (await ours.ask("/abort_request", {"rid": "a"})).status == 200
-            assert [json.loads(asked.body)["rid"] for asked in server.asked] == ["a", "a"]
-            await exchange.leave()
-
-    asyncio.run(main())
+    async with worker(script) as server, router(server) as ours:
+        exchange = ours.begin("/generate", {"rid": "a"})
+        await eventually(lambda: server.asked)
+        refused = await ours.ask("/abort_request", {"rid": "", "abort_all": True})
+        assert refused.status == 400 and server.url in refused.message
+        assert (await ours.ask("/abort_request", {"rid": "a"})).status == 200
+        assert [json.loads(asked.body)["rid"] for asked in server.asked] == ["a", "a"]
+        await exchange.leave()
 
 
 @pytest.mark.parametrize("header", ["x-smg-routing-key", "x-session-id"])
-def test_requests_with_the_same_routing_key_go_to_the_same_worker(header):
-    async def main() -> None:
-        async with worker(respond_json) as one, worker(respond_json) as other:
-            async with router(one, other, policy="manual") as ours:
-                for key in [*map(str, range(40))] * 2:
-                    await ours.ask("/generate", {"text": "a"}, **{header: key})
-            first, second = ({asked.headers[header] for asked in each.asked} for each in (one, other))
-            assert first and second and not first & second
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_requests_with_the_same_routing_key_go_to_the_same_worker(header):
+    async with worker(respond_json) as one, worker(respond_json) as other:
+        async with router(one, other, policy="manual") as ours:
+            for key in [*map(str, range(40))] * 2:
+                await ours.ask("/generate", {"text": "a"}, **{header: key})
+        first, second = ({asked.headers[header] for asked in each.asked} for each in (one, other))
+        assert first and second and not first & second
 
 
-def test_chats_with_one_long_prefix_go_to_one_worker():
-    async def main() -> None:
-        async with worker(hang) as one, worker(hang) as other, router(one, other) as ours:
-            exchanges = []
-            for number in range(8):
-                system = {"role": "system", "content": [{"type": "text", "text": "ab"[number % 2] * 2000}]}
-                exchanges.append(ours.begin("/v1/chat/completions", {"messages": [system, {"content": str(number)}]}))
-                await eventually(lambda: len(one.asked) + len(other.asked) == len(exchanges))
-            assert [{b"aaaa" in asked.body for asked in each.asked} for each in (one, other)] == [{True}, {False}]
-            await asyncio.gather(*(exchange.leave() for exchange in exchanges))
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_chats_with_one_long_prefix_go_to_one_worker():
+    async with worker(hang) as one, worker(hang) as other, router(one, other) as ours:
+        exchanges = []
+        for number in range(8):
+            system = {"role": "system", "content": [{"type": "text", "text": "ab"[number % 2] * 2000}]}
+            exchanges.append(ours.begin("/v1/chat/completions", {"messages": [system, {"content": str(number)}]}))
+            await eventually(lambda: len(one.asked) + len(other.asked) == len(exchanges))
+        assert [{b"aaaa" in asked.body for asked in each.asked} for each in (one, other)] == [{True}, {False}]
+        await asyncio.gather(*(exchange.leave() for exchange in exchanges))
 
 
-def test_dp_aware_routing_sets_routed_dp_rank_unless_the_client_did():
-    async def main() -> None:
-        async with worker(respond_json, dp_size=2) as server, router(server, dp_aware=True) as ours:
-            for body in ({"text": "a"}, {"text": "a", "routed_dp_rank": 7}):
-                await ours.ask("/generate", body)
-            chosen, given = (json.loads(asked.body)["routed_dp_rank"] for asked in server.asked)
-            assert chosen in (0, 1) and given == 7
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_dp_aware_routing_sets_routed_dp_rank_unless_the_client_did():
+    async with worker(respond_json, dp_size=2) as server, router(server, dp_aware=True) as ours:
+        for body in ({"text": "a"}, {"text": "a", "routed_dp_rank": 7}):
+            await ours.ask("/generate", body)
+        chosen, given = (json.loads(asked.body)["routed_dp_rank"] for asked in server.asked)
+        assert chosen in (0, 1) and given == 7
 
 
-def test_concurrency_limit_and_timeout_apply():
-    async def main() -> None:
-        limits = {"max_concurrent_requests": 1, "queue_size": 0, "request_timeout_secs": 1.0}
-        async with worker(counting(2, hang)) as server, router(server, **limits) as ours:
-            exchange = await ours.begin("/generate", count_to(5)).until(lambda response: response.events)
-            assert (await ours.ask("/generate", count_to(5))).status == 429
-            assert error_of(await exchange.end())["code"] == 504
-            await asyncio.wait_for(server.left.wait(), 20)
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_concurrency_limit_and_timeout_apply():
+    limits = {"max_concurrent_requests": 1, "queue_size": 0, "request_timeout_secs": 1.0}
+    async with worker(counting(2, hang)) as server, router(server, **limits) as ours:
+        exchange = await ours.begin("/generate", count_to(5)).until(lambda response: response.events)
+        assert (await ours.ask("/generate", count_to(5))).status == 429
+        assert error_of(await exchange.end())["code"] == 504
+        await asyncio.wait_for(server.left.wait(), 20)
 
 
 @pytest.mark.parametrize(
@@ -577,14 +526,12 @@ def test_event_beyond_the_size_limit_is_an_error(monkeypatch):
         events.feed(b"d" * 10)
 
 
-def test_oversized_body_is_refused():
-    async def main() -> None:
-        async with worker(respond_json) as server:
-            async with router(server, max_payload_size=1000) as ours:
-                assert (await ours.ask("/generate", {"text": "a" * 900})).status == 200
-                assert (await ours.ask("/generate", {"text": "a" * 1100})).status == 413
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_oversized_body_is_refused():
+    async with worker(respond_json) as server:
+        async with router(server, max_payload_size=1000) as ours:
+            assert (await ours.ask("/generate", {"text": "a" * 900})).status == 200
+            assert (await ours.ask("/generate", {"text": "a" * 1100})).status == 413
 
 
 @pytest.mark.parametrize(
@@ -600,14 +547,12 @@ def test_oversized_body_is_refused():
         ("/v1/completions", {"prompt": "a", "min_tokens": 2, "stop_token_ids": [-5]}),
     ],
 )
-def test_request_that_would_crash_a_worker_is_not_relayed(path, body):
-    async def main() -> None:
-        async with worker(respond_json) as server, router(server) as ours:
-            assert (await ours.ask(path, body)).status == 400 and not server.asked
-            assert (await ours.ask("/generate", {"text": "", "image_data": "a"})).status == 200
-            assert (await ours.ask("/v1/completions", {"prompt": ""})).body == ODD_JSON, "the worker refuses it"
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_request_that_would_crash_a_worker_is_not_relayed(path, body):
+    async with worker(respond_json) as server, router(server) as ours:
+        assert (await ours.ask(path, body)).status == 400 and not server.asked
+        assert (await ours.ask("/generate", {"text": "", "image_data": "a"})).status == 200
+        assert (await ours.ask("/v1/completions", {"prompt": ""})).body == ODD_JSON, "the worker refuses it"
 
 
 @pytest.mark.parametrize(
@@ -619,25 +564,20 @@ def test_request_that_would_crash_a_worker_is_not_relayed(path, body):
         (404, "/v1/responses/r", "GET"),
     ],
 )
-def test_worker_specific_refusal_is_retried_on_another_worker(status, path, method):
+@pytest.mark.io
+async def test_worker_specific_refusal_is_retried_on_another_worker(status, path, method):
     """A proxy's worker has crashed, a queue is full, or another worker has the stored response."""
-
-    async def main() -> None:
-        async with worker(respond_with(status)) as bad, worker(respond_json) as good:
-            async with router(bad, good) as ours:
-                responses = [await ours.ask(path, {"text": "a"}, method) for _ in range(4)]
-                assert [response.status for response in responses] == [200] * 4 and bad.asked
-
-    asyncio.run(main())
+    async with worker(respond_with(status)) as bad, worker(respond_json) as good:
+        async with router(bad, good) as ours:
+            responses = [await ours.ask(path, {"text": "a"}, method) for _ in range(4)]
+            assert [response.status for response in responses] == [200] * 4 and bad.asked
 
 
 @pytest.mark.parametrize("path", ["/checkpoint/prepare", "/plugin_weight_update", "/unified-cache/external-linker"])
-def test_admin_routes_of_later_releases_are_refused_instead_of_relayed(path):
-    async def main() -> None:
-        async with worker(respond_json) as server, router(server) as ours:
-            assert (await ours.ask(path, {})).status == 400 and not server.asked
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_admin_routes_of_later_releases_are_refused_instead_of_relayed(path):
+    async with worker(respond_json) as server, router(server) as ours:
+        assert (await ours.ask(path, {})).status == 400 and not server.asked
 
 
 @pytest.mark.parametrize(
@@ -650,13 +590,11 @@ def test_admin_routes_of_later_releases_are_refused_instead_of_relayed(path):
         ("/v1/completions", {"ebnf": 'root ::= "a"'}, 400),
     ],
 )
-def test_min_tokens_with_a_grammar_is_dropped_or_refused(path, grammar, status):
-    async def main() -> None:
-        async with worker(respond_json) as server, router(server) as ours:
-            body = REQUESTS[path] | grammar
-            assert (await ours.ask(path, body | {"min_tokens": 9})).status == status
-            assert [json.loads(asked.body) for asked in server.asked] == ([body] if status == 200 else [])
-            await ours.ask(path, REQUESTS[path] | {"min_tokens": 9})
-            assert json.loads(server.asked[-1].body)["min_tokens"] == 9
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_min_tokens_with_a_grammar_is_dropped_or_refused(path, grammar, status):
+    async with worker(respond_json) as server, router(server) as ours:
+        body = REQUESTS[path] | grammar
+        assert (await ours.ask(path, body | {"min_tokens": 9})).status == status
+        assert [json.loads(asked.body) for asked in server.asked] == ([body] if status == 200 else [])
+        await ours.ask(path, REQUESTS[path] | {"min_tokens": 9})
+        assert json.loads(server.asked[-1].body)["min_tokens"] == 9

@@ -35,7 +35,8 @@ async def hang(*_: object) -> None:
     await asyncio.sleep(1000)
 
 
-def test_slow_client_does_not_block_the_resume_of_other_streams(monkeypatch):
+@pytest.mark.io
+async def test_slow_client_does_not_block_the_resume_of_other_streams(monkeypatch):
     monkeypatch.setattr(prefill_throttle, "MAX_PREFILL_TOKENS", 1)
     monkeypatch.setattr(client_response, "MAX_BACKLOG_BYTES", 200)
     has_crashed = False
@@ -47,93 +48,79 @@ def test_slow_client_does_not_block_the_resume_of_other_streams(monkeypatch):
 
         await (counting() if has_crashed else counting(5, hang))(asked, write_slowly)
 
-    async def main() -> None:
-        nonlocal has_crashed
-        async with worker(script) as server, router(server) as ours:
-            slow = ours.begin("/generate", count_to(30) | {"input_ids": [0] * 100}, read=1)  # the longest goes first
-            await eventually(lambda: ours.relay.serving()[0].paused)
-            other = await ours.begin("/generate", count_to(8)).until(lambda response: len(response.events) == 5)
-            server.crash()
-            has_crashed = True
-            await eventually(lambda: not ours.relay.serving())
-            await server.restart()
-            assert tokens_of(await other.end()) == [*range(1, 9)]
-            (request,) = ours.core.failover.dispatcher.in_flight.values()
-            assert request.events < 30, "the slow client still holds its worker back"
-            slow.read(100)
-            assert tokens_of(await slow.end()) == [*range(1, 31)]
-
-    asyncio.run(main())
+    async with worker(script) as server, router(server) as ours:
+        slow = ours.begin("/generate", count_to(30) | {"input_ids": [0] * 100}, read=1)  # the longest goes first
+        await eventually(lambda: ours.relay.serving()[0].paused)
+        other = await ours.begin("/generate", count_to(8)).until(lambda response: len(response.events) == 5)
+        server.crash()
+        has_crashed = True
+        await eventually(lambda: not ours.relay.serving())
+        await server.restart()
+        assert tokens_of(await other.end()) == [*range(1, 9)]
+        (request,) = ours.core.failover.dispatcher.in_flight.values()
+        assert request.events < 30, "the slow client still holds its worker back"
+        slow.read(100)
+        assert tokens_of(await slow.end()) == [*range(1, 31)]
 
 
 @pytest.mark.parametrize("is_incremental", [True, False])
-def test_drain_does_not_migrate_a_stream_whose_transcript_is_lost(monkeypatch, is_incremental):
+@pytest.mark.io
+async def test_drain_does_not_migrate_a_stream_whose_transcript_is_lost(monkeypatch, is_incremental):
     monkeypatch.setattr(transcript, "BLOCK_BYTES", 256)
     info = {"incremental_streaming_output": is_incremental}
+    may_finish = asyncio.Event()
 
-    async def main() -> None:
-        may_finish = asyncio.Event()
+    async def finish(write: Write) -> None:
+        await may_finish.wait()
+        await write(chunk(token_event(51, 50, is_last=True) + b"data: [DONE]\n\n") + b"0\r\n\r\n")
 
-        async def finish(write: Write) -> None:
-            await may_finish.wait()
-            await write(chunk(token_event(51, 50, is_last=True) + b"data: [DONE]\n\n") + b"0\r\n\r\n")
-
-        async with worker(counting(50, finish), **info) as old, worker(counting(), **info) as new, router(old) as ours:
-            ours.relay.settings.budget.total_bytes = 50
-            stream = await ours.begin("/generate", count_to(51)).until(lambda response: len(response.events) == 50)
-            await ours.ask("/workers", {"url": new.url})
-            await ours.until_serving(2)
-            await ours.core.drain_group(0, 0.0)
-            await asyncio.sleep(0.05)
-            may_finish.set()
-            assert tokens_of(await stream.end()) == [*range(1, 52)] and not new.asked
-
-    asyncio.run(main())
+    async with worker(counting(50, finish), **info) as old, worker(counting(), **info) as new, router(old) as ours:
+        ours.relay.settings.budget.total_bytes = 50
+        stream = await ours.begin("/generate", count_to(51)).until(lambda response: len(response.events) == 50)
+        await ours.ask("/workers", {"url": new.url})
+        await ours.until_serving(2)
+        await ours.core.drain_group(0, 0.0)
+        await asyncio.sleep(0.05)
+        may_finish.set()
+        assert tokens_of(await stream.end()) == [*range(1, 52)] and not new.asked
 
 
-def test_a_drain_leaves_a_request_on_the_worker_that_has_its_previous_response():
-    async def main() -> None:
-        may_finish = asyncio.Event()
+@pytest.mark.io
+async def test_a_drain_leaves_a_request_on_the_worker_that_has_its_previous_response():
+    may_finish = asyncio.Event()
 
-        async def respond_later(asked: ReceivedRequest, write: Write) -> None:
-            await may_finish.wait()
-            await respond_json(asked, write)
+    async def respond_later(asked: ReceivedRequest, write: Write) -> None:
+        await may_finish.wait()
+        await respond_json(asked, write)
 
-        async with worker(respond_later) as old, worker(respond_with(404)) as new, router(old) as ours:
-            await ours.ask("/workers", {"url": new.url})
-            await ours.until_serving(2)
-            response = ours.begin("/v1/responses", {"input": "a", "previous_response_id": "r", "stream": True})
-            await eventually(lambda: old.asked)
-            await ours.core.drain_group(0, 0.0)
-            await asyncio.sleep(0.05)
-            may_finish.set()
-            assert (await response.end()).status == 200
-
-    asyncio.run(main())
+    async with worker(respond_later) as old, worker(respond_with(404)) as new, router(old) as ours:
+        await ours.ask("/workers", {"url": new.url})
+        await ours.until_serving(2)
+        response = ours.begin("/v1/responses", {"input": "a", "previous_response_id": "r", "stream": True})
+        await eventually(lambda: old.asked)
+        await ours.core.drain_group(0, 0.0)
+        await asyncio.sleep(0.05)
+        may_finish.set()
+        assert (await response.end()).status == 200
 
 
-def test_a_stored_response_is_found_among_many_workers():
-    async def main() -> None:
-        async with AsyncExitStack() as stack:
-            scripts = [*[respond_with(404)] * 7, respond_json]
-            workers = [await stack.enter_async_context(worker(script)) for script in scripts]
-            async with router(*workers, policy="round_robin", max_redirects=1) as ours:
-                assert (await ours.ask("/v1/responses/r", method="GET")).status == 200
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_a_stored_response_is_found_among_many_workers():
+    async with AsyncExitStack() as stack:
+        scripts = [*[respond_with(404)] * 7, respond_json]
+        workers = [await stack.enter_async_context(worker(script)) for script in scripts]
+        async with router(*workers, policy="round_robin", max_redirects=1) as ours:
+            assert (await ours.ask("/v1/responses/r", method="GET")).status == 200
 
 
-def test_request_body_is_not_duplicated_in_memory():
-    async def main() -> None:
-        receive = again(bytes(1 << 20), hang)
-        tracemalloc.start()
-        try:
-            async with BodyBudget().read(receive) as body:
-                assert tracemalloc.get_traced_memory()[0] < 1.5 * len(body)
-        finally:
-            tracemalloc.stop()
-
-    asyncio.run(main())
+async def test_request_body_is_not_duplicated_in_memory():
+    receive = again(bytes(1 << 20), hang)
+    tracemalloc.start()
+    try:
+        async with BodyBudget().read(receive) as body:
+            assert tracemalloc.get_traced_memory()[0] < 1.5 * len(body)
+    finally:
+        tracemalloc.stop()
 
 
 WRONG_VALUES = (None, True, -1, 1 << 70, 0.5, "", "x", [], [None], [-1], [[]], [{}], [1 << 62], {}, {"type": []})
@@ -160,25 +147,20 @@ def test_field_of_a_wrong_type_raises_no_exception_in_the_router(path):
 
 
 @pytest.mark.parametrize("stream", ["false", "0", "Off"])
-def test_completion_with_stream_false_as_a_string_reaches_the_worker_unchanged(stream):
-    async def main() -> None:
-        async with worker(respond_json) as server, router(server) as ours:
-            request = {"prompt": "a", "stream": stream}
-            await ours.ask("/v1/completions", request)
-            assert json.loads(server.asked[0].body) == request
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_completion_with_stream_false_as_a_string_reaches_the_worker_unchanged(stream):
+    async with worker(respond_json) as server, router(server) as ours:
+        request = {"prompt": "a", "stream": stream}
+        await ours.ask("/v1/completions", request)
+        assert json.loads(server.asked[0].body) == request
 
 
-def test_body_truncated_by_a_client_disconnect_is_refused():
+async def test_body_truncated_by_a_client_disconnect_is_refused():
     messages = [{"type": "http.request", "body": b"half", "more_body": True}, {"type": "http.disconnect"}]
 
     async def receive() -> dict:
         return messages.pop(0)
 
-    async def main() -> None:
-        with pytest.raises(RefusedError, match="disconnected"):
-            async with BodyBudget().read(receive):
-                pass
-
-    asyncio.run(main())
+    with pytest.raises(RefusedError, match="disconnected"):
+        async with BodyBudget().read(receive):
+            pass

@@ -26,33 +26,28 @@ def probe_may_end(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return may_end
 
 
-def test_probe_survives_the_abort_all_of_a_joining_worker(probe_may_end: asyncio.Event) -> None:
-    async def main() -> None:
-        async with worker(respond_json) as server, router(server) as ours:
-            probe_may_end.set()
-            await eventually(lambda: ours.relay.settings.reasoning_markers == MARKERS)
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_probe_survives_the_abort_all_of_a_joining_worker(probe_may_end: asyncio.Event) -> None:
+    async with worker(respond_json) as server, router(server) as ours:
+        probe_may_end.set()
+        await eventually(lambda: ours.relay.settings.reasoning_markers == MARKERS)
 
 
 @pytest.mark.parametrize("probe_ends", [True, False])
-def test_resume_waits_for_a_running_probe_until_a_timeout(
+@pytest.mark.io
+async def test_resume_waits_for_a_running_probe_until_a_timeout(
     probe_may_end: asyncio.Event, probe_ends: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(attempt, "PROBE_WAIT_S", 1000 if probe_ends else 0.01)
-
-    async def main() -> None:
-        async with (
-            worker(counting(stop_after=2)) as first,
-            worker(counting()) as second,
-            router(first, second, policy="round_robin") as ours,
-        ):
-            response = ours.begin("/generate", count_to(5))
-            if probe_ends:
-                await eventually(lambda: len(ours.relay.serving()) == 1)
-                await asyncio.sleep(0.2)
-                assert not second.asked
-                probe_may_end.set()
-            assert tokens_of(await response.end()) == [1, 2, 3, 4, 5]
-
-    asyncio.run(main())
+    async with (
+        worker(counting(stop_after=2)) as first,
+        worker(counting()) as second,
+        router(first, second, policy="round_robin") as ours,
+    ):
+        response = ours.begin("/generate", count_to(5))
+        if probe_ends:
+            await eventually(lambda: len(ours.relay.serving()) == 1)
+            await asyncio.sleep(0.2)
+            assert not second.asked
+            probe_may_end.set()
+        assert tokens_of(await response.end()) == [1, 2, 3, 4, 5]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -10,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import run_virtual
 from kevlar_testing.fakes.typed_events import normalized, parse
 from sglang_kevlar.router.external.server_info import facts_of
 from sglang_kevlar.router.resume import messages_as_chat, responses_as_chat, routes, sse
@@ -51,7 +51,7 @@ def opened(path: str, delivered: Sequence[bytes] = ()) -> RelayedStream:
 
 def resumed(path: str, delivered: Sequence[bytes], worker: ScriptedWorker) -> bytes:
     stream = opened(path, delivered)
-    asyncio.run(stream.resume(worker, worker))
+    run_virtual(stream.resume(worker, worker))
     assert stream.is_complete
     return b"".join(delivered) + worker.received
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import run_virtual
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.resume import chat_hold, reasoning_probe, routes, sse
 from sglang_kevlar.router.resume.chat import UNSEEDED_TRIES, ChatStream
@@ -98,7 +98,7 @@ def resume(worker: ScriptedWorker, delivered: Sequence[bytes], request: Json = C
     stream, client = opened(request, worker.facts, **fields), Client()
     for one in delivered:
         stream.forward(one)
-    asyncio.run(stream.resume(worker, client))
+    run_virtual(stream.resume(worker, client))
     assert stream.is_complete
     return client
 
@@ -353,7 +353,7 @@ class ReasoningWorker(ScriptedWorker):
 
 def probed(worker: ScriptedWorker) -> ReasoningMarkers | None:
     found = settings()  # with the markers of another model
-    asyncio.run(reasoning_probe.probe(worker, found))
+    run_virtual(reasoning_probe.probe(worker, found))
     return found.reasoning_markers
 
 

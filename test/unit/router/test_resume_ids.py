@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import run_virtual
 from sglang_kevlar.router.external.server_info import facts_of
 from sglang_kevlar.router.resume import routes, sse, token_stream
 from sglang_kevlar.router.resume.stream import CannotResumeError, ResumeSettings, WorkerRefusedError
@@ -103,7 +104,7 @@ def resumed(first, path, request, delivered, second=None) -> Client:
     stream, client = opened(first, path, request), Client()
     for event in first.events(path, request)[:delivered] if isinstance(delivered, int) else delivered:
         client.write(stream.forward(event))
-    asyncio.run(stream.resume(second or first, client))
+    run_virtual(stream.resume(second or first, client))
     assert stream.is_complete
     assert client.received.count(sse.DONE) == 1
     return client
@@ -153,13 +154,13 @@ def test_a_cumulative_stream_keeps_only_the_newest_event_of_each_choice():
     assert stream.settings.budget.used_bytes == 0
 
 
-def test_cumulative_event_beyond_the_transcript_budget_is_forwarded_but_cannot_resume():
+async def test_cumulative_event_beyond_the_transcript_budget_is_forwarded_but_cannot_resume():
     worker, event = ScriptedWorker(""), sse.encode({"text": "x" * (1 << 20)})
     stream = opened(worker, GENERATE, generate())
     assert stream.forward(event) == event
     assert stream.settings.budget.used_bytes == 0
     with pytest.raises(TranscriptLostError):
-        asyncio.run(stream.resume(worker, Client()))
+        await stream.resume(worker, Client())
 
 
 def test_eos_delivered_before_its_finish_reason_ends_the_choice():

@@ -15,6 +15,7 @@ import pytest
 
 from kevlar_testing import warm
 from kevlar_testing.certificates import certificate
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, dead_url, head, scripted_http
 from kevlar_testing.ports import free_port
 from sglang_kevlar.__main__ import main as sglang_kevlar_command
@@ -74,71 +75,61 @@ async def nonsense(_: ReceivedRequest, write: Write) -> None:
         (nonsense, UnusableWorkerError, "does not speak HTTP"),
     ],
 )
-def test_failed_worker_probe_reports_the_cause(answer: Any, problem: type[Exception], said: str) -> None:
-    async def main() -> None:
-        async with scripted_http(answer) as server:
-            with pytest.raises(problem, match=said):
-                await ask(server.url)
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_failed_worker_probe_reports_the_cause(answer: Any, problem: type[Exception], said: str) -> None:
+    async with scripted_http(answer) as server:
+        with pytest.raises(problem, match=said):
+            await ask(server.url)
 
 
-def test_probe_falls_back_to_get_server_info_and_sends_the_api_key() -> None:
-    async def main() -> None:
-        async with scripted_http(answering(json.dumps(INFO).encode(), path="/get_server_info")) as server:
-            assert await ask(server.url, "k") == INFO
-            assert [asked.headers["authorization"] for asked in server.asked] == ["Bearer k"] * 2
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_probe_falls_back_to_get_server_info_and_sends_the_api_key() -> None:
+    async with scripted_http(answering(json.dumps(INFO).encode(), path="/get_server_info")) as server:
+        assert await ask(server.url, "k") == INFO
+        assert [asked.headers["authorization"] for asked in server.asked] == ["Bearer k"] * 2
 
 
-def test_a_router_in_token_mode_takes_no_settings_from_a_worker_of_another_model_id(monkeypatch) -> None:
+@pytest.mark.io
+async def test_a_router_in_token_mode_takes_no_settings_from_a_worker_of_another_model_id(monkeypatch) -> None:
     monkeypatch.setattr(probe, "write_log", lambda: None)  # write_log would change the logging of this process
-
-    async def main() -> None:
-        async with scripted_http(answering(json.dumps(INFO).encode())) as server:
-            preparation = RouterPreparation()
-            kevlar = KevlarArgs(worker_groups=0, worker_urls=(server.url,), model_id="other")
-            preparation.check_flags(kevlar, mock.Mock(argv=[]))
-            with pytest.raises(LaunchRefusedError, match="serves m, but --model-id is other"):
-                await asyncio.to_thread(preparation.choose_argv, [], mock.Mock())
-
-    asyncio.run(main())
+    async with scripted_http(answering(json.dumps(INFO).encode())) as server:
+        preparation = RouterPreparation()
+        kevlar = KevlarArgs(worker_groups=0, worker_urls=(server.url,), model_id="other")
+        preparation.check_flags(kevlar, mock.Mock(argv=[]))
+        with pytest.raises(LaunchRefusedError, match="serves m, but --model-id is other"):
+            await asyncio.to_thread(preparation.choose_argv, [], mock.Mock())
 
 
-def test_https_url_of_a_worker_without_tls_suggests_http() -> None:
+@pytest.mark.io
+async def test_https_url_of_a_worker_without_tls_suggests_http() -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(100)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         writer.close()
 
-    async def main() -> None:
-        server = await asyncio.start_server(refuse, "127.0.0.1", 0)
-        with pytest.raises(UnusableWorkerError, match="use http://"):
-            await ask(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}")
-        server.close()
-
-    asyncio.run(main())
+    server = await asyncio.start_server(refuse, "127.0.0.1", 0)
+    with pytest.raises(UnusableWorkerError, match="use http://"):
+        await ask(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    server.close()
 
 
-def test_probe_of_a_tls_worker_suggests_https_or_ca_cert_paths(tmp_path: Path) -> None:
-    async def main() -> None:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(*certificate(tmp_path))
-        server = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context)
-        at = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        with pytest.raises(UnusableWorkerError, match="use https://"):
-            await ask(f"http://{at}")
-        with pytest.raises(UnusableWorkerError, match="--ca-cert-paths"):
-            await ask(f"https://{at}")
-        server.close()
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_probe_of_a_tls_worker_suggests_https_or_ca_cert_paths(tmp_path: Path) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*certificate(tmp_path))
+    server = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context)
+    at = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    with pytest.raises(UnusableWorkerError, match="use https://"):
+        await ask(f"http://{at}")
+    with pytest.raises(UnusableWorkerError, match="--ca-cert-paths"):
+        await ask(f"https://{at}")
+    server.close()
 
 
-def test_refused_connection_counts_as_not_ready() -> None:
+@pytest.mark.io
+async def test_refused_connection_counts_as_not_ready() -> None:
     with pytest.raises(NotReadyError, match="refused"):
-        asyncio.run(ask(dead_url()))
+        await ask(dead_url())
 
 
 def test_probe_waits_for_the_first_worker_and_logs_the_wait(caplog: pytest.LogCaptureFixture) -> None:
@@ -246,7 +237,7 @@ def prepared(directory: Path, answer: Any, *flags: str) -> tuple[int | None, str
             done = await asyncio.to_thread(warm.program, PREPARE, *argv)
             return done.returncode, done.stderr
 
-    status, log = asyncio.run(main())
+    status, log = run_with_io(main())
     plan = directory / "plan.json"
     return status, log, msgspec.json.decode(plan.read_bytes(), type=LaunchPlan) if plan.exists() else None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import json
 import os
 import shlex
@@ -44,14 +43,6 @@ ROUTER = (sys.executable, "-m", "sglang_kevlar", "router", *RELAY)
 TESTS = Path(__file__).parents[2]
 
 
-def on_event_loop(test):
-    @functools.wraps(test)
-    def run(*args, **kwargs):
-        asyncio.run(test(*args, **kwargs))
-
-    return run
-
-
 def key(value: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {value}"}
 
@@ -85,7 +76,7 @@ class PausedStream:
 # ---- signals
 
 
-@on_event_loop
+@pytest.mark.io
 async def test_sigterm_drains_streams_and_reload_signals_are_ignored(tmp_path: Path) -> None:
     stream = PausedStream()
     async with worker(stream.script) as one, router_process([*ROUTER, "--worker-urls", one.url], tmp_path) as router:
@@ -104,7 +95,7 @@ async def test_sigterm_drains_streams_and_reload_signals_are_ignored(tmp_path: P
 
 
 @pytest.mark.parametrize("ending", ["second signal", "drain timeout"])
-@on_event_loop
+@pytest.mark.io
 async def test_a_drain_that_ends_early_leaves_no_stream_looking_complete(tmp_path: Path, ending: str) -> None:
     stream, timeout = PausedStream(), "0" if ending == "drain timeout" else "3600"
     async with worker(stream.script) as one:
@@ -123,7 +114,7 @@ async def test_a_drain_that_ends_early_leaves_no_stream_looking_complete(tmp_pat
 # ---- ports, keys and files
 
 
-@on_event_loop
+@pytest.mark.io
 async def test_a_config_file_sets_ports_keys_cors_and_the_log_folder(tmp_path: Path) -> None:
     admin, metrics = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     async with worker(respond_json) as one:
@@ -161,7 +152,7 @@ async def test_a_config_file_sets_ports_keys_cors_and_the_log_folder(tmp_path: P
     assert copy.read_text() == router.log and "no effect in relay mode: --stream-memory" in router.log
 
 
-@on_event_loop
+@pytest.mark.io
 async def test_tls_on_both_sides_behind_a_root_path(tmp_path: Path) -> None:
     own, of_worker, for_worker = (certificate(tmp_path, name) for name in ("router", "worker", "client"))
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=for_worker[0])
@@ -212,7 +203,7 @@ def test_error_names_the_unusable_port_or_certificate(given: str, message: str, 
 # ---- workers
 
 
-@on_event_loop
+@pytest.mark.io
 async def test_discovered_pods_become_workers(tmp_path: Path) -> None:
     cluster = await ClusterStandIn(tmp_path).start()
     env = {**os.environ, "KUBERNETES_SERVICE_HOST": "127.0.0.1"}
@@ -231,14 +222,14 @@ async def test_discovered_pods_become_workers(tmp_path: Path) -> None:
     await cluster.stop()
 
 
-@on_event_loop
+@pytest.mark.io
 async def test_a_worker_that_requires_another_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async with scripted_http(respond_with(401)) as one, relay_world.router(one.url, worker_api_key="wrong"):
         await eventually(lambda: len(one.asked) > 2)
     assert caplog.text.count(f"{one.url}: the worker requires a different API key: set --worker-api-key") == 1
 
 
-@on_event_loop
+@pytest.mark.io
 async def test_model_id_excludes_the_workers_of_other_models(caplog: pytest.LogCaptureFixture) -> None:
     async with (
         worker(respond_json, served_model_name="other") as other,
@@ -249,7 +240,7 @@ async def test_model_id_excludes_the_workers_of_other_models(caplog: pytest.LogC
         assert [channel.group for channel in router.relay.serving()] == [1]
 
 
-@on_event_loop
+@pytest.mark.io
 async def test_session_aware_keeps_each_session_on_its_worker() -> None:
     async with worker(respond_json) as one, worker(respond_json) as other:
         async with relay_world.router(one, other, policy="session_aware") as router:
@@ -262,7 +253,7 @@ async def test_session_aware_keeps_each_session_on_its_worker() -> None:
 # ---- resumable streams
 
 
-@on_event_loop
+@pytest.mark.io
 async def test_idempotency_key_is_reported_as_unsupported_and_no_token_is_repeated(tmp_path: Path) -> None:
     stream = PausedStream()
     async with worker(stream.script) as one, router_process([*ROUTER, "--worker-urls", one.url], tmp_path) as router:

@@ -6,6 +6,7 @@ import asyncio
 import re
 from pathlib import Path
 
+import pytest
 import sglang
 from sglang.srt.arg_groups.arg_utils import namespace_of
 from sglang.srt.server_args import ServerArgs
@@ -70,7 +71,8 @@ def test_changed_setting_affects_only_the_requests_that_depend_on_it() -> None:
     assert settings.changed({"served_model_name": "/a"}, {"served_model_name": "/b", "model_path": "/b"}) == []
 
 
-def test_release_mismatch_names_the_install_command() -> None:
+@pytest.mark.io
+async def test_release_mismatch_names_the_install_command() -> None:
     assert release.mismatch("1.0.1", {"version": "1.0.1+cu130"}) == ""
     assert "install-engine --sglang 0.5.23" in release.mismatch("1.0.1", {"version": "0.5.23"})
     assert "Rust server" in release.mismatch("1.0.1", {"version": "1.0.1", "frontend": "rust"})
@@ -81,5 +83,5 @@ def test_release_mismatch_names_the_install_command() -> None:
         await worker.die()
         return lines
 
-    (line,) = asyncio.run(check())
+    (line,) = await check()
     assert "install-engine --sglang 0.5.23" in line

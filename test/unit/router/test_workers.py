@@ -175,33 +175,29 @@ def test_restarted_frontend_restores_the_registered_workers(tmp_path) -> None:
     play(script, tmp_path, count=3, named=2)
 
 
-def test_router_without_workers_waits_for_the_first(tmp_path) -> None:
-    async def main() -> None:
-        listener = socket.create_server(("127.0.0.1", 0))
-        port = listener.getsockname()[1]
-        tls = dict.fromkeys(("ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "ssl_keyfile_password"))
-        flags = SimpleNamespace(
-            **tls, port=port, api_key="k", admin_api_key=None, log_level="error", log_level_http=None
-        )
-        args, paths = KevlarArgs(worker_groups=0), Paths(str(tmp_path))
-        waits = asyncio.create_task(asyncio.to_thread(first_server, args, paths, [listener.detach()], flags))
-        server = await StandIn(key="k").start()
-        headers = {"authorization": "Bearer k"}
-        async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", headers=headers, timeout=60) as client:
-            assert (await client.get("/health", headers={"authorization": ""})).status_code == 200
-            assert (await client.get("/readiness")).status_code == 503
-            assert (await client.get("/workers", headers={"authorization": ""})).status_code == 401
-            assert (await client.get("/workers")).json()["total"] == 0
-            early = await client.post("/v1/chat/completions", json={})
-            assert early.status_code == 503 and "POST /workers" in early.json()["error"]["message"]
-            assert not waits.done()
-            added = await client.post("/workers", json={"url": server.url})
-            assert added.status_code == 202
-        assert (await asyncio.wait_for(waits, 60))[server.url]["model_path"] == "m"
-        await server.die()
-        assert read_json(paths.servers, list[WorkerAddress]) == [WorkerAddress(server.url, "k")]
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_router_without_workers_waits_for_the_first(tmp_path) -> None:
+    listener = socket.create_server(("127.0.0.1", 0))
+    port = listener.getsockname()[1]
+    tls = dict.fromkeys(("ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "ssl_keyfile_password"))
+    flags = SimpleNamespace(**tls, port=port, api_key="k", admin_api_key=None, log_level="error", log_level_http=None)
+    args, paths = KevlarArgs(worker_groups=0), Paths(str(tmp_path))
+    waits = asyncio.create_task(asyncio.to_thread(first_server, args, paths, [listener.detach()], flags))
+    server = await StandIn(key="k").start()
+    headers = {"authorization": "Bearer k"}
+    async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", headers=headers, timeout=60) as client:
+        assert (await client.get("/health", headers={"authorization": ""})).status_code == 200
+        assert (await client.get("/readiness")).status_code == 503
+        assert (await client.get("/workers", headers={"authorization": ""})).status_code == 401
+        assert (await client.get("/workers")).json()["total"] == 0
+        early = await client.post("/v1/chat/completions", json={})
+        assert early.status_code == 503 and "POST /workers" in early.json()["error"]["message"]
+        assert not waits.done()
+        added = await client.post("/workers", json={"url": server.url})
+        assert added.status_code == 202
+    assert (await asyncio.wait_for(waits, 60))[server.url]["model_path"] == "m"
+    await server.die()
+    assert read_json(paths.servers, list[WorkerAddress]) == [WorkerAddress(server.url, "k")]
 
 
 def test_added_worker_never_gets_the_worker_api_key(tmp_path) -> None:

@@ -30,90 +30,81 @@ def channel_of(paths: Paths, epoch: int) -> GroupChannel:
     return GroupChannel(sockets, lifecycle(epoch=epoch), Place("0"), LoadFile(plan(KevlarArgs()), 0, epoch))
 
 
-def test_a_channel_keeps_a_message_until_it_is_taken_and_drains_it_first():
-    async def main() -> None:
-        with tempfile.TemporaryDirectory() as directory:
-            paths = Paths(directory)
-            channel = channel_of(paths, 1)
-            group = zmq.Context().socket(zmq.PUSH)
-            group.connect(paths.channel(0, 1, "tokenizer"))
-            for number in range(3):
-                channels.io_struct.sock_send(group, AbortReq(rid=str(number)))
-            await channel.arrival()
-            await channel.arrival()
-            assert channel.take().rid == "0"
-            await channel.arrival()
-            await asyncio.sleep(0.2)
-            assert [message.rid for message in channel.take_all()] == ["1", "2"]
-            waits = asyncio.ensure_future(channel.arrival())
-            await asyncio.sleep(0.05)
-            channel.close()
-            await asyncio.wait_for(waits, 5)
-            channel.send(AbortReq(rid="x"))
-            group.close(linger=0)
-
-    asyncio.run(main())
+@pytest.mark.io
+async def test_a_channel_keeps_a_message_until_it_is_taken_and_drains_it_first():
+    with tempfile.TemporaryDirectory() as directory:
+        paths = Paths(directory)
+        channel = channel_of(paths, 1)
+        group = zmq.Context().socket(zmq.PUSH)
+        group.connect(paths.channel(0, 1, "tokenizer"))
+        for number in range(3):
+            channels.io_struct.sock_send(group, AbortReq(rid=str(number)))
+        await channel.arrival()
+        await channel.arrival()
+        assert channel.take().rid == "0"
+        await channel.arrival()
+        await asyncio.sleep(0.2)
+        assert [message.rid for message in channel.take_all()] == ["1", "2"]
+        waits = asyncio.ensure_future(channel.arrival())
+        await asyncio.sleep(0.05)
+        channel.close()
+        await asyncio.wait_for(waits, 5)
+        channel.send(AbortReq(rid="x"))
+        group.close(linger=0)
 
 
-def test_waiting_for_a_connection_ends_when_the_channel_closes():
-    async def main() -> None:
-        with tempfile.TemporaryDirectory() as directory:
-            paths = Paths(directory)
-            channel = channel_of(paths, 1)
-            waits = asyncio.ensure_future(channel.connected())
-            await asyncio.sleep(0.1)
-            channel.close()
-            assert await asyncio.wait_for(waits, 5) is False
-            channel = channel_of(paths, 2)
-            group = zmq.Context().socket(zmq.PULL)
-            group.connect(paths.channel(0, 2, "scheduler"))
-            assert await channel.connected()
-            channel.close()
-            group.close(linger=0)
-
-    asyncio.run(main())
-
-
-def test_connecting_times_out_if_the_group_never_connects(monkeypatch):
-    monkeypatch.setattr(channels, "CONNECT_TIMEOUT_S", 0.1)
-
-    async def main() -> None:
-        with tempfile.TemporaryDirectory() as directory:
-            channel = channel_of(Paths(directory), 1)
-            assert not await channel.connected()
-            with pytest.raises(channels.ChannelFullError):
-                channel.send(SimpleNamespace)
-            channel.close()
-
-    monkeypatch.setattr(channels.io_struct, "sock_send", lambda socket, obj, flags: socket.send(b"", flags))
-    asyncio.run(main())
-
-
-def test_a_promoted_standby_is_connected(tmp_path) -> None:
-    """A warm standby's sockets are bound before its promotion, and removed when another standby replaces it."""
-
-    async def main() -> None:
-        paths = Paths(str(tmp_path))
-        groups = LocalGroups(plan(KevlarArgs()), paths, lambda _: None)
-        me = ProcessRef("supervisor", *identify(os.getpid()))
-
-        def report(epoch: int, waits: int | None) -> GroupReportMessage:
-            return GroupReportMessage(group=0, epoch=epoch, phase="ready", supervisor=me, members=[], next_number=waits)
-
-        groups._loop = asyncio.get_running_loop()
-        for waits in (2, 2, None, 3):
-            groups._watch(report(1, waits))
-        assert not os.path.exists(paths.requests(0, 2).removeprefix("ipc://"))
-        waiting = zmq.Context().socket(zmq.PULL)
-        waiting.connect(paths.requests(0, 3))
-        groups._watch(report(3, None))
-        channel = groups.open(GroupReady(lifecycle(epoch=3), {}))
+@pytest.mark.io
+async def test_waiting_for_a_connection_ends_when_the_channel_closes():
+    with tempfile.TemporaryDirectory() as directory:
+        paths = Paths(directory)
+        channel = channel_of(paths, 1)
+        waits = asyncio.ensure_future(channel.connected())
+        await asyncio.sleep(0.1)
+        channel.close()
+        assert await asyncio.wait_for(waits, 5) is False
+        channel = channel_of(paths, 2)
+        group = zmq.Context().socket(zmq.PULL)
+        group.connect(paths.channel(0, 2, "scheduler"))
         assert await channel.connected()
         channel.close()
-        waiting.close()
-        assert not os.path.exists(paths.requests(0, 3).removeprefix("ipc://"))
+        group.close(linger=0)
 
-    asyncio.run(main())
+
+@pytest.mark.io
+async def test_connecting_times_out_if_the_group_never_connects(monkeypatch):
+    monkeypatch.setattr(channels, "CONNECT_TIMEOUT_S", 0.1)
+
+    monkeypatch.setattr(channels.io_struct, "sock_send", lambda socket, obj, flags: socket.send(b"", flags))
+    with tempfile.TemporaryDirectory() as directory:
+        channel = channel_of(Paths(directory), 1)
+        assert not await channel.connected()
+        with pytest.raises(channels.ChannelFullError):
+            channel.send(SimpleNamespace)
+        channel.close()
+
+
+@pytest.mark.io
+async def test_a_promoted_standby_is_connected(tmp_path) -> None:
+    """A warm standby's sockets are bound before its promotion, and removed when another standby replaces it."""
+    paths = Paths(str(tmp_path))
+    groups = LocalGroups(plan(KevlarArgs()), paths, lambda _: None)
+    me = ProcessRef("supervisor", *identify(os.getpid()))
+
+    def report(epoch: int, waits: int | None) -> GroupReportMessage:
+        return GroupReportMessage(group=0, epoch=epoch, phase="ready", supervisor=me, members=[], next_number=waits)
+
+    groups._loop = asyncio.get_running_loop()
+    for waits in (2, 2, None, 3):
+        groups._watch(report(1, waits))
+    assert not os.path.exists(paths.requests(0, 2).removeprefix("ipc://"))
+    waiting = zmq.Context().socket(zmq.PULL)
+    waiting.connect(paths.requests(0, 3))
+    groups._watch(report(3, None))
+    channel = groups.open(GroupReady(lifecycle(epoch=3), {}))
+    assert await channel.connected()
+    channel.close()
+    waiting.close()
+    assert not os.path.exists(paths.requests(0, 3).removeprefix("ipc://"))
 
 
 def test_a_gateway_out_of_descriptors_restarts_the_group(tmp_path, monkeypatch) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import fcntl
 import os
 import tempfile
@@ -64,19 +63,16 @@ def test_a_scheduler_stopped_during_a_write_does_not_block_the_reader(group: Any
     assert loads.read(0).num_waiting_reqs == 3
 
 
-def test_a_closed_channel_has_no_load(group: Any) -> None:
+@pytest.mark.io
+async def test_a_closed_channel_has_no_load(group: Any) -> None:
     """An audit keeps its channel while the group crashes, and the file's descriptor may already have been reused."""
-
-    async def main() -> None:
-        with tempfile.TemporaryDirectory() as directory:
-            sockets = EpochSockets(zmq.Context(), Paths(directory), 0, 1)
-            channel = GroupChannel(sockets, lifecycle(epoch=1), Place("0"), LoadFile(PLAN, 0, 1))
-            group.write(LoadSnapshot(num_waiting_reqs=3))
-            assert channel.load().num_waiting_reqs == 3
-            channel.close()
-            assert channel.load() is None
-
-    asyncio.run(main())
+    with tempfile.TemporaryDirectory() as directory:
+        sockets = EpochSockets(zmq.Context(), Paths(directory), 0, 1)
+        channel = GroupChannel(sockets, lifecycle(epoch=1), Place("0"), LoadFile(PLAN, 0, 1))
+        group.write(LoadSnapshot(num_waiting_reqs=3))
+        assert channel.load().num_waiting_reqs == 3
+        channel.close()
+        assert channel.load() is None
 
 
 def test_the_load_of_a_group_combines_its_dp_ranks() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,6 +20,7 @@ from fastapi import FastAPI  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
+from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.observability import dashboard  # noqa: E402
 from sglang_kevlar.server.admin_port import ExtraPort, install, is_admin_path  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
@@ -52,7 +52,8 @@ def test_client_paths_are_not_admin_paths(path: str) -> None:
     assert not is_admin_path(path)
 
 
-def test_admin_paths_are_served_only_on_the_admin_port() -> None:
+@pytest.mark.io
+async def test_admin_paths_are_served_only_on_the_admin_port() -> None:
     async def run() -> None:
         port = free_port()
         app, admin = made(port)
@@ -73,10 +74,11 @@ def test_admin_paths_are_served_only_on_the_admin_port() -> None:
         with socket.socket() as gone:
             assert gone.connect_ex(("127.0.0.1", port)) != 0
 
-    asyncio.run(asyncio.wait_for(run(), 30))
+    await asyncio.wait_for(run(), 30)
 
 
-def test_admin_port_has_the_keep_alive_timeout_of_the_client_port() -> None:
+@pytest.mark.io
+async def test_admin_port_has_the_keep_alive_timeout_of_the_client_port() -> None:
     async def closed_after(seconds: int) -> float:
         port = free_port()
         with envs.SGLANG_TIMEOUT_KEEP_ALIVE.override(seconds):
@@ -87,13 +89,13 @@ def test_admin_port_has_the_keep_alive_timeout_of_the_client_port() -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
         await reader.readuntil(b'"here"')
-        since = time.monotonic()
+        since = clock.monotonic()
         assert await reader.read() == b""
         writer.close()
         await admin.close()
-        return time.monotonic() - since
+        return clock.monotonic() - since
 
-    assert 0.9 < asyncio.run(asyncio.wait_for(closed_after(1), 30)) < 4, "the default is 5 s"
+    assert 0.9 < await asyncio.wait_for(closed_after(1), 30) < 4, "the default is 5 s"
 
 
 def test_a_port_in_use_is_named_in_the_error() -> None:

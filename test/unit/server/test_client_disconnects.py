@@ -129,7 +129,7 @@ def test_no_request_state_remains_after_a_disconnect(manager, stream) -> None:
 
 
 @pytest.mark.parametrize(("kind", "ends"), [("text/event-stream", True), ("application/json", False)])
-def test_streaming_endpoint_is_cancelled_when_its_client_disconnects(kind, ends) -> None:
+async def test_streaming_endpoint_is_cancelled_when_its_client_disconnects(kind, ends) -> None:
     """Other endpoints, such as a weight update, continue."""
     finished = []
 
@@ -144,11 +144,11 @@ def test_streaming_endpoint_is_cancelled_when_its_client_disconnects(kind, ends)
 
     async def send(message) -> None: ...
 
-    asyncio.run(OutcomeMiddleware(endpoint)({"type": "http", "headers": []}, receive, send))
+    await OutcomeMiddleware(endpoint)({"type": "http", "headers": []}, receive, send)
     assert bool(finished) is not ends
 
 
-def test_an_outside_cancellation_of_an_endpoint_propagates() -> None:
+async def test_an_outside_cancellation_of_an_endpoint_propagates() -> None:
     async def endpoint(scope, receive, send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
         await asyncio.sleep(10)
@@ -158,11 +158,8 @@ def test_an_outside_cancellation_of_an_endpoint_propagates() -> None:
 
     async def send(message) -> None: ...
 
-    async def main() -> None:
-        task = asyncio.create_task(OutcomeMiddleware(endpoint)({"type": "http", "headers": []}, receive, send))
-        await asyncio.sleep(0.01)
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    asyncio.run(main())
+    task = asyncio.create_task(OutcomeMiddleware(endpoint)({"type": "http", "headers": []}, receive, send))
+    await asyncio.sleep(0.01)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task

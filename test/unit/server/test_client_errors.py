@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterator
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.upstream_app import MESSAGES, REQUESTS, StubManager, serving
 from kevlar_testing.release_lines import only_on
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
@@ -35,7 +35,7 @@ def post(served: tuple[Any, StubManager], path: str, body: Any, kind: str = JSON
         async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
             return await client.post(path, content=content, headers={"Content-Type": kind})
 
-    return asyncio.run(request())
+    return run_with_io(request())
 
 
 @pytest.mark.parametrize(

@@ -54,25 +54,23 @@ def test_a_burst_of_requests_is_read_over_several_loop_iterations(new_event_loop
         runner.run(script())
 
 
-def test_a_deferred_request_is_read_in_full_and_its_connection_stays_open(monkeypatch) -> None:
-    async def script() -> None:
-        async with serving(echo, timeout_keep_alive=0.05) as port:
-            reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(REQUEST + b"1234")
-            assert await answer(reader) == b"1234"
-            waiting = []
-            monkeypatch.setattr(connections._limiter, "enter", waiting.append)
-            writer.write(REQUEST + b"56")
-            while not waiting:
-                await asyncio.sleep(0.001)
-            writer.write(b"78")
-            await asyncio.sleep(0.2)
-            waiting.pop()()
-            assert await answer(reader) == b"5678"
-            monkeypatch.undo()
-            writer.close()
-
-    asyncio.run(script())
+@pytest.mark.io
+async def test_a_deferred_request_is_read_in_full_and_its_connection_stays_open(monkeypatch) -> None:
+    async with serving(echo, timeout_keep_alive=0.05) as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(REQUEST + b"1234")
+        assert await answer(reader) == b"1234"
+        waiting = []
+        monkeypatch.setattr(connections._limiter, "enter", waiting.append)
+        writer.write(REQUEST + b"56")
+        while not waiting:
+            await asyncio.sleep(0.001)
+        writer.write(b"78")
+        await asyncio.sleep(0.2)
+        waiting.pop()()
+        assert await answer(reader) == b"5678"
+        monkeypatch.undo()
+        writer.close()
 
 
 def test_write_to_a_client_whose_disconnect_is_deferred_does_not_raise(monkeypatch) -> None:
@@ -103,7 +101,8 @@ def test_write_to_a_client_whose_disconnect_is_deferred_does_not_raise(monkeypat
         runner.run(script())
 
 
-def test_at_shutdown_each_connection_gets_one_more_response(monkeypatch) -> None:
+@pytest.mark.io
+async def test_at_shutdown_each_connection_gets_one_more_response(monkeypatch) -> None:
     late = []
     monkeypatch.setattr(connections, "_shutting_down", False)
 
@@ -113,19 +112,16 @@ def test_at_shutdown_each_connection_gets_one_more_response(monkeypatch) -> None
         late.append(connections.is_late())
         await echo(scope, receive, send)
 
-    async def script() -> None:
-        async with serving(app) as port:
-            reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(REQUEST + b"1234")
-            assert await answer(reader) == b"1234"
-            newer, writes = await asyncio.open_connection("127.0.0.1", port)
-            writes.write(REQUEST + b"5678")
-            assert await answer(newer) == b"5678"
-            writer.write(REQUEST + b"9012")
-            async with asyncio.timeout(10):
-                said = await reader.read()  # until the server closes the connection
-            assert said.endswith(b"9012") and b"\r\nconnection: close\r\n" in said
-            writes.close(), writer.close()
-        assert late == [False, True, False] and not connections.are_open()
-
-    asyncio.run(script())
+    async with serving(app) as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(REQUEST + b"1234")
+        assert await answer(reader) == b"1234"
+        newer, writes = await asyncio.open_connection("127.0.0.1", port)
+        writes.write(REQUEST + b"5678")
+        assert await answer(newer) == b"5678"
+        writer.write(REQUEST + b"9012")
+        async with asyncio.timeout(10):
+            said = await reader.read()  # until the server closes the connection
+        assert said.endswith(b"9012") and b"\r\nconnection: close\r\n" in said
+        writes.close(), writer.close()
+    assert late == [False, True, False] and not connections.are_open()

@@ -43,6 +43,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     UpdateWeightVersionReqOutput,
 )
 
+from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.core.group_source import Place  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.weights import control_guards  # noqa: E402
@@ -139,7 +140,7 @@ def play(script: Callable[[World], Coroutine[Any, Any, None]], timeout: float = 
     async def main() -> None:
         await script(World(timeout, parts))
 
-    asyncio.run(main())
+    run_virtual(main())
 
 
 async def begin(call: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import threading
 from collections import UserDict
@@ -14,6 +13,7 @@ from typing import Any
 import httpx
 import pytest
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.upstream_app import REGULAR_END, StubManager, serving
 from kevlar_testing.release_lines import only_on
 from sglang_kevlar.server import schema_cache, tokenizer_threads
@@ -99,7 +99,7 @@ def post(served: tuple[Any, Manager], path: str, body: Any, *, threads: bool) ->
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
             return await client.post(path, json=body)
 
-    return asyncio.run(request())
+    return run_with_io(request())
 
 
 @pytest.mark.parametrize("path", ASKED)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,6 +17,8 @@ from fastapi import FastAPI, HTTPException  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
+from kevlar_testing.event_loops import run_virtual  # noqa: E402
+from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
 from sglang_kevlar.server.endpoints import first_success, install, patch_server_info, remove_routes  # noqa: E402
 from sglang_kevlar.server.probe_paths import FRONTEND_READY  # noqa: E402
@@ -112,7 +113,7 @@ def call(app: FastAPI, *requests: tuple[str, str], key: str = "") -> list[httpx.
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
             return list(await asyncio.gather(*(client.request(*request, headers=headers) for request in requests)))
 
-    return asyncio.run(run())
+    return run_virtual(run())
 
 
 def status(app: FastAPI, path: str) -> int:
@@ -197,7 +198,7 @@ def test_concurrent_checks_share_one_probe() -> None:
     assert source.probes == 1
 
 
-def test_first_success_does_not_wait_for_a_hung_group() -> None:
+async def test_first_success_does_not_wait_for_a_hung_group() -> None:
     cancelled = []
 
     async def probe(delay: float, answer: Any) -> bool:
@@ -213,16 +214,16 @@ def test_first_success_does_not_wait_for_a_hung_group() -> None:
     async def run(timeout: float, **probes: Any) -> dict[str, bool]:
         return await first_success({name: probe(*args) for name, args in probes.items()}, timeout)  # type: ignore
 
-    before = time.monotonic()
-    assert asyncio.run(run(600, hung=(500, True), failed=(0, OSError()), no=(0.01, False), yes=(0.02, True))) == {
+    before = clock.monotonic()
+    assert await run(600, hung=(500, True), failed=(0, OSError()), no=(0.01, False), yes=(0.02, True)) == {
         "hung": False,
         "failed": False,
         "no": False,
         "yes": True,
     }
-    assert asyncio.run(run(0.05, hung=(400, True), no=(0, False))) == {"hung": False, "no": False}
-    assert asyncio.run(run(1)) == {}
-    assert time.monotonic() - before < 60
+    assert await run(0.05, hung=(400, True), no=(0, False)) == {"hung": False, "no": False}
+    assert await run(1) == {}
+    assert clock.monotonic() - before < 60
     assert cancelled == [500, 400]
 
 
@@ -268,7 +269,7 @@ def roll(source: Source, body: bytes, key: str = "", **keys: str) -> httpx.Respo
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
             return await client.post("/kevlar/weights", content=body, headers=headers)
 
-    return asyncio.run(run())
+    return run_virtual(run())
 
 
 def test_weights_route_starts_a_rolling_update() -> None:

@@ -64,107 +64,83 @@ class Groups:
         return await call
 
 
-def test_one_reply_from_each_group_in_group_order():
-    async def main() -> None:
-        groups = Groups(B, A)
-        answers = await groups.call("x", (B, Answer(who="b")), (A, Answer(who="a")))
-        assert [answer.who for answer in answers] == ["a", "b"]
-        assert groups.sent == groups.over == ["x"] and not groups.disagreed and not groups.undone
-
-    asyncio.run(main())
+async def test_one_reply_from_each_group_in_group_order():
+    groups = Groups(B, A)
+    answers = await groups.call("x", (B, Answer(who="b")), (A, Answer(who="a")))
+    assert [answer.who for answer in answers] == ["a", "b"]
+    assert groups.sent == groups.over == ["x"] and not groups.disagreed and not groups.undone
 
 
-def test_a_call_fails_when_no_group_serves():
-    async def main() -> None:
-        groups = Groups()
-        with pytest.raises(HTTPException) as raised:
-            await groups.ask("x")
-        assert raised.value.status_code == 503 and "do_it" in raised.value.detail
-        assert groups.undone == [("x", set())]
-
-    asyncio.run(main())
+async def test_a_call_fails_when_no_group_serves():
+    groups = Groups()
+    with pytest.raises(HTTPException) as raised:
+        await groups.ask("x")
+    assert raised.value.status_code == 503 and "do_it" in raised.value.detail
+    assert groups.undone == [("x", set())]
 
 
-def test_timeout_error_names_the_group_that_did_not_reply():
-    async def main() -> None:
-        groups = Groups(A, B, timeout=0.05)
-        with pytest.raises(HTTPException) as raised:
-            await groups.call("x", (A, Answer()))
-        assert raised.value.status_code == 504
-        assert "group 1 did not reply" in raised.value.detail and groups.over == ["x"]
-        # Group A applied the request, so the state of the silent group B is now unknown.
-        assert groups.disagreed == [("do_it", {B})]
-
-    asyncio.run(main())
+async def test_timeout_error_names_the_group_that_did_not_reply():
+    groups = Groups(A, B, timeout=0.05)
+    with pytest.raises(HTTPException) as raised:
+        await groups.call("x", (A, Answer()))
+    assert raised.value.status_code == 504
+    assert "group 1 did not reply" in raised.value.detail and groups.over == ["x"]
+    # Group A applied the request, so the state of the silent group B is now unknown.
+    assert groups.disagreed == [("do_it", {B})]
 
 
-def test_a_late_reply_does_not_count_for_the_next_request():
-    async def main() -> None:
-        groups = Groups(A, B, timeout=0.05)
-        with pytest.raises(HTTPException):
-            await groups.call("x", (A, Answer()))
-        groups.ask._timeout = 20.0
-        answers = await groups.call("y", (B, Answer(who="to x")), (A, Answer(who="a")), (B, Answer(who="b")))
-        assert [answer.who for answer in answers] == ["a", "b"]
-
-    asyncio.run(main())
+async def test_a_late_reply_does_not_count_for_the_next_request():
+    groups = Groups(A, B, timeout=0.05)
+    with pytest.raises(HTTPException):
+        await groups.call("x", (A, Answer()))
+    groups.ask._timeout = 20.0
+    answers = await groups.call("y", (B, Answer(who="to x")), (A, Answer(who="a")), (B, Answer(who="b")))
+    assert [answer.who for answer in answers] == ["a", "b"]
 
 
-def test_replies_are_compared_even_if_the_caller_is_cancelled():
-    async def main() -> None:
-        groups = Groups(A, B)
-        call = asyncio.ensure_future(groups.ask("x"))
-        await asyncio.sleep(0.01)
-        call.cancel()
-        await asyncio.sleep(0.01)
-        groups.ask.on_answer(A, Answer(who="to x"))
-        groups.ask.on_answer(B, Answer(success=False))
-        await asyncio.sleep(0.01)
-        assert groups.disagreed == [("do_it", {B})]
-        answers = await groups.call("y", (A, Answer(who="to y")), (B, Answer(who="to y")))
-        assert [answer.who for answer in answers] == ["to y", "to y"]
-
-    asyncio.run(main())
+async def test_replies_are_compared_even_if_the_caller_is_cancelled():
+    groups = Groups(A, B)
+    call = asyncio.ensure_future(groups.ask("x"))
+    await asyncio.sleep(0.01)
+    call.cancel()
+    await asyncio.sleep(0.01)
+    groups.ask.on_answer(A, Answer(who="to x"))
+    groups.ask.on_answer(B, Answer(success=False))
+    await asyncio.sleep(0.01)
+    assert groups.disagreed == [("do_it", {B})]
+    answers = await groups.call("y", (A, Answer(who="to y")), (B, Answer(who="to y")))
+    assert [answer.who for answer in answers] == ["to y", "to y"]
 
 
-def test_the_reply_of_a_group_that_is_lost_afterwards_does_not_count():
-    async def main() -> None:
-        groups = Groups(A, B)
-        call = asyncio.ensure_future(groups.ask("x"))
-        while not groups.sent:
-            await asyncio.sleep(0)
-        groups.ask.on_answer(B, Answer(success=False))
-        groups.ask.on_group_lost(B)
-        groups.ask.on_answer(A, Answer(who="a"))
-        assert [answer.who for answer in await call] == ["a"]
-        assert not groups.disagreed
-
-    asyncio.run(main())
+async def test_the_reply_of_a_group_that_is_lost_afterwards_does_not_count():
+    groups = Groups(A, B)
+    call = asyncio.ensure_future(groups.ask("x"))
+    while not groups.sent:
+        await asyncio.sleep(0)
+    groups.ask.on_answer(B, Answer(success=False))
+    groups.ask.on_group_lost(B)
+    groups.ask.on_answer(A, Answer(who="a"))
+    assert [answer.who for answer in await call] == ["a"]
+    assert not groups.disagreed
 
 
-def test_a_call_fails_when_all_groups_are_lost():
-    async def main() -> None:
-        groups = Groups(A)
-        call = asyncio.ensure_future(groups.ask("x"))
-        while not groups.sent:
-            await asyncio.sleep(0)
-        groups.ask.on_group_lost(A)
-        with pytest.raises(HTTPException) as raised:
-            await call
-        assert raised.value.status_code == 503 and "lost" in raised.value.detail
-        assert groups.undone == [("x", set())]  # or the fatal request would be replayed to each new group
-
-    asyncio.run(main())
+async def test_a_call_fails_when_all_groups_are_lost():
+    groups = Groups(A)
+    call = asyncio.ensure_future(groups.ask("x"))
+    while not groups.sent:
+        await asyncio.sleep(0)
+    groups.ask.on_group_lost(A)
+    with pytest.raises(HTTPException) as raised:
+        await call
+    assert raised.value.status_code == 503 and "lost" in raised.value.detail
+    assert groups.undone == [("x", set())]  # or the fatal request would be replayed to each new group
 
 
-def test_replies_from_unexpected_groups_are_ignored():
-    async def main() -> None:
-        groups = Groups(A)
-        groups.ask.on_answer(A, Answer(who="early"))
-        (answer,) = await groups.call("x", ((0, 2), Answer(who="other epoch")), (A, Answer(who="a")))
-        assert answer.who == "a"
-
-    asyncio.run(main())
+async def test_replies_from_unexpected_groups_are_ignored():
+    groups = Groups(A)
+    groups.ask.on_answer(A, Answer(who="early"))
+    (answer,) = await groups.call("x", ((0, 2), Answer(who="other epoch")), (A, Answer(who="a")))
+    assert answer.who == "a"
 
 
 @dataclass
@@ -172,43 +148,32 @@ class ReplyWithMessage(Answer):
     message: str = "fine"
 
 
-def test_the_call_succeeds_if_the_failed_groups_are_restarted():
-    async def main() -> None:
-        groups = Groups(A, B, timeout=0.05)
-        groups.disagreement_ends_them = True
-        (answer,) = await groups.call(
-            "x", (A, ReplyWithMessage()), (B, ReplyWithMessage(success=False, message="no disk"))
-        )
-        assert answer.success and answer.message == "fine (worker group 1 failed and is restarting: no disk)"
-        (answer,) = await groups.call("y", (B, ReplyWithMessage()))
-        assert answer.success and "worker group 0 failed and is restarting: no answer within" in answer.message
-        assert groups.disagreed == [("do_it", {B}), ("do_it", {A})] and not groups.undone
-
-    asyncio.run(main())
+async def test_the_call_succeeds_if_the_failed_groups_are_restarted():
+    groups = Groups(A, B, timeout=0.05)
+    groups.disagreement_ends_them = True
+    (answer,) = await groups.call("x", (A, ReplyWithMessage()), (B, ReplyWithMessage(success=False, message="no disk")))
+    assert answer.success and answer.message == "fine (worker group 1 failed and is restarting: no disk)"
+    (answer,) = await groups.call("y", (B, ReplyWithMessage()))
+    assert answer.success and "worker group 0 failed and is restarting: no answer within" in answer.message
+    assert groups.disagreed == [("do_it", {B}), ("do_it", {A})] and not groups.undone
 
 
-def test_a_failure_and_a_timeout_count_as_no_group_succeeding():
-    async def main() -> None:
-        groups = Groups(A, B, timeout=0.05)
-        with pytest.raises(HTTPException) as raised:
-            await groups.call("x", (A, Answer(success=False)))
-        assert raised.value.status_code == 504
-        assert not groups.disagreed and groups.undone == [("x", {A, B})]
-
-    asyncio.run(main())
+async def test_a_failure_and_a_timeout_count_as_no_group_succeeding():
+    groups = Groups(A, B, timeout=0.05)
+    with pytest.raises(HTTPException) as raised:
+        await groups.call("x", (A, Answer(success=False)))
+    assert raised.value.status_code == 504
+    assert not groups.disagreed and groups.undone == [("x", {A, B})]
 
 
-def test_concurrent_calls_are_serialized():
-    async def main() -> None:
-        groups = Groups(A)
-        first, second = asyncio.ensure_future(groups.ask("1")), asyncio.ensure_future(groups.ask("2"))
-        await asyncio.sleep(0.01)
-        assert groups.sent == ["1"]
-        groups.ask.on_answer(A, Answer(who="one"))
-        assert (await first)[0].who == "one"
-        await asyncio.sleep(0)
-        assert groups.sent == ["1", "2"]
-        groups.ask.on_answer(A, Answer(who="two"))
-        assert (await second)[0].who == "two"
-
-    asyncio.run(main())
+async def test_concurrent_calls_are_serialized():
+    groups = Groups(A)
+    first, second = asyncio.ensure_future(groups.ask("1")), asyncio.ensure_future(groups.ask("2"))
+    await asyncio.sleep(0.01)
+    assert groups.sent == ["1"]
+    groups.ask.on_answer(A, Answer(who="one"))
+    assert (await first)[0].who == "one"
+    await asyncio.sleep(0)
+    assert groups.sent == ["1", "2"]
+    groups.ask.on_answer(A, Answer(who="two"))
+    assert (await second)[0].who == "two"

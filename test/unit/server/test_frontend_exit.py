@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import threading
 import time
@@ -30,7 +29,7 @@ class Port:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # SystemExit ends a thread quietly
-def test_frontend_exit_does_not_wait_for_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_frontend_exit_does_not_wait_for_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(StubManager(), ResumableStreams(60, 1 << 20)) as app, socket.socket() as nobody_listens:
         from sglang.srt.entrypoints import http_server
         from sglang.srt.server_args import ServerArgs
@@ -53,5 +52,5 @@ def test_frontend_exit_does_not_wait_for_the_warm_up(monkeypatch: pytest.MonkeyP
             async with lifespan_with(http_server.lifespan, manager, [port])(app):
                 assert any("_wait_and_warmup" in thread.name for thread in threading.enumerate())
 
-        asyncio.run(start_and_end())
+        await start_and_end()
         assert not given_up, "upstream asked until it gave up"

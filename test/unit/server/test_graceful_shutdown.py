@@ -146,27 +146,25 @@ def test_shutdown_does_not_wait_for_a_resumable_stream_without_a_reader() -> Non
     play(script)
 
 
-def test_shutdown_drains_responses_relayed_from_an_external_worker() -> None:
-    async def main() -> None:
-        async def endless(asked: Any, write: Any) -> None:
-            if b"silent" not in asked.body:
-                await write(CHUNKED + chunk(b'data: {"a": 1}\n\n'))
-            await asyncio.sleep(1000)
+@pytest.mark.io
+async def test_shutdown_drains_responses_relayed_from_an_external_worker() -> None:
+    async def endless(asked: Any, write: Any) -> None:
+        if b"silent" not in asked.body:
+            await write(CHUNKED + chunk(b'data: {"a": 1}\n\n'))
+        await asyncio.sleep(1000)
 
-        async with worker(endless) as server, router(server) as ours:
-            begun = ours.begin("/generate", {"text": "a", "stream": True})
-            await begun.until(lambda answer: answer.events)
-            silent = ours.begin("/generate", {"text": "silent"})
-            await eventually(lambda: len(server.asked) == 2)
-            last = GracefulShutdown(ours.core.failover, [], lambda: 0, 0.3, [ours.relay.responses])
-            ending = asyncio.ensure_future(last.end())
-            await asyncio.sleep(0)
-            assert (await ours.ask("/generate", {"text": "new"})).status == 503
-            await ending
-            await begun.end()
-            error = json.loads(begun.events[-1].removeprefix(b"data: "))["error"]
-            assert "ask again" in error["message"] and error["retryable"] and begun.complete
-            assert (await silent.end()).status == 503 and silent.headers["retry-after"] == "5"
-            assert len(server.asked) == 2
-
-    asyncio.run(main())
+    async with worker(endless) as server, router(server) as ours:
+        begun = ours.begin("/generate", {"text": "a", "stream": True})
+        await begun.until(lambda answer: answer.events)
+        silent = ours.begin("/generate", {"text": "silent"})
+        await eventually(lambda: len(server.asked) == 2)
+        last = GracefulShutdown(ours.core.failover, [], lambda: 0, 0.3, [ours.relay.responses])
+        ending = asyncio.ensure_future(last.end())
+        await asyncio.sleep(0)
+        assert (await ours.ask("/generate", {"text": "new"})).status == 503
+        await ending
+        await begun.end()
+        error = json.loads(begun.events[-1].removeprefix(b"data: "))["error"]
+        assert "ask again" in error["message"] and error["retryable"] and begun.complete
+        assert (await silent.end()).status == 503 and silent.headers["retry-after"] == "5"
+        assert len(server.asked) == 2

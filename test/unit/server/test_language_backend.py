@@ -86,13 +86,10 @@ def test_a_request_error_is_raised_in_the_program(backend: Any) -> None:
     assert "not served" in str(state.error())
 
 
-def test_an_engine_inside_a_running_loop_is_refused() -> None:
-    async def inside() -> None:
-        engine = SimpleNamespace(loop=asyncio.get_running_loop(), tokenizer_manager=Manager())
-        with pytest.raises(RuntimeError, match="inside a running event loop"):
-            EngineBackend(engine)
-
-    asyncio.run(inside())
+async def test_an_engine_inside_a_running_loop_is_refused() -> None:
+    engine = SimpleNamespace(loop=asyncio.get_running_loop(), tokenizer_manager=Manager())
+    with pytest.raises(RuntimeError, match="inside a running event loop"):
+        EngineBackend(engine)
 
 
 def test_images_are_refused(backend: Any) -> None:

@@ -11,6 +11,7 @@ from kevlar_testing.fakes.tokenizer_manager import Client, run
 from kevlar_testing.steps import growth, steps
 
 from sglang_kevlar.server import large_batches  # isort: skip
+from kevlar_testing.event_loops import run_virtual
 
 CHUNK_SIZE = large_batches.CHUNK_SIZE
 
@@ -64,12 +65,12 @@ def parts(number: int, outputs: int = 1):
 SERVING = SimpleNamespace()
 
 
-def test_each_streamed_output_has_the_index_of_its_sub_request() -> None:
+async def test_each_streamed_output_has_the_index_of_its_sub_request() -> None:
     async def collect():
         stream = large_batches.LargeBatches._stream_batch_responses(SERVING, parts(300, 3), list(map(str, range(300))))
         return [output async for output in stream]
 
-    got = asyncio.run(collect())
+    got = await collect()
     assert all(output["index"] == output["part"] for output in got)
     assert [output["token"] for output in got if output["index"] == 0] == [0, 1, 2]
     assert sorted(output["index"] for output in got) == [0, 0, *range(300)]
@@ -88,16 +89,16 @@ def test_the_cost_of_an_output_is_independent_of_the_batch_size() -> None:
             await asyncio.Event().wait()
             yield {}
 
-        return steps(lambda: asyncio.run(stream()))
+        return steps(lambda: run_virtual(stream()))
 
     assert growth({number: read(number, 80) - read(number, 40) for number in (20, 1000)}) < 0.2
 
 
-def test_non_streaming_responses_are_in_prompt_order() -> None:
+async def test_non_streaming_responses_are_in_prompt_order() -> None:
     async def collect(generators):
         return await large_batches.LargeBatches._collect_batch_responses(SERVING, generators)
 
-    assert [output["part"] for output in asyncio.run(collect(parts(300)))] == list(range(300))
+    assert [output["part"] for output in await collect(parts(300))] == list(range(300))
 
     async def broken():
         raise ValueError("too long")
@@ -105,4 +106,4 @@ def test_non_streaming_responses_are_in_prompt_order() -> None:
 
     generators = [*parts(300), broken()]
     with pytest.raises(ValueError, match="too long"):
-        asyncio.run(collect(generators))
+        await collect(generators)

@@ -59,100 +59,83 @@ def answering(stream: bool, begins: bool) -> Callable[..., Awaitable[None]]:
         (False, True, 200, b"data: 1"),
     ],
 )
-def test_a_request_that_takes_too_long_ends_with_an_error(stream: bool, begins: bool, status: int, says: bytes) -> None:
-    async def main() -> None:
-        app, kinds = limited(answering(stream, begins), request_timeout_secs=0.2)
-        exchange = await Exchange(app, "POST", "/generate", b"{}").end()
-        assert exchange.status == status and says in exchange.body and b"too late" not in exchange.body
-        assert exchange.complete is (stream or not begins), "a client must see that the rest is missing"
-        assert kinds == ["timeout"]
+async def test_a_request_that_takes_too_long_ends_with_an_error(
+    stream: bool, begins: bool, status: int, says: bytes
+) -> None:
+    app, kinds = limited(answering(stream, begins), request_timeout_secs=0.2)
+    exchange = await Exchange(app, "POST", "/generate", b"{}").end()
+    assert exchange.status == status and says in exchange.body and b"too late" not in exchange.body
+    assert exchange.complete is (stream or not begins), "a client must see that the rest is missing"
+    assert kinds == ["timeout"]
 
-    asyncio.run(main())
 
-
-def test_a_timer_that_fires_early_still_ends_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_timer_that_fires_early_still_ends_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """Event loop timers can fire early, by less than the resolution of the loop's clock."""
     plain = asyncio.timeout_at
     monkeypatch.setattr(asyncio, "timeout_at", lambda when: plain(when - 0.05))
-
-    async def main() -> None:
-        app, kinds = limited(answering(stream=False, begins=False), request_timeout_secs=0.2)
-        exchange = await Exchange(app, "POST", "/generate", b"{}").end()
-        assert exchange.status == 504 and b"too late" not in exchange.body and kinds == ["timeout"]
-
-    asyncio.run(main())
+    app, kinds = limited(answering(stream=False, begins=False), request_timeout_secs=0.2)
+    exchange = await Exchange(app, "POST", "/generate", b"{}").end()
+    assert exchange.status == 504 and b"too late" not in exchange.body and kinds == ["timeout"]
 
 
-def test_slots_are_released_however_requests_end() -> None:
-    async def main() -> None:
-        free = asyncio.Event()
+async def test_slots_are_released_however_requests_end() -> None:
+    free = asyncio.Event()
 
-        async def app(scope: Any, receive: Any, send: Any) -> None:
-            if scope["path"] == "/generate":
-                await free.wait()
-            raise RuntimeError("it ends")
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        if scope["path"] == "/generate":
+            await free.wait()
+        raise RuntimeError("it ends")
 
-        limits, kinds = limited(app, max_concurrent_requests=2, queue_size=1)
-        running = [Exchange(limits, "POST", "/generate") for _ in range(3)]
-        while not limits._waiting:
-            await asyncio.sleep(0)
-        refused = await Exchange(limits, "POST", "/v1/completions").end()
-        assert (refused.status, refused.headers["retry-after"], kinds) == (429, "1", ["queue_full"])
-        for path, root in (("/flush_cache", ""), ("/flush_cache", "/api"), ("/kevlar/groups/0/drain", "/api")):
-            with pytest.raises(RuntimeError):  # admin requests are not limited
-                await Exchange(limits, "POST", path, root=root).end()
-        free.set()
-        for exchange in running:
-            with pytest.raises(RuntimeError):
-                await exchange.end()
-        assert limits._slots is not None and limits._slots._value == 2
-
-    asyncio.run(main())
+    limits, kinds = limited(app, max_concurrent_requests=2, queue_size=1)
+    running = [Exchange(limits, "POST", "/generate") for _ in range(3)]
+    while not limits._waiting:
+        await asyncio.sleep(0)
+    refused = await Exchange(limits, "POST", "/v1/completions").end()
+    assert (refused.status, refused.headers["retry-after"], kinds) == (429, "1", ["queue_full"])
+    for path, root in (("/flush_cache", ""), ("/flush_cache", "/api"), ("/kevlar/groups/0/drain", "/api")):
+        with pytest.raises(RuntimeError):  # admin requests are not limited
+            await Exchange(limits, "POST", path, root=root).end()
+    free.set()
+    for exchange in running:
+        with pytest.raises(RuntimeError):
+            await exchange.end()
+    assert limits._slots is not None and limits._slots._value == 2
 
 
-def test_a_rejection_has_cors_headers() -> None:
-    async def main() -> None:
-        async def waits(request: Request) -> Response:
-            while not await request.is_disconnected():
-                await asyncio.sleep(0.01)
-            return Response()
+async def test_a_rejection_has_cors_headers() -> None:
+    async def waits(request: Request) -> Response:
+        while not await request.is_disconnected():
+            await asyncio.sleep(0.01)
+        return Response()
 
-        others = [Middleware(GZipMiddleware), Middleware(CORSMiddleware, allow_origins=["*"])]
-        app = Starlette(routes=[Route("/generate", waits, methods=["POST"])], middleware=others)
-        install(app, KevlarArgs(request_timeout_secs=0.1), NoMetrics())
-        refused = await Exchange(app, "POST", "/generate", headers={"origin": "http://page"}).end()
-        assert (refused.status, refused.headers["access-control-allow-origin"]) == (504, "*")
-
-    asyncio.run(main())
+    others = [Middleware(GZipMiddleware), Middleware(CORSMiddleware, allow_origins=["*"])]
+    app = Starlette(routes=[Route("/generate", waits, methods=["POST"])], middleware=others)
+    install(app, KevlarArgs(request_timeout_secs=0.1), NoMetrics())
+    refused = await Exchange(app, "POST", "/generate", headers={"origin": "http://page"}).end()
+    assert (refused.status, refused.headers["access-control-allow-origin"]) == (504, "*")
 
 
 @pytest.mark.parametrize("root", ["", "/api"])
-def test_sglang_router_probe_paths_are_served(root: str) -> None:
+async def test_sglang_router_probe_paths_are_served(root: str) -> None:
     asked = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         asked.append((scope["path"], scope["raw_path"].decode()))
 
-    async def main() -> None:
-        probes = ProbePaths(app, {"/readiness": "/ready"})
-        for path in ("/readiness", "/other"):
-            await Exchange(probes, "GET", path, root=root).end()
-
-    asyncio.run(main())
+    probes = ProbePaths(app, {"/readiness": "/ready"})
+    for path in ("/readiness", "/other"):
+        await Exchange(probes, "GET", path, root=root).end()
     assert asked == [(f"{root}{path}",) * 2 for path in ("/ready", "/other")]
 
 
-def test_an_external_worker_gets_the_same_request_id_as_the_client() -> None:
-    async def main() -> None:
-        async def app(scope: Any, receive: Any, send: Any) -> None:
-            number = dict(scope["headers"])[b"x-request-id"]
-            await send({"type": "http.response.start", "status": 200, "headers": [(b"x-request-id", b"other")]})
-            await send({"type": "http.response.body", "body": number, "more_body": False})
+async def test_an_external_worker_gets_the_same_request_id_as_the_client() -> None:
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        number = dict(scope["headers"])[b"x-request-id"]
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"x-request-id", b"other")]})
+        await send({"type": "http.response.body", "body": number, "more_body": False})
 
-        for headers, expected in (({"x-correlation-id": "a"}, "a"), ({"x-request-id": "b", "request-id": "c"}, "b")):
-            answer = await Exchange(RequestIds(app), "GET", "/", headers=headers).end()
-            assert answer.headers["x-request-id"] == answer.body.decode() == expected
-        mine = await Exchange(RequestIds(app, ["X-Mine"]), "GET", "/", headers={"x-correlation-id": "a"}).end()
-        assert len(mine.headers["x-request-id"]) == 32
-
-    asyncio.run(main())
+    for headers, expected in (({"x-correlation-id": "a"}, "a"), ({"x-request-id": "b", "request-id": "c"}, "b")):
+        answer = await Exchange(RequestIds(app), "GET", "/", headers=headers).end()
+        assert answer.headers["x-request-id"] == answer.body.decode() == expected
+    mine = await Exchange(RequestIds(app, ["X-Mine"]), "GET", "/", headers={"x-correlation-id": "a"}).end()
+    assert len(mine.headers["x-request-id"]) == 32

@@ -17,6 +17,7 @@ import pytest
 import torch
 from sglang.srt.managers.schedule_batch import Modality
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.release_lines import from_sglang
 from kevlar_testing.waiting import gone
@@ -59,7 +60,7 @@ def inputs(*items: MultimodalDataItem, **fields: Any) -> MultimodalProcessorOutp
 
 def keep(memory: MediaMemory, *items: MultimodalDataItem, **fields: Any) -> MultimodalProcessorOutput:
     made = inputs(*items, **fields)
-    asyncio.run(memory.keep(made, None))
+    run_with_io(memory.keep(made, None))
     return made
 
 
@@ -163,9 +164,9 @@ def test_batch_larger_than_the_media_budget_gets_400_without_retry_after(launch:
     memory = MediaMemory(launch, 100 * 1176 * 4)
     outcome = RequestOutcome()
     held = inputs(image(60))
-    asyncio.run(memory.keep(held, outcome))
+    run_with_io(memory.keep(held, outcome))
     with pytest.raises(fastapi.HTTPException, match="take 1 MiB, but all requests together may have 1") as refused:
-        asyncio.run(memory.keep(inputs(image(41)), outcome))
+        run_with_io(memory.keep(inputs(image(41)), outcome))
     assert refused.value.status_code == 400 and refused.value.headers is None
     del held  # or the traceback in `refused` keeps its features
 
@@ -178,7 +179,7 @@ def test_the_media_memory_budget_is_enforced(launch: str) -> None:
     assert memory.used == 100 * row
     outcome = RequestOutcome()
     with pytest.raises(fastapi.HTTPException) as refused:
-        asyncio.run(memory.keep(inputs(image(1)), outcome))
+        run_with_io(memory.keep(inputs(image(1)), outcome))
     assert refused.value.status_code == 503 and refused.value.headers == {"Retry-After": "5"}
     assert outcome.failure is not None and (outcome.failure.status, outcome.failure.retry_after) == (503, 5)
     del second
@@ -189,17 +190,14 @@ def test_the_media_memory_budget_is_enforced(launch: str) -> None:
     del first, third
 
 
-def test_a_disconnect_leaves_no_features_behind(launch: str) -> None:
+@pytest.mark.io
+async def test_a_disconnect_leaves_no_features_behind(launch: str) -> None:
     memory = MediaMemory(launch, 64 * MIB)
-
-    async def leave() -> None:
-        task = asyncio.create_task(memory.keep(inputs(image(5000)), None))
-        await asyncio.sleep(0)
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    asyncio.run(leave())
+    task = asyncio.create_task(memory.keep(inputs(image(5000)), None))
+    await asyncio.sleep(0)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
     memory._threads.shutdown()
     gc.collect()
     assert files(launch) == [] and memory.used == 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from functools import partial
 
@@ -15,7 +14,8 @@ from sglang_kevlar.cluster.sessions.link import Ended, Joined
 from sglang_kevlar.cluster.source import CHUNK_BYTES, MAX_IN_FLIGHT_BYTES, ChunkedSender
 
 
-def test_large_requests_arrive_intact_and_in_order() -> None:
+@pytest.mark.io
+async def test_large_requests_arrive_intact_and_in_order() -> None:
     payloads = [
         b"before",
         os.urandom(MAX_FRAME_BYTES + CHUNK_BYTES // 2),
@@ -24,29 +24,25 @@ def test_large_requests_arrive_intact_and_in_order() -> None:
         b"after",
     ]
     key = made_key()
+    with listening(key) as (listener, here), dialling(listener.address, key) as (dialler, there):
+        listener.start()
+        dialler.start()
+        await eventually(lambda: here.of(Joined))
+        session = here.of(Joined)[0].session
+        most = 0
 
-    async def send() -> None:
-        with listening(key) as (listener, here), dialling(listener.address, key) as (dialler, there):
-            listener.start()
-            dialler.start()
-            await eventually(lambda: here.of(Joined))
-            session = here.of(Joined)[0].session
-            most = 0
+        def unread() -> int:
+            nonlocal most
+            most = max(most, listener.unread(session))
+            return listener.unread(session)
 
-            def unread() -> int:
-                nonlocal most
-                most = max(most, listener.unread(session))
-                return listener.unread(session)
-
-            in_pieces = ChunkedSender(partial(listener.requests, session, 1), unread)
-            for payload in payloads:
-                in_pieces(payload)
-            await eventually(lambda: len(there.of(RequestsMessage)) == len(payloads), 60)
-            assert [event.payload for event in there.of(RequestsMessage)] == payloads
-            assert most <= MAX_IN_FLIGHT_BYTES + CHUNK_BYTES
-            assert not here.of(Ended)
-
-    asyncio.run(send())
+        in_pieces = ChunkedSender(partial(listener.requests, session, 1), unread)
+        for payload in payloads:
+            in_pieces(payload)
+        await eventually(lambda: len(there.of(RequestsMessage)) == len(payloads), 60)
+        assert [event.payload for event in there.of(RequestsMessage)] == payloads
+        assert most <= MAX_IN_FLIGHT_BYTES + CHUNK_BYTES
+        assert not here.of(Ended)
 
 
 def test_oversized_payload_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import run_virtual
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.error_formats import Framing, error_body
 from sglang_kevlar.server.middleware import (
@@ -64,7 +65,7 @@ def endpoint(name: str) -> Any:
 def run(app: Any, name: str = "openai_v1_completions", exchange: Exchange | None = None) -> Exchange:
     exchange = exchange or Exchange()
     scope = {"type": "http", "path": "/x", "method": "POST", "headers": [], "endpoint": endpoint(name)}
-    asyncio.run(OutcomeMiddleware(app)(scope, exchange.receive, exchange.send))
+    run_virtual(OutcomeMiddleware(app)(scope, exchange.receive, exchange.send))
     return exchange
 
 
@@ -95,10 +96,10 @@ def stream(*steps: Any, content_type: bytes = SSE) -> Any:
     return app
 
 
-def test_stream_without_failure_is_untouched() -> None:
+async def test_stream_without_failure_is_untouched() -> None:
     app = stream(b"data: role\n\n", "token", b"data: a\n\n", b"data: [DONE]\n\n")
     exchange, bare = run(app), Exchange()
-    asyncio.run(app({"kevlar": type("", (), {})()}, bare.receive, bare.send))
+    await app({"kevlar": type("", (), {})()}, bare.receive, bare.send)
     assert exchange.sent == bare.sent
     assert exchange.receive_calls == 0
 
@@ -400,13 +401,13 @@ def test_outcome_is_reachable_from_the_request_and_receive_is_not_wrapped() -> N
 
 
 @pytest.mark.parametrize("kind", ["lifespan", "websocket"])
-def test_lifespan_and_websocket_scopes_pass_through(kind: str) -> None:
+async def test_lifespan_and_websocket_scopes_pass_through(kind: str) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         assert "kevlar" not in scope
         await send({"type": f"{kind}.x"})
 
     exchange = Exchange()
-    asyncio.run(OutcomeMiddleware(app)({"type": kind}, exchange.receive, exchange.send))
+    await OutcomeMiddleware(app)({"type": kind}, exchange.receive, exchange.send)
     assert exchange.sent == [{"type": f"{kind}.x"}]
 
 

@@ -6,7 +6,6 @@ a stream, 500 "Internal server error", ...). The client must get the same failur
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator, Iterator
@@ -21,6 +20,7 @@ import pytest
 from starlette.exceptions import HTTPException
 from starlette.routing import Match
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.upstream_app import FAILURE, MESSAGES, REGULAR_END, REQUESTS, StubManager, serving
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import body_limit
@@ -60,7 +60,7 @@ def post(
         async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
             return await client.post(path, json={**REQUESTS[path], "stream": stream}, headers=headers)
 
-    return asyncio.run(request())
+    return run_with_io(request())
 
 
 POISON = Failure(500, "request r: two worker groups died under it", "poison")
@@ -152,7 +152,8 @@ def test_ollama_endpoints_return_400_that_names_the_invalid_value(
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_openais_client_sends_a_poison_request_once_and_shows_the_reason(poison: Any, stream: bool) -> None:
+@pytest.mark.io
+async def test_openais_client_sends_a_poison_request_once_and_shows_the_reason(poison: Any, stream: bool) -> None:
     app, manager = poison
 
     async def request() -> None:
@@ -161,13 +162,14 @@ def test_openais_client_sends_a_poison_request_once_and_shows_the_reason(poison:
             await client.chat.completions.create(model="m", messages=MESSAGES, stream=stream)
 
     with pytest.raises(openai.InternalServerError, match="two worker groups died") as raised:
-        asyncio.run(request())
+        await request()
     assert manager.started == 1
     assert (raised.value.type, raised.value.code, raised.value.param) == ("server_error", "500", None)
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_anthropics_client_sends_a_poison_request_once_and_shows_the_reason(poison: Any, stream: bool) -> None:
+@pytest.mark.io
+async def test_anthropics_client_sends_a_poison_request_once_and_shows_the_reason(poison: Any, stream: bool) -> None:
     app, manager = poison
 
     async def request() -> None:
@@ -176,7 +178,7 @@ def test_anthropics_client_sends_a_poison_request_once_and_shows_the_reason(pois
             await client.messages.create(model="m", messages=MESSAGES, max_tokens=9, stream=stream)
 
     with pytest.raises(anthropic.InternalServerError, match="two worker groups died") as raised:
-        asyncio.run(request())
+        await request()
     assert manager.started == 1
     assert raised.value.type == "api_error"
 
@@ -187,7 +189,7 @@ def test_cors_exposes_the_headers_that_clients_need(served: Any) -> None:
     assert exposed == ["retry-after", "x-should-retry", "x-kevlar-request-id"]
 
 
-def test_error_response_has_cors_headers(served: Any) -> None:
+async def test_error_response_has_cors_headers(served: Any) -> None:
     app, manager = served
     manager.fail_after = 0
 
@@ -195,19 +197,19 @@ def test_error_response_has_cors_headers(served: Any) -> None:
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
             return await client.post("/generate", json=REQUESTS["/generate"], headers={"origin": "http://site"})
 
-    response = asyncio.run(request())
+    response = await request()
     assert response.status_code == 503
     assert response.headers["access-control-allow-origin"]
 
 
-def test_sglang_errors_keep_their_fields_and_gain_openais_error_object(served: Any) -> None:
+async def test_sglang_errors_keep_their_fields_and_gain_openais_error_object(served: Any) -> None:
     app, _ = served
 
     async def request() -> tuple[httpx.Response, httpx.Response]:
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
             return await client.post("/v1/chat/completions", json={"model": 1}), await client.get("/nothing")
 
-    malformed, missing = asyncio.run(request())
+    malformed, missing = await request()
     assert malformed.status_code == 400 and "retry-after" not in malformed.headers
     flat = malformed.json()
     error = flat.pop("error")
@@ -239,7 +241,7 @@ def test_a_body_that_is_too_large_is_refused_unread(served: Any, path: str, chun
                 content = body() if chunked else json.dumps(REQUESTS[path]).encode().ljust(size)
                 return await client.post(path, content=content, headers={"Content-Type": "application/json", **headers})
 
-        return asyncio.run(request())
+        return run_with_io(request())
 
     response = ask(1 << 21)
     assert response.status_code == 413 and "larger than 1 MiB" in message_of(response.json()), response.text
@@ -251,7 +253,7 @@ def test_a_body_that_is_too_large_is_refused_unread(served: Any, path: str, chun
         assert ask(1 << 19).status_code == 200, "one alone always finds room"
 
 
-def test_large_bodies_share_one_budget(monkeypatch: Any) -> None:
+async def test_large_bodies_share_one_budget(monkeypatch: Any) -> None:
     monkeypatch.setattr(body_limit, "LARGE_BODY_BYTES", 10)
     monkeypatch.setattr(body_limit, "LARGE_BODIES_BUDGET_BYTES", 100)
     answers: list[Any] = []
@@ -273,8 +275,8 @@ def test_large_bodies_share_one_budget(monkeypatch: Any) -> None:
         answers.append(scope["kevlar"].failure)
 
     limit = body_limit.BodyLimit(endpoint, [SimpleNamespace(matches=lambda _: (Match.FULL, {}))])  # type: ignore
-    asyncio.run(ask())
+    await ask()
     _, second, *first = answers
     assert second.status == 503 and second.retry_after and first == [None, None]
-    asyncio.run(ask())
+    await ask()
     assert answers[-1] is None, "the room is free again"

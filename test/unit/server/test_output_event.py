@@ -8,41 +8,35 @@ from sglang_kevlar.server import output_event
 from sglang_kevlar.server.output_event import OutputEvent
 
 
-def test_a_waiter_wakes_up_for_each_output() -> None:
-    async def script() -> None:
-        event = OutputEvent()
-        event.wait().cancel()  # this waiter's client has disconnected
-        waiter = event.wait()
-        assert not waiter.done()
+async def test_a_waiter_wakes_up_for_each_output() -> None:
+    event = OutputEvent()
+    event.wait().cancel()  # this waiter's client has disconnected
+    waiter = event.wait()
+    assert not waiter.done()
+    event.set()
+    event.set()
+    assert await waiter and event.is_set()
+    assert await event.wait(), "output that came before the wait"
+    event.clear()
+    assert not event.is_set() and not event.wait().done()
+
+
+async def test_a_burst_of_waiters_is_woken_over_several_loop_iterations() -> None:
+    woken = 0
+
+    async def endpoint(event: OutputEvent) -> None:
+        nonlocal woken
+        await event.wait()
+        woken += 1
+
+    events = [OutputEvent() for _ in range(1000)]
+    tasks = [asyncio.create_task(endpoint(event)) for event in events]
+    await asyncio.sleep(0)
+    for event in events:
         event.set()
-        event.set()
-        assert await waiter and event.is_set()
-        assert await event.wait(), "output that came before the wait"
-        event.clear()
-        assert not event.is_set() and not event.wait().done()
-
-    asyncio.run(script())
-
-
-def test_a_burst_of_waiters_is_woken_over_several_loop_iterations() -> None:
-    async def script() -> None:
-        woken = 0
-
-        async def endpoint(event: OutputEvent) -> None:
-            nonlocal woken
-            await event.wait()
-            woken += 1
-
-        events = [OutputEvent() for _ in range(1000)]
-        tasks = [asyncio.create_task(endpoint(event)) for event in events]
+    for task in tasks[500:700]:
+        task.cancel()
+    while woken < 800:
+        before = woken
         await asyncio.sleep(0)
-        for event in events:
-            event.set()
-        for task in tasks[500:700]:
-            task.cancel()
-        while woken < 800:
-            before = woken
-            await asyncio.sleep(0)
-            assert woken - before <= output_event.MAX_PER_TICK
-
-    asyncio.run(script())
+        assert woken - before <= output_event.MAX_PER_TICK

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import run_with_io
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer, TokenizerThreads
 
@@ -41,7 +42,7 @@ def run(threads: TokenizerThreads, test: Any) -> None:
             await test()
 
     try:
-        asyncio.run(main())
+        run_with_io(main())
     finally:
         threads.close()
 

@@ -319,7 +319,7 @@ def output(tokens: int, index: int = 0) -> dict[str, Any]:
     return {"index": index, "meta_info": {"completion_tokens": tokens}, "output_ids": list(range(tokens))}
 
 
-def test_endpoint_receives_an_output_only_after_it_is_recorded():
+async def test_endpoint_receives_an_output_only_after_it_is_recorded():
     record = Record()
     progress = Progress("a", record)
     order: list[str] = []
@@ -334,16 +334,12 @@ def test_endpoint_receives_an_output_only_after_it_is_recorded():
         await asyncio.sleep(0)
 
     record.output = note  # type: ignore[method-assign]
-
-    async def run() -> None:
-        async for each in progress.watch(outputs()):
-            order.append(f"given {each['meta_info']['completion_tokens']}")
-
-    asyncio.run(run())
+    async for each in progress.watch(outputs()):
+        order.append(f"given {each['meta_info']['completion_tokens']}")
     assert order == ["recorded [b'm1'] 1", "given 1", "recorded [b'm2'] 2", "given 2"]
 
 
-def test_peers_learn_of_a_batch_before_its_first_output_is_delivered():
+async def test_peers_learn_of_a_batch_before_its_first_output_is_delivered():
     record = Record()
     progress = Progress("a", record)
 
@@ -353,9 +349,6 @@ def test_peers_learn_of_a_batch_before_its_first_output_is_delivered():
         progress.count_request()
         yield output(1)
 
-    async def run() -> None:
-        async for _ in progress.watch(outputs()):
-            assert record.why_alone is not None and "batch" in record.why_alone
-
-    asyncio.run(run())
+    async for _ in progress.watch(outputs()):
+        assert record.why_alone is not None and "batch" in record.why_alone
     assert record.outputs == [] and progress.messages == []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,6 +18,7 @@ from kevlar_testing.fakes.peer_messages import opened
 from kevlar_testing.fakes.peer_nodes import Cluster, Events, ids, play
 from kevlar_testing.ports import free_port
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import clock
 from sglang_kevlar.streams.peers import forward, takeover
 from sglang_kevlar.streams.peers import records as records_module
 from sglang_kevlar.streams.peers.forward import FORWARDED
@@ -231,7 +231,7 @@ def test_restarted_frontend_does_not_deny_a_stream_that_a_peer_may_have():
         c["a"].records.directory._peers["b"].apply(opened("r", principal=""))
         begun = {"key": "key-r", "last_event_id": "r:1.0~b1"}
         missing = c["b"].records.directory._missing
-        missing["c"] = time.monotonic()
+        missing["c"] = clock.monotonic()
         unsure = await c.answer("a", **begun)
         assert unsure.status_code == 503 and unsure.headers["retry-after"] == "1" and "frontend c may" in unsure.text
         missing.clear()
@@ -365,7 +365,8 @@ def test_unreachable_peer_gives_a_retryable_503():
     play(script)
 
 
-def test_peer_certificate_may_be_issued_for_another_name(tmp_path: Path):
+@pytest.mark.io
+async def test_peer_certificate_may_be_issued_for_another_name(tmp_path: Path):
     """Clients may know only the name of a load balancer. A host without the peer's certificate is rejected."""
     port, files = free_port(), certificate(tmp_path)
     launch = msgspec.structs.replace(plan(KevlarArgs(frontend_name="a", listen="127.0.0.1:1")), port=port)
@@ -379,16 +380,13 @@ def test_peer_certificate_may_be_issued_for_another_name(tmp_path: Path):
         writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
         writer.close()
 
-    async def main() -> None:
-        scope = {"method": "GET", "raw_path": b"/", "headers": []}
-        forwarder = forward.Forwarder("b")
-        async with await asyncio.start_server(answer, "127.0.0.1", port, ssl=secure):
-            assert (await forwarder.ask(identity.url, scope, b"")).status == 204
-            with pytest.raises(forward.UnreachableError):
-                await forwarder.ask(f"{identity.url[:-64]}{'0' * 64}", scope, b"")
-            await forwarder.close()
-
-    asyncio.run(main())
+    scope = {"method": "GET", "raw_path": b"/", "headers": []}
+    forwarder = forward.Forwarder("b")
+    async with await asyncio.start_server(answer, "127.0.0.1", port, ssl=secure):
+        assert (await forwarder.ask(identity.url, scope, b"")).status == 204
+        with pytest.raises(forward.UnreachableError):
+            await forwarder.ask(f"{identity.url[:-64]}{'0' * 64}", scope, b"")
+        await forwarder.close()
 
 
 def test_advertised_url_and_warning_for_a_loopback_host(caplog: pytest.LogCaptureFixture):
@@ -408,24 +406,22 @@ def test_advertised_url_and_warning_for_a_loopback_host(caplog: pytest.LogCaptur
     assert "--host 127.0.0.1: frontends on other hosts cannot" in caplog.text
 
 
-def test_forwarder_does_not_reuse_connections():
+@pytest.mark.io
+async def test_forwarder_does_not_reuse_connections():
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
         await reader.read(1)  # then close the connection, as after an idle timeout
         writer.close()
 
-    async def main() -> None:
-        scope = {"method": "POST", "raw_path": b"/", "headers": []}
-        forwarder = forward.Forwarder("b")
-        async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            for _ in range(2):
-                asked = await forwarder.ask(url, scope, b"")
-                assert asked.status == 204
-            await forwarder.close()
-
-    asyncio.run(main())
+    scope = {"method": "POST", "raw_path": b"/", "headers": []}
+    forwarder = forward.Forwarder("b")
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        for _ in range(2):
+            asked = await forwarder.ask(url, scope, b"")
+            assert asked.status == 204
+        await forwarder.close()
 
 
 def test_client_disconnect_ends_the_forwarded_request():

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.asgi_exchange import Exchange, id_of
 from kevlar_testing.fakes.upstream_app import REGULAR_END, REQUESTS, StubManager, serving
 from sglang_kevlar.streams.peers.protocol import HttpRequest
@@ -196,7 +197,7 @@ def serve(manager: StubManager, requests: Any, recorder: Any = None, retention: 
     runs = ResumableStreams(retention, 1 << 24, recorder)
     manager.config = {"tool_call_parser": "qwen", "reasoning_parser": "qwen3"}
     with serving(manager, runs) as app:
-        return asyncio.run(run(app, runs))
+        return run_with_io(run(app, runs))
 
 
 def post(app: Any, case: str, stream: bool = True, **headers: str) -> Exchange:

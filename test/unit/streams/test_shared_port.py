@@ -84,7 +84,7 @@ def test_a_request_is_poison_when_no_other_frontend_has_a_suspect() -> None:
         (1, None, False),
     ],
 )
-def test_frontends_ask_each_other_for_suspects(
+async def test_frontends_ask_each_other_for_suspects(
     here: int, there: tuple[int, int] | None, to_blame: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """``there``: the last epoch whose loss the other frontend noticed, and how many suspects it had."""
@@ -101,7 +101,7 @@ def test_frontends_ask_each_other_for_suspects(
         return {1: await getattr(asked, name)(*arguments)}
 
     monkeypatch.setattr(asking, "call_others", call_others)
-    asyncio.run(asking.check_only_suspect(0, 3))
+    await asking.check_only_suspect(0, 3)
     suspects = asking._journal.blamed[0][1]
     assert (
         [one.sole_suspect_confirmed for one in suspects] == [to_blame] * here == [one.sole_suspect for one in suspects]
@@ -208,7 +208,8 @@ def test_histories_of_all_frontends_are_merged() -> None:
     assert whole["rolling"]["tokens_per_s"] == 3.5 and whole["rolling"]["first_token_ms"]["max"] == 3.0
 
 
-def test_calls_return_results_raise_errors_and_release_contexts() -> None:
+@pytest.mark.io
+async def test_calls_return_results_raise_errors_and_release_contexts() -> None:
     """A held context is released on exit, and a caller that disconnects without a request does no harm."""
     held: list[bool] = []
 
@@ -243,7 +244,7 @@ def test_calls_return_results_raise_errors_and_release_contexts() -> None:
         server.close()
 
     with tempfile.TemporaryDirectory() as directory:
-        asyncio.run(main(f"{directory}/calls"))
+        await main(f"{directory}/calls")
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
@@ -263,7 +264,8 @@ def test_a_frontend_with_a_full_backlog_is_not_reported_as_gone(run: Callable[..
     run(main())
 
 
-def test_a_stalled_frontend_does_not_make_others_hold_their_requests() -> None:
+@pytest.mark.io
+async def test_a_stalled_frontend_does_not_make_others_hold_their_requests() -> None:
     """A frontend may stall before the weights change, or at the end of the change. The launcher eventually kills it."""
     holding: list[int] = []
 
@@ -315,11 +317,12 @@ def test_a_stalled_frontend_does_not_make_others_hold_their_requests() -> None:
             server.close()
 
     with tempfile.TemporaryDirectory() as directory:
-        asyncio.run(main(directory))
+        await main(directory)
 
 
 @pytest.mark.parametrize(("path", "status"), [("/abort_request", 200), ("/ready", 503)])
-def test_aborts_and_readiness_do_not_wait_for_a_stalled_frontend(path: str, status: int, tmp_path: Path) -> None:
+@pytest.mark.io
+async def test_aborts_and_readiness_do_not_wait_for_a_stalled_frontend(path: str, status: int, tmp_path: Path) -> None:
     """An abort takes effect here at once. The port is ready if any frontend is."""
     route = SimpleNamespace(path=path, endpoint=SimpleNamespace(_auth_level=AuthLevel.NORMAL))
     asked, statuses = asyncio.Event(), []
@@ -335,30 +338,29 @@ def test_aborts_and_readiness_do_not_wait_for_a_stalled_frontend(path: str, stat
     async def send(message: Any) -> None:
         statuses.append(message.get("status"))
 
-    async def main() -> None:
-        paths = [Paths(str(tmp_path), number) for number in range(3)]
-        others = siblings_of(paths[0], 3)
-        stalled = await asyncio.start_unix_server(lambda *_: None, paths[1].passed_on)
-        other = await asyncio.start_unix_server(_succeed, paths[2].passed_on)
-        middleware = Forwarding(app, others, RouteTable([route], stores_responses=False), "", BodyBudget())
-        scope = {"type": "http", "method": "GET", "path": path, "raw_path": path.encode(), "headers": []}
-        request = asyncio.create_task(middleware(scope, receive, send))
-        async with asyncio.timeout(5):
-            await asked.wait()
-            if path == "/ready":
-                await request
-        assert statuses[:1] == ([200] if path == "/ready" else [])
-        request.cancel()
-        await asyncio.gather(request, return_exceptions=True)
-        await others.forwarder.close()
-        stalled.close()
-        other.close()
-
-    asyncio.run(main())
+    paths = [Paths(str(tmp_path), number) for number in range(3)]
+    others = siblings_of(paths[0], 3)
+    stalled = await asyncio.start_unix_server(lambda *_: None, paths[1].passed_on)
+    other = await asyncio.start_unix_server(_succeed, paths[2].passed_on)
+    middleware = Forwarding(app, others, RouteTable([route], stores_responses=False), "", BodyBudget())
+    scope = {"type": "http", "method": "GET", "path": path, "raw_path": path.encode(), "headers": []}
+    request = asyncio.create_task(middleware(scope, receive, send))
+    async with asyncio.timeout(5):
+        await asked.wait()
+        if path == "/ready":
+            await request
+    assert statuses[:1] == ([200] if path == "/ready" else [])
+    request.cancel()
+    await asyncio.gather(request, return_exceptions=True)
+    await others.forwarder.close()
+    stalled.close()
+    other.close()
 
 
 @pytest.mark.parametrize(("path", "status"), [("/abort_request", 401), ("/generate", 413)])
-def test_bodies_are_bounded_and_not_buffered_before_authentication(path: str, status: int, tmp_path: Path) -> None:
+async def test_bodies_are_bounded_and_not_buffered_before_authentication(
+    path: str, status: int, tmp_path: Path
+) -> None:
     """A follower inspects bodies that may belong to a session, and repeats certain requests to all frontends."""
     read, statuses = [0], []
 
@@ -374,16 +376,13 @@ def test_bodies_are_bounded_and_not_buffered_before_authentication(path: str, st
     async def send(message: Any) -> None:
         statuses.append(message.get("status"))
 
-    async def main() -> None:
-        others = siblings_of(Paths(str(tmp_path), 1), 2)
-        sessions = tmp_path / "sessions"
-        sessions.touch()
-        middleware = Forwarding(app, others, RouteTable([], stores_responses=False), str(sessions), BodyBudget(5000))
-        scope = {"type": "http", "method": "POST", "path": path, "raw_path": path.encode(), "headers": []}
-        await middleware(scope, receive, send)
-        await others.forwarder.close()
-
-    asyncio.run(main())
+    others = siblings_of(Paths(str(tmp_path), 1), 2)
+    sessions = tmp_path / "sessions"
+    sessions.touch()
+    middleware = Forwarding(app, others, RouteTable([], stores_responses=False), str(sessions), BodyBudget(5000))
+    scope = {"type": "http", "method": "POST", "path": path, "raw_path": path.encode(), "headers": []}
+    await middleware(scope, receive, send)
+    await others.forwarder.close()
     assert statuses[0] == status and read[0] == (0 if status == 401 else 6)
 
 
@@ -413,7 +412,7 @@ def test_followers_read_the_changes_that_the_first_frontend_logs(tmp_path: Path)
     assert not other.has_all(0, 3)
 
 
-def test_a_follower_out_of_file_descriptors_retries_preparing_a_group() -> None:
+async def test_a_follower_out_of_file_descriptors_retries_preparing_a_group() -> None:
     reads = iter([OSError(errno.EMFILE, "Too many open files"), None])
 
     def reload_from_disk() -> None:
@@ -423,24 +422,21 @@ def test_a_follower_out_of_file_descriptors_retries_preparing_a_group() -> None:
     changes = SimpleNamespace(reload_from_disk=reload_from_disk, has_all=lambda group, epoch: True, content="new")
     follower = Follower(MagicMock(), MagicMock(changes=changes), "nowhere")
     channel: Any = SimpleNamespace(closed=False, group=0, epoch=1, lifecycle=lifecycle(0, 1))
-    asyncio.run(follower.prepare(channel))
+    await follower.prepare(channel)
     assert channel.lifecycle.weights == "new"
 
 
-def test_frontends_of_one_launch_replicate_their_stream_records(tmp_path: Path) -> None:
+@pytest.mark.io
+async def test_frontends_of_one_launch_replicate_their_stream_records(tmp_path: Path) -> None:
     launch = msgspec.structs.replace(plan(KevlarArgs()), frontends=3)
-
-    async def main() -> None:
-        paths = [Paths(str(tmp_path), number) for number in range(3)]
-        peers = [start_siblings(launch, each, ResumableStreams(60.0, 1 << 20), None) for each in paths]
-        async with asyncio.timeout(20):
-            while [each["state"] for one in peers for each in one.records.status()] != ["current"] * 6:
-                await asyncio.sleep(0.01)
-        for one in peers:
-            await one.close()
-            one.links._listener.close("the test is over", None)
-
-    asyncio.run(main())
+    paths = [Paths(str(tmp_path), number) for number in range(3)]
+    peers = [start_siblings(launch, each, ResumableStreams(60.0, 1 << 20), None) for each in paths]
+    async with asyncio.timeout(20):
+        while [each["state"] for one in peers for each in one.records.status()] != ["current"] * 6:
+            await asyncio.sleep(0.01)
+    for one in peers:
+        await one.close()
+        one.links._listener.close("the test is over", None)
 
 
 @pytest.mark.parametrize(

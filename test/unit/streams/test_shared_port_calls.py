@@ -16,6 +16,7 @@ from fastapi import HTTPException
 from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.managers import io_struct as io
 
+from kevlar_testing.event_loops import run_with_io
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.server.fan_out import GroupLostError, RefusedCallError
@@ -105,7 +106,7 @@ def call_once(handler: Callable[..., Any], name: str, *arguments: Any) -> Any:
         async with serving(handler) as path:
             return await call(path, name, *arguments)
 
-    return asyncio.run(main())
+    return run_with_io(main())
 
 
 def test_every_call_has_an_example() -> None:
@@ -177,7 +178,8 @@ def test_other_errors_and_unencodable_results_become_runtime_errors() -> None:
         call_once(object, "kevlar_status")
 
 
-def test_a_held_context_is_released_when_the_caller_disconnects() -> None:
+@pytest.mark.io
+async def test_a_held_context_is_released_when_the_caller_disconnects() -> None:
     released = asyncio.Event()
 
     @contextlib.asynccontextmanager
@@ -185,10 +187,7 @@ def test_a_held_context_is_released_when_the_caller_disconnects() -> None:
         yield
         released.set()
 
-    async def main() -> None:
-        async with serving(hold) as path, asyncio.timeout(10):
-            async with calls._open_call(path, "hold", (False,)):  # closes the connection without a release
-                assert not released.is_set()
-            await released.wait()
-
-    asyncio.run(main())
+    async with serving(hold) as path, asyncio.timeout(10):
+        async with calls._open_call(path, "hold", (False,)):  # closes the connection without a release
+            assert not released.is_set()
+        await released.wait()

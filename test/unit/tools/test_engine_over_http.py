@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from typing import Any
 
@@ -18,6 +17,7 @@ torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import GenerateReqInput, PauseGenerationReqInput  # noqa: E402
 
+from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.rollouts.engine_over_http import EngineOverHttp  # noqa: E402
 
 
@@ -32,7 +32,7 @@ def asked(call: Any, status: int = 200) -> list[tuple[str, dict[str, Any]]]:
     engine = EngineOverHttp("http://a", answers.append)
     engine._client = httpx.AsyncClient(base_url="http://a", transport=httpx.MockTransport(answer))
     answers.clear()
-    asyncio.run(call(engine))
+    run_virtual(call(engine))
     return sent
 
 

@@ -239,7 +239,8 @@ def test_a_non_sse_response_is_resumed(service: Service, seed: int) -> None:
     assert service.started == 1 and service.connections == 6
 
 
-def test_streams_resume_under_the_openai_client(service: Service) -> None:
+@pytest.mark.io
+async def test_streams_resume_under_the_openai_client(service: Service) -> None:
     service.faults = [0, 1500, UNAVAILABLE, 2500]
     url = f"http://127.0.0.1:{service.port}/v1"
     http = httpx.Client(transport=ResumingTransport(**FAST))
@@ -261,7 +262,7 @@ def test_streams_resume_under_the_openai_client(service: Service) -> None:
             )
             return "".join([chunk.choices[0].delta.content or "" async for chunk in stream])
 
-    assert asyncio.run(run()) == "".join(f"word{i} " for i in range(40))
+    assert await run() == "".join(f"word{i} " for i in range(40))
     assert service.started == 2
 
 
@@ -393,7 +394,10 @@ class Proxy:
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_proxies_of_the_environment_are_used(service: Service, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.io
+async def test_proxies_of_the_environment_are_used(
+    service: Service, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def post(urls: list[str]) -> list[str]:
         if mode == "async":
             async with httpx.AsyncClient(transport=AsyncResumingTransport(**FAST)) as client:
@@ -405,22 +409,20 @@ def test_proxies_of_the_environment_are_used(service: Service, mode: str, monkey
 
         return await asyncio.to_thread(in_thread)
 
-    async def run() -> None:
-        proxy = Proxy()
-        server = await asyncio.start_server(proxy.serve, "127.0.0.1", 0)
-        async with server:
-            monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
-            monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-            through, direct = await post(["http://nowhere.invalid/generate", URL.format(service.port)])
-        assert through == "proxy" and proxy.asked == ["http://nowhere.invalid/generate"]
-        assert words(direct.encode()) == ["word0 ", "word1 "]
-
     for name in ("http_proxy", "https_proxy", "all_proxy", "no_proxy", "ALL_PROXY", "HTTPS_PROXY"):
         monkeypatch.delenv(name, raising=False)
-    asyncio.run(run())
+    proxy = Proxy()
+    server = await asyncio.start_server(proxy.serve, "127.0.0.1", 0)
+    async with server:
+        monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+        through, direct = await post(["http://nowhere.invalid/generate", URL.format(service.port)])
+    assert through == "proxy" and proxy.asked == ["http://nowhere.invalid/generate"]
+    assert words(direct.encode()) == ["word0 ", "word1 "]
 
 
-def test_concurrency_exceeds_the_default_limit_of_httpx(service: Service) -> None:
+@pytest.mark.io
+async def test_concurrency_exceeds_the_default_limit_of_httpx(service: Service) -> None:
     count = 150
 
     async def run() -> list[str]:
@@ -429,7 +431,7 @@ def test_concurrency_exceeds_the_default_limit_of_httpx(service: Service) -> Non
         async with server, httpx.AsyncClient(transport=AsyncResumingTransport(attempts=1), timeout=10) as client:
             return [response.text for response in await asyncio.gather(*(client.post(url) for _ in range(count)))]
 
-    assert asyncio.run(run()) == ["proxy"] * count
+    assert await run() == ["proxy"] * count
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])

@@ -37,6 +37,8 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightsFromTensorReqInput,
 )
 
+from kevlar_testing.event_loops import run_with_io
+
 BEGIN, END = BeginWeightUpdateReqInput(), EndWeightUpdateReqInput()
 TENSORS = UpdateWeightsFromTensorReqInput(serialized_named_tensors=[b"one rank"])
 DISTRIBUTED = UpdateWeightsFromDistributedReqInput(names=[], dtypes=[], shapes=[])
@@ -59,7 +61,7 @@ def refusal(request: Any, *earlier: Any) -> str | None:
     changes = UpdateLog(frozenset())
     for each in earlier:
         changes.record(each)
-    return asyncio.run(why_refused(request, changes, longest_step=30))
+    return run_with_io(why_refused(request, changes, longest_step=30))
 
 
 @pytest.mark.parametrize(

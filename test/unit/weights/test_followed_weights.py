@@ -131,16 +131,15 @@ def test_update_finishes_once_both_frontends_refuse_orphaned_requests(run: Any) 
     run(script)
 
 
-def test_silent_frontend_is_assumed_to_need_the_old_weights(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.io
+async def test_silent_frontend_is_assumed_to_need_the_old_weights(
+    tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(siblings, "CALL_TIMEOUT_S", 0.1)
     manager, weights = SimpleNamespace(is_pause=False), SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None))
-
-    async def main() -> None:
-        all_of_them = SiblingFrontends(SimpleNamespace(frontends=3), Paths(str(tmp_path)), manager, weights, None, None)
-        assert await all_of_them.have_all_catch_up() == InUse(0, set()), "the requests of both have ended"
-        silent = await asyncio.start_unix_server(lambda reader, writer: asyncio.sleep(9), Paths(str(tmp_path), 1).calls)
-        answer = await all_of_them.have_all_catch_up()
-        assert answer.old_requests == 1 and answer.runs_on(0) and answer.runs_on(7)
-        silent.close()
-
-    asyncio.run(main())
+    all_of_them = SiblingFrontends(SimpleNamespace(frontends=3), Paths(str(tmp_path)), manager, weights, None, None)
+    assert await all_of_them.have_all_catch_up() == InUse(0, set()), "the requests of both have ended"
+    silent = await asyncio.start_unix_server(lambda reader, writer: asyncio.sleep(9), Paths(str(tmp_path), 1).calls)
+    answer = await all_of_them.have_all_catch_up()
+    assert answer.old_requests == 1 and answer.runs_on(0) and answer.runs_on(7)
+    silent.close()

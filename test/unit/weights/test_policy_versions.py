@@ -82,20 +82,17 @@ def versions_in(path: Path, max_waiting: int = 5) -> PolicyVersions:
     return PolicyVersions("default", str(path / "versions.json"), True, max_waiting)
 
 
-def test_a_request_waits_for_its_version(tmp_path: Path) -> None:
-    async def test() -> None:
-        versions = versions_in(tmp_path)
-        request, outcome = asking(min_version=2, wait=30)
-        admitted = asyncio.create_task(versions.admit(request))
-        for version in ("1", "2"):
-            await asyncio.sleep(0.01)
-            assert not admitted.done()
-            versions.publish(version)
-        assert await admitted and outcome.failure is None
-        assert json.loads((tmp_path / "versions.json").read_text()) == ["0", "1", "2"]
-        assert await versions_in(tmp_path).admit(asking(exact_version=2)[0])
-
-    asyncio.run(test())
+async def test_a_request_waits_for_its_version(tmp_path: Path) -> None:
+    versions = versions_in(tmp_path)
+    request, outcome = asking(min_version=2, wait=30)
+    admitted = asyncio.create_task(versions.admit(request))
+    for version in ("1", "2"):
+        await asyncio.sleep(0.01)
+        assert not admitted.done()
+        versions.publish(version)
+    assert await admitted and outcome.failure is None
+    assert json.loads((tmp_path / "versions.json").read_text()) == ["0", "1", "2"]
+    assert await versions_in(tmp_path).admit(asking(exact_version=2)[0])
 
 
 def test_version_is_published_even_when_the_disk_is_full(tmp_path: Path) -> None:
@@ -105,7 +102,7 @@ def test_version_is_published_even_when_the_disk_is_full(tmp_path: Path) -> None
     assert versions._versions.now == "1"
 
 
-def test_rejection_tells_the_client_to_retry(tmp_path: Path) -> None:
+async def test_rejection_tells_the_client_to_retry(tmp_path: Path) -> None:
     async def refusal(versions: PolicyVersions, **wish: Any) -> tuple[int, int | None]:
         request, outcome = asking(**wish)
         with pytest.raises(InvalidRequestError, match="weight"):
@@ -113,58 +110,48 @@ def test_rejection_tells_the_client_to_retry(tmp_path: Path) -> None:
         assert outcome.failure is not None
         return outcome.failure.status, outcome.failure.retry_after
 
-    async def test() -> None:
-        versions = versions_in(tmp_path, max_waiting=1)
-        assert await refusal(versions, min_version=1) == (409, 1)
-        assert await refusal(versions, min_version=1, wait=0.05) == (409, 1)
-        assert await refusal(versions, nonsense=1) == (400, None)
-        waiting = asyncio.create_task(versions.admit(asking(min_version=1, wait=30)[0]))
-        await asyncio.sleep(0.01)
-        assert await refusal(versions, min_version=1, wait=30) == (503, 1)
-        versions.publish("1")
-        await waiting
-
-    asyncio.run(test())
+    versions = versions_in(tmp_path, max_waiting=1)
+    assert await refusal(versions, min_version=1) == (409, 1)
+    assert await refusal(versions, min_version=1, wait=0.05) == (409, 1)
+    assert await refusal(versions, nonsense=1) == (400, None)
+    waiting = asyncio.create_task(versions.admit(asking(min_version=1, wait=30)[0]))
+    await asyncio.sleep(0.01)
+    assert await refusal(versions, min_version=1, wait=30) == (503, 1)
+    versions.publish("1")
+    await waiting
 
 
-def test_disconnected_client_stops_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disconnected_client_stops_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(version_gate, "_DISCONNECT_POLL_INTERVAL_S", 0.01)
+    request, _ = asking(min_version=1, wait=3000)
+    left = asyncio.Event()
 
-    async def test() -> None:
-        request, _ = asking(min_version=1, wait=3000)
-        left = asyncio.Event()
+    async def receive() -> Any:
+        await left.wait()
+        return {"type": "http.disconnect"}
 
-        async def receive() -> Any:
-            await left.wait()
-            return {"type": "http.disconnect"}
-
-        request._receive = receive
-        waiting = asyncio.create_task(versions_in(tmp_path).admit(request))
-        await asyncio.sleep(0.03)
-        assert not waiting.done()
-        left.set()
-        with pytest.raises(InvalidRequestError):
-            await asyncio.wait_for(waiting, 5)
-
-    asyncio.run(test())
+    request._receive = receive
+    waiting = asyncio.create_task(versions_in(tmp_path).admit(request))
+    await asyncio.sleep(0.03)
+    assert not waiting.done()
+    left.set()
+    with pytest.raises(InvalidRequestError):
+        await asyncio.wait_for(waiting, 5)
 
 
-def test_response_never_has_tokens_of_another_version(tmp_path: Path) -> None:
-    async def test() -> None:
-        versions = versions_in(tmp_path)
-        versions.publish("1")
-        request, outcome = asking(exact_version=1)
-        wish = await versions.admit(request)
-        assert wish is not None
-        whole = {"meta_info": {"weight_version": "1", "completion_tokens": 3}}
-        versions.check(wish, [whole, whole], request)
-        assert whole["meta_info"]["weight_version_start"] == whole["meta_info"]["weight_version_end"] == "1"
-        versions.publish("2")
-        spans = [{"version": "1", "start": 0, "end": 2}, {"version": "2", "start": 2, "end": 3}]
-        mixed = {"meta_info": {"weight_version": "2", "weight_versions": spans, "completion_tokens": 3}}
-        versions.check(wish, {"meta_info": {"weight_version": "2", "completion_tokens": 0}}, request)
-        with pytest.raises(VersionChangedError):
-            versions.check(wish, mixed, request)
-        assert outcome.failure is not None and outcome.failure.status == 409
-
-    asyncio.run(test())
+async def test_response_never_has_tokens_of_another_version(tmp_path: Path) -> None:
+    versions = versions_in(tmp_path)
+    versions.publish("1")
+    request, outcome = asking(exact_version=1)
+    wish = await versions.admit(request)
+    assert wish is not None
+    whole = {"meta_info": {"weight_version": "1", "completion_tokens": 3}}
+    versions.check(wish, [whole, whole], request)
+    assert whole["meta_info"]["weight_version_start"] == whole["meta_info"]["weight_version_end"] == "1"
+    versions.publish("2")
+    spans = [{"version": "1", "start": 0, "end": 2}, {"version": "2", "start": 2, "end": 3}]
+    mixed = {"meta_info": {"weight_version": "2", "weight_versions": spans, "completion_tokens": 3}}
+    versions.check(wish, {"meta_info": {"weight_version": "2", "completion_tokens": 0}}, request)
+    with pytest.raises(VersionChangedError):
+        versions.check(wish, mixed, request)
+    assert outcome.failure is not None and outcome.failure.status == 409

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from fastapi import HTTPException
 
+from kevlar_testing.event_loops import run_with_io
 from sglang_kevlar.weights import published as published_weights
 from sglang_kevlar.weights.published import Publication, PublishedWeights, read_marker
 
@@ -87,7 +88,7 @@ def play(manager: Manager, folder: Path, test: Callable[[PublishedWeights], Coro
         finally:
             await published.close()
 
-    asyncio.run(main())
+    run_with_io(main())
 
 
 @pytest.fixture(autouse=True)

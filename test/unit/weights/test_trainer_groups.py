@@ -22,6 +22,7 @@ torchvision_shim.install()
 
 from sglang.srt.utils import init_custom_process_group  # noqa: E402
 
+from kevlar_testing.event_loops import run_with_io  # noqa: E402
 from sglang_kevlar.config.plan import Paths  # noqa: E402
 from sglang_kevlar.runtime.processes.process import recorded  # noqa: E402
 from sglang_kevlar.weights import trainer_groups  # noqa: E402
@@ -102,7 +103,7 @@ def test_broadcast_stays_available_until_the_ranks_have_read_it(tmp_path: Path, 
         assert not groups.has("another") and not recorded(paths.processes)
 
     try:
-        asyncio.run(script())
+        run_with_io(script())
     finally:
         for name in (NAME, "another"):
-            asyncio.run(groups.leave(name))
+            run_with_io(groups.leave(name))
