@@ -83,8 +83,14 @@ class IoLoop(asyncio.SelectorEventLoop):
 
 
 def _run(main: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
-    with patch.object(clock, "monotonic", loop.time), asyncio.Runner(loop_factory=lambda: loop) as runner:
-        return runner.run(main)
+    # Importing SGLang installs uvloop's policy, under which asyncio's own loops cannot start a subprocess.
+    policy = asyncio.get_event_loop_policy()
+    asyncio.set_event_loop_policy(None)
+    try:
+        with patch.object(clock, "monotonic", loop.time), asyncio.Runner(loop_factory=lambda: loop) as runner:
+            return runner.run(main)
+    finally:
+        asyncio.set_event_loop_policy(policy)
 
 
 def run_virtual(main: Coroutine[Any, Any, T], loop: VirtualLoop | None = None) -> T:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.cluster_world import (
     LEASE,
     SAME,
@@ -106,16 +107,19 @@ async def test_messages_arrive_in_order_both_ways_on_an_event_loop() -> None:
         assert not at_frontend.of(Ended)
 
 
-@pytest.mark.io
-async def test_a_frontend_polls_before_it_has_an_event_loop() -> None:
+def test_a_frontend_polls_before_it_has_an_event_loop() -> None:
     key = made_key()
     with listening(key) as (listener, at_frontend), dialling(listener.address, key) as (dialler, at_group):
         # The group drops outputs until it knows that it is admitted.
         turn(listener, dialler, until=lambda: at_frontend.of(Joined) and at_group.of(WelcomeMessage))
-        listener.start()
-        dialler.start()
-        dialler.outputs(1, b"x")
-        await eventually(lambda: at_frontend.of(OutputsMessage))
+
+        async def on_the_loop() -> None:
+            listener.start()
+            dialler.start()
+            dialler.outputs(1, b"x")
+            await eventually(lambda: at_frontend.of(OutputsMessage))
+
+        run_with_io(on_the_loop())
 
 
 def test_killed_process_is_detected_long_before_its_lease_expires(peers: list[subprocess.Popen[bytes]]) -> None:
