@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import socket
@@ -109,15 +110,18 @@ async def test_messages_arrive_in_order_both_ways_on_an_event_loop() -> None:
 
 def test_a_frontend_polls_before_it_has_an_event_loop() -> None:
     key = made_key()
-    with listening(key) as (listener, at_frontend), dialling(listener.address, key) as (dialler, at_group):
+    with contextlib.ExitStack() as sockets:
+        listener, at_frontend = sockets.enter_context(listening(key))
+        dialler, at_group = sockets.enter_context(dialling(listener.address, key))
         # The group drops outputs until it knows that it is admitted.
         turn(listener, dialler, until=lambda: at_frontend.of(Joined) and at_group.of(WelcomeMessage))
 
         async def on_the_loop() -> None:
-            listener.start()
-            dialler.start()
-            dialler.outputs(1, b"x")
-            await eventually(lambda: at_frontend.of(OutputsMessage))
+            with sockets:  # they are closed while their loop still runs
+                listener.start()
+                dialler.start()
+                dialler.outputs(1, b"x")
+                await eventually(lambda: at_frontend.of(OutputsMessage))
 
         run_with_io(on_the_loop())
 

@@ -190,14 +190,17 @@ def test_the_media_memory_budget_is_enforced(launch: str) -> None:
     del first, third
 
 
-@pytest.mark.io
-async def test_a_disconnect_leaves_no_features_behind(launch: str) -> None:
+def test_a_disconnect_leaves_no_features_behind(launch: str) -> None:
     memory = MediaMemory(launch, 64 * MIB)
-    task = asyncio.create_task(memory.keep(inputs(image(5000)), None))
-    await asyncio.sleep(0)
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
+
+    async def disconnect() -> None:  # a coroutine of its own, because a cancelled task holds on to its frames
+        task = asyncio.create_task(memory.keep(inputs(image(5000)), None))
+        await asyncio.sleep(0)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    run_with_io(disconnect())
     memory._threads.shutdown()
     gc.collect()
     assert files(launch) == [] and memory.used == 0

@@ -96,10 +96,10 @@ def stream(*steps: Any, content_type: bytes = SSE) -> Any:
     return app
 
 
-async def test_stream_without_failure_is_untouched() -> None:
+def test_stream_without_failure_is_untouched() -> None:
     app = stream(b"data: role\n\n", "token", b"data: a\n\n", b"data: [DONE]\n\n")
     exchange, bare = run(app), Exchange()
-    await app({"kevlar": type("", (), {})()}, bare.receive, bare.send)
+    run_virtual(app({"kevlar": type("", (), {})()}, bare.receive, bare.send))
     assert exchange.sent == bare.sent
     assert exchange.receive_calls == 0
 
