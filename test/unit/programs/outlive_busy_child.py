@@ -1,7 +1,13 @@
-"""Runs a child that uses CPU time, then waits for a line of input."""
+"""Forks a child that uses 0.3 s of CPU time. Each of the two prints a line, and then exits after a line of input."""
 
-import subprocess
-import sys
+import os
+import time
 
-subprocess.run([sys.executable, "-c", "sum(range(20_000_000))"])
+if os.fork():
+    os.wait()
+    print("reaped", flush=True)
+else:
+    while time.process_time() < 0.3:
+        pass
+    print("busy", flush=True)
 input()

@@ -301,17 +301,16 @@ BUSY_RANK = PROGRAMS / "busy_rank.py"
 
 
 def test_cpu_time_of_children_still_counts_after_they_exit():
-    process = subprocess.Popen([sys.executable, PROGRAMS / "outlive_busy_child.py"], stdin=subprocess.PIPE)
-    watch = ProcessWatch(ProcessRef("rank0", process.pid, start_ticks(process.pid)))
-    times = [watch.cpu_time().run]
-    deadline = time.monotonic() + TIMEOUT_S
-    while times[-1] < 0.2 or times[-1] != times[max(0, len(times) - 10)]:  # until nothing runs any more
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-        times.append(watch.cpu_time().run)
-    assert times == sorted(times)
-    watch.close()
-    process.communicate(b"\n")
+    command = [sys.executable, PROGRAMS / "outlive_busy_child.py"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        watch = ProcessWatch(ProcessRef("rank0", process.pid, start_ticks(process.pid)))
+        times = []
+        for phase in (b"busy\n", b"reaped\n"):
+            assert process.stdout.readline() == phase
+            times.append(watch.cpu_time().run)
+            process.stdin.write(b"\n")
+        watch.close()
+    assert min(times) > 0.25
 
 
 @pytest.mark.alone
