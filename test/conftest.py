@@ -31,9 +31,12 @@ os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
 # they wait for a server, and never use it with TLS.
 httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache(httpx.create_ssl_context)
 
+PLUGINS = ("tiers", "async_tests", "alone", "shared_servers", "leftovers", "lockstep", "disturbances", "durations")
+PLUGINS += ("resumable_run",)
+
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
-    for name in ("tiers", "async_tests", "alone", "leftovers", "disturbances", "durations", "resumable_run"):
+    for name in PLUGINS:
         pluginmanager.import_plugin(f"kevlar_testing.plugins.{name}")
 
 

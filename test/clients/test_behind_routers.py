@@ -17,7 +17,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from kevlar_testing.clients import openai_programs
+from kevlar_testing.clients import openai_programs, server_flags
 from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.ports import free_port
@@ -25,6 +25,7 @@ from kevlar_testing.ports import free_port
 VENV = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
 #: Started as modules, because both packages install a command named `smg`.
 MODULES = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
+SERVER_FLAGS = server_flags.SERVER_FLAGS
 PROGRAMS = ("chat", "chat_stream", "completions", "many_at_once")
 
 pytestmark = [
@@ -34,13 +35,8 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    flags = ("--served-model-name", "tiny", "--restart-backoff", "0.1", "--restart-backoff-max", "0.5")
-    # Without any parser SGLang leaves out log-probabilities of streaming chat, depending on timing
-    # (docs/guides/clients.md).
-    flags += ("--tool-call-parser", "qwen")
-    with Server(models / "llama-f32", tmp_path_factory.mktemp("worker") / "log", *flags) as server:
-        yield server
+def server(shared_server: Server) -> Server:
+    return shared_server
 
 
 @pytest.fixture(scope="module", params=list(MODULES))

@@ -9,27 +9,25 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kevlar_testing.clients import server_flags
 from kevlar_testing.clients.kills import Kills, Watched
 from kevlar_testing.e2e.server import Server
 
 PROGRAMS = Path(__file__).with_name("programs")
 
+SERVER_FLAGS = server_flags.SERVER_FLAGS
 PROMPTS, TOKENS = 150, 64
 START = PROGRAMS / "run_bench_serving.py"
 
 
 @pytest.fixture(scope="module")
-def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    flags = ("--served-model-name", "tiny", "--restart-backoff", "0.1", "--restart-backoff-max", "0.5")
-    log = tmp_path_factory.mktemp("bench") / "log"
-    with Server(models / "llama-f32", log, *flags, "--poison-deaths", "5", "--stream-keep-alive", "0.01") as server:
-        yield server
+def server(shared_server: Server) -> Server:
+    return shared_server
 
 
 def bench(server: Server, models: Path, file: Path, backend: str) -> dict[str, Any]:

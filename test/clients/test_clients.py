@@ -12,28 +12,21 @@ import json
 import shutil
 import subprocess
 import zlib
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kevlar_testing.clients import anthropic_programs, language_programs, openai_programs
+from kevlar_testing.clients import anthropic_programs, language_programs, openai_programs, server_flags
 from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
 from kevlar_testing.e2e.server import Server
 
-FLAGS = ("--served-model-name", "tiny", "--tool-call-parser", "qwen", "--restart-backoff", "0.1")
-FLAGS += ("--restart-backoff-max", "0.5")
-#: A model with random weights would otherwise pad its JSON with white space forever.
-FLAGS += ("--constrained-json-disable-any-whitespace",)
-#: A short interval, so that every client receives keep-alives during each failover.
-FLAGS += ("--stream-keep-alive", "0.01")
+SERVER_FLAGS = server_flags.SERVER_FLAGS
 
 
 @pytest.fixture(scope="module")
-def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with Server(models / "llama-f32", tmp_path_factory.mktemp("clients") / "log", *FLAGS) as server:
-        yield server
+def server(shared_server: Server) -> Server:
+    return shared_server
 
 
 @pytest.fixture(scope="module")

@@ -44,6 +44,7 @@ from typing import Any, NoReturn
 import setproctitle
 
 from kevlar_testing import shared_memory
+from kevlar_testing.plugins import lockstep
 
 #: the modules that are forked when a server starts them; all others are executed normally
 MODULES = {
@@ -371,6 +372,7 @@ def _import_all() -> None:
         importlib.import_module(f"sglang_kevlar.server.{module}")
     # SGLang refuses a host tier unless 10 GiB stay free beside it, which depends on what else runs on the machine.
     importlib.import_module("sglang.srt.mem_cache.pool_host.base").HICACHE_HOST_MEMORY_RESERVE_BYTES = 1 << 30
+    lockstep.install(importlib.import_module("sglang_kevlar.worker.scheduler").KevlarScheduler)
     if reason := template.why_not_forkable():
         raise RuntimeError(reason)
 

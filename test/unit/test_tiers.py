@@ -20,7 +20,8 @@ from kevlar_testing.plugins import durations
 
 ROOT = Path(__file__).parents[2]
 SAMPLES = Path(__file__).with_name("tier_samples")
-OURS = ("tiers", "async_tests", "alone", "leftovers", "disturbances", "durations", "resumable_run")
+OURS = ("tiers", "async_tests", "alone", "shared_servers", "leftovers", "lockstep", "disturbances", "durations")
+OURS += ("resumable_run",)
 PLUGINS = (*(f"kevlar_testing.plugins.{name}" for name in OURS), "_hypothesis_pytestplugin", "xdist.plugin")
 
 
@@ -154,6 +155,20 @@ def test_without_root_only_new_and_unused_files_of_upstream_are_removed():
 def test_pauses_expire_timeouts_only_on_the_wall_clock(run):
     done = run("test_pauses.py", "--pause-every", "0.2")
     assert done.returncode == 0 and counts(done) == {"passed": 3}, done.stdout
+
+
+def test_a_scheduler_slows_down_while_pytest_stalls(run):
+    done = run("test_scheduler_steps.py")
+    assert done.returncode == 0 and counts(done) == {"passed": 1}, done.stdout
+
+
+def test_files_with_equal_flags_share_a_server_that_stops_after_the_last_of_them(run, tmp_path):
+    files = ["test_1_red.py", "test_2_blue.py", "test_3_red.py"]
+    for file in files:
+        shutil.copy(SAMPLES / "shared_server.py", tmp_path / file)
+    done = run("-s", *files)
+    assert done.returncode == 0 and counts(done) == {"passed": 3}, done.stdout
+    assert re.findall("event: (.*)", done.stdout) == ["start red", "flush red", "stop red", "start blue", "stop blue"]
 
 
 def test_shards_cover_each_file_once_and_a_run_writes_its_durations(run, tmp_path):

@@ -1,7 +1,7 @@
 """A pytest plugin that disturbs a run as a busy machine would, to find tests that depend on the wall clock.
 
-Only pytest's own processes are paused. The servers under test keep running, so a response may end, or a lease may
-expire, while its test sees nothing.
+Only pytest's own processes are paused. The servers under test keep running, so a timeout or a lease may expire
+while its test sees nothing. Only their schedulers slow down (`lockstep`).
 """
 
 from __future__ import annotations

@@ -7,10 +7,12 @@ from collections.abc import Iterator
 import pytest
 
 from kevlar_testing import shared_memory
+from kevlar_testing.plugins import shared_servers
 from kevlar_testing.waiting import gone
 
 #: A launcher's janitor removes the files of a killed server just after that server's processes have exited.
 CLEANUP_TIMEOUT_S = 10.0
+_EARLIER = pytest.StashKey[set[str]]()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -25,9 +27,12 @@ def pytest_report_header() -> str:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def no_leftovers_in_shared_memory() -> Iterator[None]:
-    """Set up before the module's own fixtures, so the check follows their teardown."""
-    earlier = shared_memory.leftovers()
+def no_leftovers_in_shared_memory(pytestconfig: pytest.Config) -> Iterator[None]:
+    """Set up before the module's own fixtures, so the check follows their teardown. Files that share a server are
+    checked together."""
+    if not shared_servers.is_running(pytestconfig):
+        pytestconfig.stash[_EARLIER] = shared_memory.leftovers()
     yield
-    if shared_memory.isolate():
+    if shared_memory.isolate() and not shared_servers.is_running(pytestconfig):
+        earlier = pytestconfig.stash[_EARLIER]
         gone(lambda: sorted(f"/dev/shm/{name}" for name in shared_memory.leftovers() - earlier), CLEANUP_TIMEOUT_S)

@@ -16,11 +16,14 @@ import sglang.srt.entrypoints.http_server
 import sglang.srt.managers.scheduler
 
 # isort: split
-import sglang.srt.managers.detokenizer_manager  # noqa: F401
+import sglang.srt.managers.detokenizer_manager
+
+from kevlar_testing.plugins import lockstep
 
 
 def main() -> None:
     address = sys.argv[1]
+    lockstep.install(sglang.srt.managers.scheduler.Scheduler)
     start_method = multiprocessing.set_start_method
     multiprocessing.set_start_method = lambda method, force=False: start_method("fork", force=True)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
