@@ -51,7 +51,7 @@ def run(kind: type[Trainer], models: list[Path], folder: Path, pause: float = 2.
             trainer = kind(server.url, models, published, 0)
             began = time.monotonic()
             with Kills(Watched.at(trainer.url), pause, seed=5) as kills:
-                while trainer.steps < STEPS or not kills.count:
+                while trainer.steps < STEPS or not kills.has_migrated_a_request():
                     await trainer.step()
                     trainer.steps += 1
             seconds = time.monotonic() - began

@@ -34,6 +34,8 @@ from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
 PREFIX = tokens(400, 1)
 PROMPTS = [PREFIX + tokens(40, seed) for seed in range(2, 6)]
 NEW_TOKENS = 24
+#: tokens of a response that outlasts an audit and its repair
+LONG_RESPONSE = 1000
 
 
 def ask(server: Server, number: int, **fields) -> Response:
@@ -116,7 +118,7 @@ def test_a_running_request_is_marked_and_survives_the_discard(two_groups: Server
     flush(server)
     expected = baselines(server)
     body = {"rid": "long", "input_ids": PROMPTS[0], "stream": True}
-    body["sampling_params"] = {"max_new_tokens": 7000, "temperature": 0, "ignore_eos": True}
+    body["sampling_params"] = {"max_new_tokens": LONG_RESPONSE, "temperature": 0, "ignore_eos": True}
     with httpx.stream("POST", f"{server.url}/generate", json=body, timeout=300) as stream:
         lines = (json.loads(line[6:]) for line in stream.iter_lines() if line.startswith("data: {"))
         assert "kevlar" not in next(lines)["meta_info"]
@@ -127,29 +129,32 @@ def test_a_running_request_is_marked_and_survives_the_discard(two_groups: Server
 
         [finding] = wait_repaired(server, earlier)
         marked = next(event for event in lines if "kevlar" in event["meta_info"])
-        assert any(
-            event["meta_info"]["completion_tokens"] > marked["meta_info"]["completion_tokens"] for event in lines
-        )
+        *_, last = lines
+    assert marked["meta_info"]["completion_tokens"] < len(last["output_ids"]) == LONG_RESPONSE
+    assert last["meta_info"]["finish_reason"] == {"type": "length", "length": LONG_RESPONSE}
     assert (finding["group"], finding["kind"]) == (group, "kv") and "long" in finding["rids"]
-    assert f"worker group {group} has corrupt KV" in marked["meta_info"]["kevlar"]["corruption"]
+    assert f"worker group {group} has corrupt KV" in last["meta_info"]["kevlar"]["corruption"]
     assert all(is_healthy(response, expected) for response in baselines(server))
 
 
-def flush_during_an_audit(server: Server) -> bool:
-    """Returns whether a probe was in flight when the flush arrived; the audit may also have ended before."""
-    generate(server.url, [tokens(7000, 9)], 0, 1)
-    before = server.status()["integrity"]["tokens"]
-    with ThreadPoolExecutor(1) as pool:
-        rows = pool.submit(audit, server)
-        while not rows.done() and server.status()["integrity"]["tokens"] == before:
-            pass
-        response = httpx.post(f"{server.url}/flush_cache", timeout=60)
-    assert response.status_code == 200, response.text
-    return any(row.get("reason", "").startswith(("the probe was aborted", "an admin call")) for row in rows.result())
-
-
 def test_a_flush_is_never_refused_because_of_a_probe(two_groups: Server) -> None:
-    assert any(flush_during_an_audit(two_groups) for _ in range(10)), "no flush has met a probe"
+    server = two_groups
+
+    def slow_down(step_s: float | None) -> None:
+        httpx.post(f"{server.url}/slow_down", json={"forward_sleep_time": step_s}, timeout=60).raise_for_status()
+
+    flush(server)  # so that the only probe is the known answer, which takes nine steps
+    slow_down(0.5)
+    try:
+        before = server.status()["integrity"]["tokens"]
+        with ThreadPoolExecutor(1) as pool:
+            rows = pool.submit(audit, server)
+            server.wait(lambda status: status["integrity"]["tokens"] > before, "a probe", 60)
+            response = httpx.post(f"{server.url}/flush_cache", timeout=60)
+    finally:
+        slow_down(None)
+    assert response.status_code == 200, response.text
+    assert any(row.get("reason", "").startswith("the probe was aborted") for row in rows.result()), rows.result()
 
 
 def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Server) -> None:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import httpx
 import pytest
@@ -15,6 +12,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import check as check_alone
 from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.speculation import ALGORITHMS, command_line
+from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import CHECKS, flush, request, tokens
 
 #: With EAGLE, a page's hash also covers the token that follows the page. So one more page is recomputed.
@@ -24,22 +22,21 @@ MOST = 2
 def check_drafts(server: Server) -> None:
     """As many draft tokens are accepted after the rank's crash as before, because the draft model's KV persists,
     too."""
-    body = {**request(tokens(700, 1), 250).body, "stream": False}
+    case = request(tokens(700, 1), 250)
 
-    def right() -> int:
-        meta: dict[str, Any] = httpx.post(f"{server.url}/generate", json=body, timeout=600).json()["meta_info"]
-        return int(meta["spec_num_correct_drafts"])
+    def accepted(kill_at_tokens: int | None = None) -> int:
+        streams = Streams(server, [case])
+        if kill_at_tokens is not None:
+            streams.wait(kill_at_tokens)
+            kill(server)
+        [answer] = streams.answers()
+        assert answer.redirects == (kill_at_tokens is not None)
+        return int(streams.last_events()[0]["meta_info"]["spec_num_correct_drafts"])
 
-    began = time.monotonic()
-    expected = right()
-    seconds = time.monotonic() - began
+    expected = accepted()
     flush(server)
-    with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(right)
-        time.sleep(seconds / 4)
-        kill(server)
-        found = running.result()
-    print(f"{expected} drafts were right, and {found} with a death")
+    found = accepted(kill_at_tokens=60)
+    print(f"{expected} draft tokens were accepted, and {found} with a crash")
     assert expected > 20 and found > 0.9 * expected
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import httpx
 import psutil
 import pytest
 
-from kevlar_testing.e2e.cases import Answer, Case, answered, catalogue, native
+from kevlar_testing.e2e.cases import KILL_AT_TOKENS, Answer, Case, answered, catalogue, native
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.streams import Streams
@@ -54,19 +53,16 @@ def difference(case: Case, expected: Answer, answer: Answer) -> str | None:
 @pytest.mark.timeout(600)
 def test_every_feature_survives_the_crash_of_its_worker(servers: list[SglangWorker], router: Server) -> None:
     baseline = answered(router.url, catalogue(router.url, seeded=True, lora="adapter"))
-    with ThreadPoolExecutor(len(baseline)) as pool:
-        answers = [pool.submit(case.run, router.url) for case, _ in baseline]
-        router.wait(lambda status: sum(group["running"] for group in status["groups"]) > len(baseline) // 2, "requests")
-        time.sleep(1.0)
-        servers[router.serving_group()].kill()
-        got = [answer.result() for answer in answers]
+    streams = Streams(router, [case for case, _ in baseline])
+    streams.wait_total(max(KILL_AT_TOKENS))
+    servers[router.serving_group()].kill()
     differences = [
         f"{case.name} ({answer.redirects} redirects): {differs}"
-        for (case, expected), answer in zip(baseline, got, strict=True)
+        for (case, expected), answer in zip(baseline, streams.answers(), strict=True)
         if (differs := difference(case, expected, answer)) is not None
     ]
     assert not differences, "\n".join(differences)
-    assert sum(record["redirected"] for record in router.status()["failovers"]) > 0
+    assert router.migrated_since(0)
 
 
 @pytest.mark.timeout(300)

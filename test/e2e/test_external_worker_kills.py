@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -16,8 +15,8 @@ from kevlar_testing.e2e.sglang_worker import USUAL, SglangWorker
 from kevlar_testing.plugins.tiers import short_and_soak
 from kevlar_testing.ports import free_port
 
-#: range of the delay before a kill, in seconds. Short delays hit a migration, or the restart of the last victim.
-PAUSES = (0.1, 3.0)
+#: Range of the tokens between two kills. After few tokens a kill hits a migration, or the restart of the last victim.
+TOKENS_BETWEEN_KILLS = (10, 1000)
 CHAT = [{"role": "user", "content": "Write a function that sorts a list."}]
 #: SGLang's penalties depend on scheduling, so these cases are compared by length only, as is unseeded sampling.
 PENALTY = {"presence_penalty": 0.7}, {"frequency_penalty": 0.7}, {"repetition_penalty": 1.2}
@@ -70,7 +69,7 @@ def test_responses_survive_repeated_worker_crashes_under_load(
         router.wait_ready()
         clients = ClosedLoopClients(router.url, *asked())
         for _ in range(kills):
-            time.sleep(chance.uniform(*PAUSES))
+            clients.wait_for_tokens(chance.randint(*TOKENS_BETWEEN_KILLS))
             # One worker must survive: when all are down, clients only wait.
             router.wait(lambda status: sum(group["state"] == "ready" for group in status["groups"]) > 1, "a survivor")
             serving = [server for server in servers if server.is_alive()]

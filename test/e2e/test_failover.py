@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import signal
 import threading
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,10 +15,21 @@ import httpx
 import pytest
 
 from kevlar_testing.debugger import stopped_by_a_debugger
-from kevlar_testing.e2e.cases import FLAGS, LONG_PROMPT, Answer, Case, answered, catalogue, check, native
+from kevlar_testing.e2e.cases import (
+    FLAGS,
+    KILL_AT_TOKENS,
+    LONG_PROMPT,
+    Answer,
+    Case,
+    answered,
+    catalogue,
+    check,
+    native,
+)
 from kevlar_testing.e2e.leftovers import Leftovers
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams, through_a_kill
+from kevlar_testing.waiting import eventually
 
 #: the fault of each run over the catalogue: the target process and the signal
 FAULTS = [
@@ -57,7 +68,7 @@ def baseline(server: Server) -> list[tuple[Case, Answer]]:
 )
 @pytest.mark.timeout(600)
 def test_every_feature_survives_the_loss_of_its_group(server, baseline, round_number) -> None:
-    """All features at once, one group hit at a random moment: each round is over 40 requests."""
+    """All features at once, one group hit at a random token count: each round is over 40 requests."""
     kind, fault = FAULTS[round_number]
     chance = random.Random(round_number)
     server.wait_ready()
@@ -66,34 +77,15 @@ def test_every_feature_survives_the_loss_of_its_group(server, baseline, round_nu
     chance.shuffle(expected)
     failovers = len(server.status()["failovers"])
 
-    def hit() -> None:
-        group = server.serving_group()
-        until, most = time.monotonic() + chance.uniform(0.0, 1.5), 1
-        # Strike sooner once half of its requests have finished: a fast machine might leave none to migrate.
-        while time.monotonic() < until and 2 * (running := server.group(group)["running"]) > most:
-            most = max(most, running)
-            time.sleep(0.01)
-        pid = server.kill(group, kind, fault)
-        if fault == signal.SIGSTOP:
-            time.sleep(2)
-            with_suppress_kill(pid, signal.SIGCONT)
-
-    with ThreadPoolExecutor(len(expected)) as pool:
-        fault_thread = threading.Thread(target=hit)
-        fault_thread.start()
-        answers = list(pool.map(lambda pair: pair[0].run(server.url), expected))
-        fault_thread.join()
-    check(expected, answers)
-    records = server.wait(lambda s: len(s["failovers"]) > failovers, "failover record", 30)["failovers"][failovers:]
-    # Near the end of a round, the few migrated requests may all use endpoints that do not report migration.
-    assert sum(record["redirected"] for record in records) > 0, records
-
-
-def with_suppress_kill(pid: int, sig: int) -> None:
-    try:
-        os.kill(pid, sig)
-    except ProcessLookupError:
-        pass
+    streams = Streams(server, [case for case, _ in expected])
+    streams.wait_total(chance.randint(*KILL_AT_TOKENS))
+    pid = server.kill(server.serving_group(), kind, fault)
+    # Not every endpoint reports a migration in its response.
+    assert server.migrated_since(failovers)
+    if fault == signal.SIGSTOP:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+    check(expected, streams.answers())
 
 
 @pytest.mark.timeout(600)
@@ -152,11 +144,14 @@ def test_abort_and_disconnect_during_a_failover_leak_nothing(server: Server) -> 
     server.wait_ready()
     long = {"text": LONG_PROMPT, "sampling_params": {"max_new_tokens": 400, "ignore_eos": True}, "stream": True}
     finished: dict[str, str] = {}
+    begun: set[str] = set()
+    killed = threading.Event()
 
     def run(rid: str, leave: bool) -> None:
         with httpx.stream("POST", f"{server.url}/generate", json={**long, "rid": rid}, timeout=120) as response:
             for line in response.iter_lines():
-                if leave and line:
+                begun.add(rid)
+                if leave and killed.is_set():
                     finished[rid] = "left"
                     return
                 if '"finish_reason":{' in line:
@@ -165,14 +160,16 @@ def test_abort_and_disconnect_during_a_failover_leak_nothing(server: Server) -> 
     threads = [threading.Thread(target=run, args=(f"abort-{i}", i % 2 == 1)) for i in range(6)]
     for thread in threads:
         thread.start()
-    group = server.serving_group()
-    time.sleep(0.2)
-    server.kill(group)
+    eventually(lambda: len(begun) == len(threads), 120)
+    failovers = len(server.status()["failovers"])
+    server.kill(server.serving_group())
+    killed.set()
     for i in range(0, 6, 2):
         httpx.post(f"{server.url}/abort_request", json={"rid": f"abort-{i}"}, timeout=30).raise_for_status()
     for thread in threads:
         thread.join()
     assert finished == {f"abort-{i}": "left" if i % 2 else "abort" for i in range(6)}
+    assert server.migrated_since(failovers)
     server.wait(lambda s: all(g["running"] == 0 for g in s["groups"]) and s["held"] == 0, "empty server", 60)
 
 

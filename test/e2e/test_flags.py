@@ -12,7 +12,7 @@ import re
 import signal
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ import zmq
 from kevlar_testing.e2e.cases import PROMPT, native
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams, through_a_kill
+from kevlar_testing.e2e.token_requests import assert_same, request, run_all
 from kevlar_testing.ports import free_pair, free_port
 
 LENGTH = 150
@@ -79,12 +80,12 @@ def post(server: Server, path: str, **body: Any) -> httpx.Response:
     return httpx.post(server.url + path, json=body, timeout=60)
 
 
-def lose_the_groups_under(server: Server, **request: Any) -> str:
+def lose_the_groups_under(server: Server, **fields: Any) -> str:
     """Kill all groups once this stream has a token. Returns the error with which it ended."""
     # Look up the pids first, because each event of a stream with hidden states is larger than the previous one.
     pids = [server.pid(group, "rank") for group in range(server.groups)]
     sampling = {"temperature": 0, "max_new_tokens": 5000, "ignore_eos": True}
-    body = {"text": PROMPT, "stream": True, "sampling_params": sampling, **request}
+    body = {"text": PROMPT, "stream": True, "sampling_params": sampling, **fields}
     with httpx.stream("POST", f"{server.url}/generate", json=body, timeout=60) as response:
         events = (json.loads(line[6:]) for line in response.iter_lines() if line.startswith("data: {"))
         assert "error" not in next(events)
@@ -166,21 +167,10 @@ def test_token_id_only_requests_resume_exactly(models: Path, tmp_path: Path) -> 
     flags = f"""--skip-tokenizer-init --disable-radix-cache --enable-metrics --extra-metric-labels {{"site":"here"}}
         --debug-tensor-dump-output-folder {tmp_path} --debug-tensor-dump-layers 1"""
     server = Server(models / "llama-f32", tmp_path / "log", *flags.split())
-    sampling = {"temperature": 0, "max_new_tokens": 300, "ignore_eos": True}
-
-    def answer(first: int) -> dict[str, Any]:
-        prompt = list(range(first, first + 50))
-        return post(server, "/generate", input_ids=prompt, sampling_params=sampling).json()
-
+    cases = [request(list(range(first, first + 50)), 300) for first in range(10, 60, 10)]
+    # A stream tells when to kill; the other requests are not streamed.
+    cases[1:] = [replace(case, body={**case.body, "stream": False}) for case in cases[1:]]
     with server:
-        firsts = range(10, 60, 10)
-        with ThreadPoolExecutor(len(firsts)) as pool:
-            expected = list(pool.map(answer, firsts))
-            running = [pool.submit(answer, first) for first in firsts]
-            time.sleep(0.3)
-            server.kill(server.serving_group())
-            answers = [one.result() for one in running]
-        assert [one["output_ids"] for one in answers] == [one["output_ids"] for one in expected]
-        assert any("kevlar" in one["meta_info"] for one in answers)
+        assert_same(run_all(server, cases), through_a_kill(server, cases))
         assert 'site="here"' in server.get("/metrics").text
         assert len(list(tmp_path.glob("TP0_PP0_*"))) >= 2  # a folder for each process

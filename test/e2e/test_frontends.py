@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import random
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +17,14 @@ import httpx
 import pytest
 
 from kevlar_testing.e2e.cases import FLAGS, PROMPT, Answer, Case, answered, catalogue, check
+from kevlar_testing.e2e.frontends import greedy, outputs
 from kevlar_testing.e2e.joined import Joined, cluster_key
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.net.balancer import Balancer, unavailable
 from kevlar_testing.plugins.tiers import short_and_soak
 from kevlar_testing.ports import free_port
 from sglang_kevlar.client import ResumingTransport
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "net"))
-from kevlar_testing.e2e.frontends import greedy, outputs
-from kevlar_testing.net.balancer import Balancer, unavailable
 
 OWN_FLAGS = ("--max-total-tokens", "20000", "--restart-backoff", "0.1", "--restart-backoff-max", "1")
 OWN_FLAGS += ("--poison-deaths", "5", "--drain-timeout", "0.5")
@@ -140,18 +139,17 @@ def test_every_feature_survives_a_frontend_crash(whole: Cluster, balancer: Balan
     balancer.wait({"a": "UP", "b": "UP"})
     cases = [case for case in catalogue(balancer.url, seeded=True) if continued(case)]
     expected = answered(balancer.url, cases)
-    chance = random.Random(1)
 
-    def kill() -> None:
-        time.sleep(chance.uniform(0.3, 1.0))
-        whole.kill_frontend("b")
+    def run(case: Case, events: list[dict[str, Any]]) -> Answer:
+        with resuming() as client:
+            return case.run(balancer.url, client=client, events=events)
 
-    with ThreadPoolExecutor(len(cases)) as pool:
-        thread = threading.Thread(target=kill)
-        thread.start()
-        answers = list(pool.map(lambda case: run(case, balancer.url), cases))
-        thread.join()
+    streams = Streams(run, cases)
+    streams.wait_total(200)
+    whole.kill_frontend("b")
+    answers = streams.answers()
     check(expected, answers)
+    assert any(answer.redirects for answer in answers)
 
 
 def continued(case: Case) -> bool:
@@ -160,11 +158,6 @@ def continued(case: Case) -> bool:
     several = case.body.get("n", 1) > 1 or isinstance(case.body.get("text", case.body.get("prompt")), list)
     several |= case.body.get("sampling_params", {}).get("n", 1) > 1
     return case.path in ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/messages") and not several
-
-
-def run(case: Case, url: str) -> Answer:
-    with resuming() as client:
-        return case.run(url, client=client)
 
 
 @pytest.mark.slow
@@ -186,28 +179,27 @@ def die(
         url = balancer.url
         bodies = [greedy(number, 40 + 20 * (number % 5)) for number in range(streams)]
         reference = list(pool.map(lambda body: outputs(plain, url, body)["output_ids"], bodies))
+
+    def ask(received: threading.Semaphore, body: dict[str, Any]) -> dict[str, Any]:
+        with resuming() as client:
+            return outputs(client, balancer.url, body, lambda _: received.release())
+
     chance = random.Random(seed)
     for number in range(rounds):
         whole.wait_all_ready()
         balancer.wait({"a": "UP", "b": "UP"})
         frontend, group = NAMES[number % 2], f"g{chance.randrange(2)}"
-
-        def kill(frontend: str = frontend, group: str | None = group if groups_too(number) else None) -> None:
-            time.sleep(chance.uniform(0.2, 1.5))
-            if group is not None:
+        received = threading.Semaphore(0)
+        with ThreadPoolExecutor(streams) as pool:
+            running = pool.map(partial(ask, received), bodies)
+            for _ in range(chance.randint(200, 500)):
+                assert received.acquire(timeout=120), "the streams have stalled"
+            if groups_too(number):
                 whole.kill_group(group)
             whole.kill_frontend(frontend)
-
-        def ask(body: dict[str, Any]) -> list[int]:
-            with resuming() as client:
-                return outputs(client, balancer.url, body)["output_ids"]
-
-        thread = threading.Thread(target=kill)
-        with ThreadPoolExecutor(streams) as pool:
-            thread.start()
-            answers = list(pool.map(ask, bodies))
-        thread.join()
-        assert answers == reference
+            answers = list(running)
+        assert [answer["output_ids"] for answer in answers] == reference
+        assert any("kevlar" in answer["meta_info"] for answer in answers), "the kill hit no stream"
         print(f"round {number}: frontend {frontend}{f' and {group}' if groups_too(number) else ''}, all answers exact")
 
 

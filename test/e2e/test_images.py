@@ -25,7 +25,7 @@ from kevlar_testing.e2e.cases import Answer, Case, native
 from kevlar_testing.e2e.images import about, png, url_of
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import BEFORE, through_a_kill
+from kevlar_testing.e2e.streams import BEFORE, start_on, through_a_kill
 from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import gone
 
@@ -245,14 +245,9 @@ def test_a_remote_group_receives_images(models: Path, tmp_path: Path) -> None:
         expected = case.run(server.url)
         assert expected.status == 200
         flush(server)
-        assert httpx.post(f"{server.url}/kevlar/groups/0/drain").status_code == 202
-        with ThreadPoolExecutor(1) as pool:
-            running = pool.submit(case.run, server.url)
-            assert server.serving_group() == 1
-            assert httpx.post(f"{server.url}/kevlar/groups/0/undrain").status_code == 202
-            time.sleep(3)
-            os.kill(other.pid(server, "rank"), signal.SIGKILL)
-            moved = running.result()
+        streams = start_on(server, 1, [case])
+        os.kill(other.pid(server, "rank"), signal.SIGKILL)
+        [moved] = streams.answers()
         print(moved.redirects, moved.recomputed)
         assert moved.redirects == 1 and expected.difference(moved) is None
         wait_media_released(server)

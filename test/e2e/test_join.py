@@ -7,8 +7,6 @@ import os
 import random
 import shutil
 import signal
-import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,9 +15,20 @@ from typing import Any
 import httpx
 import pytest
 
-from kevlar_testing.e2e.cases import FLAGS, LONG_PROMPT, Answer, Case, answered, catalogue, check, native
+from kevlar_testing.e2e.cases import (
+    FLAGS,
+    KILL_AT_TOKENS,
+    LONG_PROMPT,
+    Answer,
+    Case,
+    answered,
+    catalogue,
+    check,
+    native,
+)
 from kevlar_testing.e2e.joined import Cluster, Joined
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
 
 
 class World:
@@ -63,7 +72,7 @@ def baseline(world: World) -> list[tuple[Case, Answer]]:
 
 
 def run_all(
-    world: World, baseline: list[tuple[Case, Answer]], group: Callable[[], int], fault: Callable[[], None], seed: int
+    world: World, baseline: list[tuple[Case, Answer]], group: int, fault: Callable[[], None], seed: int
 ) -> list[dict[str, Any]]:
     """All features at once, and ``fault`` while some of them run on ``group``. Returns the failovers."""
     chance = random.Random(seed)
@@ -71,20 +80,11 @@ def run_all(
     chance.shuffle(expected)
     before = len(world.server.status()["failovers"])
 
-    def hit() -> None:
-        victim = group()
-        world.server.wait(
-            lambda status: any(g["id"] == victim and g["running"] for g in status["groups"]), "requests there", 30
-        )
-        time.sleep(chance.uniform(0.0, 0.4))
-        fault()
-
-    with ThreadPoolExecutor(len(expected)) as pool:
-        thread = threading.Thread(target=hit)
-        thread.start()
-        answers = list(pool.map(lambda pair: pair[0].run(world.server.url), expected))
-        thread.join()
-    check(expected, answers)
+    streams = Streams(world.server, [case for case, _ in expected])
+    streams.wait_total(chance.randint(*KILL_AT_TOKENS))
+    world.server.wait(lambda s: any(g["id"] == group and g["running"] for g in s["groups"]), "requests there", 30)
+    fault()
+    check(expected, streams.answers())
     status = world.server.wait(lambda s: len(s["failovers"]) > before, "failover record", 30)
     records = status["failovers"][before:]
     # Only responses of the native API report their migration.
@@ -111,7 +111,7 @@ def test_requests_of_a_remote_group_resume_exactly(world, baseline, process, sig
     other = world.up()
     known = other.group(world.server)
     pid = other.pid(world.server, process)
-    records = run_all(world, baseline, lambda: known["id"], lambda: os.kill(pid, sig), seed=len(process) + sig)
+    records = run_all(world, baseline, known["id"], lambda: os.kill(pid, sig), seed=len(process) + sig)
     if sig == signal.SIGSTOP:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
@@ -128,7 +128,7 @@ def test_requests_of_a_remote_group_resume_exactly(world, baseline, process, sig
 @pytest.mark.timeout(300)
 def test_requests_of_a_local_group_resume_exactly_on_the_remote_group(world, baseline) -> None:
     world.up()
-    run_all(world, baseline, lambda: 0, lambda: world.server.kill(0), seed=1)
+    run_all(world, baseline, 0, lambda: world.server.kill(0), seed=1)
 
 
 @pytest.mark.timeout(300)
@@ -180,7 +180,7 @@ def test_a_remote_group_is_drained_and_restarted_by_the_operator(world, baseline
     def restart() -> None:
         assert httpx.post(f"{world.server.url}/kevlar/groups/{known['id']}/restart").status_code == 202
 
-    run_all(world, baseline, lambda: known["id"], restart, seed=2)
+    run_all(world, baseline, known["id"], restart, seed=2)
     back = world.up().group(world.server)
     assert back["pids"]["gateway"] == known["pids"]["gateway"] and back["pids"]["ranks"] != known["pids"]["ranks"]
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,6 +14,7 @@ import pytest
 from kevlar_testing.e2e.cases import Answer, Case, answered, check, native
 from kevlar_testing.e2e.joined import Cluster, Joined
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
 
 CASES = [
     native(f"count {count}", prompt=f"for i in range({count}):", sampling={"max_new_tokens": 300}) for count in range(6)
@@ -80,20 +79,14 @@ def test_each_server_receives_only_its_own_responses(world, baseline) -> None:
 @pytest.mark.timeout(300)
 def test_requests_of_both_servers_survive_a_rank_crash(world, baseline) -> None:
     pid = world.group.pid(world.servers[1], "rank")
-
-    def hit() -> None:
-        for server in world.servers:
-            server.wait(lambda s: any(g["running"] for g in s["groups"]), "running requests", 30)
-        time.sleep(0.3)
-        os.kill(pid, signal.SIGKILL)
-
-    thread = threading.Thread(target=hit)
-    thread.start()
-    with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda server: run(server, baseline), world.servers))
-    thread.join()
-    for server in world.servers:
-        assert server.status()["failovers"][-1]["redirected"] > 0
+    clients = [Streams(server, CASES) for server in world.servers]
+    for streams in clients:
+        streams.wait()
+    os.kill(pid, signal.SIGKILL)
+    for streams in clients:
+        answers = streams.answers()
+        check(baseline, answers)
+        assert any(answer.redirects for answer in answers)
 
 
 @pytest.mark.timeout(300)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import os
 import signal
-import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -36,6 +37,20 @@ def test_a_restarted_group_serves_weights_that_were_updated_only_in_memory(serve
     check_restarted_groups_keep_live_weights(server)
 
 
+#: The stages of a rolling update of two groups, each as a condition on ``weights`` in the status.
+STAGES = (
+    lambda update: True,
+    lambda update: update["doing"].endswith("loading the weights") or update["groups_done"],
+    lambda update: update["switched"],
+    lambda update: update["switched"] and not update["requests_left"],
+)
+
+
+def wait_for_stage(server: Server, has_begun: Callable[[dict[str, Any]], object]) -> None:
+    while (update := server.status()["weights"])["state"] == "running" and not has_begun(update):
+        pass  # a stage of a tiny model's update lasts milliseconds
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_rolling_update_survives_a_group_crash_at_any_stage(
@@ -56,19 +71,19 @@ def test_a_rolling_update_survives_a_group_crash_at_any_stage(
         for round, version in enumerate(["two", "one"] * 4):
             load.more(2)
             roll(server, where[version], version)
-            time.sleep([0.0, 0.02, 0.1, 0.05, 0.2, 0.3, 0.6, 1.0][round])
+            wait_for_stage(server, STAGES[round % len(STAGES)])
             # In half of the rounds, this is the last group with the old weights.
-            server.kill(round // 2 % 2)
+            server.kill(round // len(STAGES))
             server.wait(lambda s: s["weights"]["state"] == "done", f"the end of round {round}", 90)
             server.wait(lambda s: all(g["weight_version"] == version for g in s["groups"]), "the group", 90)  # noqa: B023
             load.more(len(cases))
-    assert load.versions.keys() == {"one", "two"}
+    assert load.versions.keys() == {"one", "two"} and load.phase.moved
 
     # Also if the frontend crashes during the update: its successor gives all groups the same weights.
     for round, version in enumerate(["two", "one"] * 2):
-        roll(server, where[version], version)
-        time.sleep([0.0, 0.03, 0.08, 0.2][round])
         before = server.frontend_pid()
+        roll(server, where[version], version)
+        wait_for_stage(server, STAGES[round])
         os.kill(before, signal.SIGKILL)
         server.wait(lambda s: s["weights"] is None and all(g["state"] == "ready" for g in s["groups"]), "return", 90)
         (served,) = {group["weight_version"] for group in server.status()["groups"]}

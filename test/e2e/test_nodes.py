@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,7 +19,7 @@ from kevlar_testing.debugger import stopped_by_a_debugger
 from kevlar_testing.e2e.cases import Case, native
 from kevlar_testing.e2e.joined import Cluster, Joined
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.token_requests import run_all
+from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.net.hosts import Hosts, unavailable
 from kevlar_testing.ports import free_port
 from kevlar_testing.waiting import eventually, gone
@@ -70,24 +69,16 @@ class World:
         return int([records / name, *of_members][-1].read_text().split()[0])
 
     def answers(self, cases: list[Case] = CASES) -> list[Any]:
-        answers = run_all(self.server, cases)
-        assert all(answer.status == 200 and not answer.error and answer.done for answer in answers), answers
-        return [(answer.token_ids, answer.texts, answer.finish) for answer in answers]
+        return self.answers_while(lambda: None, cases)
 
     def answers_while(self, hit: Callable[[], None], cases: list[Case] = CASES) -> list[Any]:
-        """All requests are in flight when ``hit`` is called."""
-
-        def later() -> None:
-            self.server.wait(lambda s: any(g["running"] == len(cases) for g in s["groups"]), "running requests", 30)
-            time.sleep(0.3)
-            hit()
-
-        thread = threading.Thread(target=later)
-        thread.start()
-        try:
-            return self.answers(cases)
-        finally:
-            thread.join()
+        """All requests are in the middle of their responses when ``hit`` is called."""
+        streams = Streams(self.server, cases)
+        streams.wait()
+        hit()
+        answers = streams.answers()
+        assert all(answer.status == 200 and not answer.error and answer.done for answer in answers), answers
+        return [(answer.token_ids, answer.texts, answer.finish) for answer in answers]
 
     def stop(self) -> list[int]:
         self.hosts.heal()
@@ -119,7 +110,7 @@ def test_requests_resume_when_a_rank_on_the_second_host_is_killed(world: World, 
     assert len(world.group()["pids"]["ranks"]) == 1, "the other rank is on the other host"
     assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.rank1"), signal.SIGKILL)) == baseline
     assert world.group()["epoch"] > before
-    assert len(world.server.status()["failovers"]) == 1
+    assert [failover["redirected"] for failover in world.server.status()["failovers"]] == [len(CASES)]
 
 
 @pytest.mark.slow

@@ -243,16 +243,15 @@ def test_without_a_group_requests_wait_and_then_fail_with_a_clear_error(server: 
     server.wait_idle()
     streaming = native("cut", sampling={"max_new_tokens": 3000})
     with ThreadPoolExecutor(16) as pool, contextlib.ExitStack() as outage:
-        begun = pool.submit(streaming.run, server.url)
-        server.serving_group()
-        time.sleep(0.5)
+        begun = Streams(server, [streaming])
+        begun.wait()
         outage.enter_context(server.without_restarts())
         server.kill_all_at_once()
         server.wait(lambda s: all(g["state"] == "down" for g in s["groups"]), "loss of both groups", 30)
         body = {"text": PROMPT, "sampling_params": {"max_new_tokens": 4}}
         waiting = [pool.submit(post, server, "/generate", **body, stream=i % 2 == 0) for i in range(8)]
         refused = [one.result() for one in waiting]
-        cut = begun.result()
+        [cut] = begun.answers()
     assert all(response.status_code == 503 for response in refused)
     assert all(int(response.headers["retry-after"]) > 0 for response in refused)
     texts = " ".join(response.text for response in refused)
@@ -270,26 +269,27 @@ def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Serv
     failovers = len(server.status()["failovers"])
     expected = CASE.run(server.url)
     fatal = "top_k" if IS_0_5 else "regex"  # later releases clamp top_k
-    with ThreadPoolExecutor(8) as pool:
-        running = [pool.submit(CASE.run, server.url) for _ in range(4)]
-        server.kill(server.serving_group())
-        bad = [
-            post(server, "/generate", text=PROMPT, sampling_params={"temperature": -1}),
-            post(server, "/generate", text=PROMPT, sampling_params={"max_new_tokens": 10**9}),
-            post(server, "/generate", sampling_params={}),
-            # Each of these would crash every scheduler that it reaches, or the frontend.
-            post(server, "/generate", text=PROMPT, sampling_params={"regex": 5}),
-            post(server, "/generate", text=PROMPT, sampling_params={fatal: 2**40}, stream=True),
-            post(server, "/generate", text=[PROMPT, PROMPT], sampling_params={fatal: 10**30}),
-            post(server, "/generate", text=PROMPT, sampling_params={"max_new_tokens": 5.5, "n": 2}),
-            post(server, "/generate", text=PROMPT, rid="HEALTH_CHECK_mine"),
-            post(server, "/v1/completions", model="m", prompt=PROMPT, max_tokens="many"),
-            post(server, "/generate", text=PROMPT, lora_path="never-loaded"),
-            httpx.post(f"{server.url}/generate", content=b"{not json", timeout=30),
-        ]
-        answers = [one.result() for one in running]
+    streams = Streams(server, [CASE] * 4)
+    streams.wait(1)
+    server.kill(server.serving_group())
+    bad = [
+        post(server, "/generate", text=PROMPT, sampling_params={"temperature": -1}),
+        post(server, "/generate", text=PROMPT, sampling_params={"max_new_tokens": 10**9}),
+        post(server, "/generate", sampling_params={}),
+        # Each of these would crash every scheduler that it reaches, or the frontend.
+        post(server, "/generate", text=PROMPT, sampling_params={"regex": 5}),
+        post(server, "/generate", text=PROMPT, sampling_params={fatal: 2**40}, stream=True),
+        post(server, "/generate", text=[PROMPT, PROMPT], sampling_params={fatal: 10**30}),
+        post(server, "/generate", text=PROMPT, sampling_params={"max_new_tokens": 5.5, "n": 2}),
+        post(server, "/generate", text=PROMPT, rid="HEALTH_CHECK_mine"),
+        post(server, "/v1/completions", model="m", prompt=PROMPT, max_tokens="many"),
+        post(server, "/generate", text=PROMPT, lora_path="never-loaded"),
+        httpx.post(f"{server.url}/generate", content=b"{not json", timeout=30),
+    ]
+    answers = streams.answers()
     assert [response.status_code // 100 for response in bad] == [4] * len(bad), [r.text[:200] for r in bad]
     assert [expected.difference(answer) for answer in answers] == [None] * 4
+    assert any(answer.redirects for answer in answers)
     assert len(server.status()["failovers"]) == failovers + 1
 
 

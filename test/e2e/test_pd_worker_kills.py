@@ -6,7 +6,7 @@ Mooncake transfers the KV over TCP, and needs shared libraries that not every ma
 from __future__ import annotations
 
 import random
-import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.token_requests import request, tokens
 from kevlar_testing.plugins.tiers import short_and_soak
 from kevlar_testing.ports import free_port
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.kv import transport
 
 #: seconds within which a response must resume or end after a server has crashed
@@ -57,6 +58,12 @@ def cases() -> list[Case]:
     return [*greedy, request(tokens(500, 4), 100, sampling=seeded), logprobs]
 
 
+def busiest(router: Server, workers: list[SglangWorker]) -> SglangWorker | None:
+    """The worker with the most requests; None if all are idle."""
+    running = {group["url"]: group["running"] for group in router.status()["groups"]}
+    return max((one for one in workers if running[one.url]), key=lambda one: running[one.url], default=None)
+
+
 @pytest.mark.parametrize(
     "kills",
     [pytest.param(2, id="each role once"), *short_and_soak("KEVLAR_DEATHS", short=4, soak=20, timeout_each_s=120)],
@@ -82,12 +89,14 @@ def test_responses_survive_prefill_and_decode_worker_crashes(
         clients = ClosedLoopClients(router.url, cases(), count=6, salted=True)
         for turn in range(kills):
             router.wait(all_serve, "all servers")
-            time.sleep(chance.uniform(0.1, 3.0))
-            victim = chance.choice(halves[("prefill", "decode")[turn % 2]])
+            clients.wait_for_tokens(chance.randint(10, 300))
+            role = halves[("prefill", "decode")[turn % 2]]
+            victim = eventually(partial(busiest, router, role), 60)
             victim.kill()
             victim.process.wait(30)
             victim.start()
-        time.sleep(TIMEOUT_S)
+        router.wait(all_serve, "all servers")
+        clients.wait_for_tokens(600)
         clients.end()
         status = router.status()
     finally:
@@ -100,7 +109,7 @@ def test_responses_survive_prefill_and_decode_worker_crashes(
     print(f"silent for {clients.silence:.1f} s at most: {dict(clients.results)}")
     print("\n".join(clients.problems))
     assert status["mode"]["requests"][mode] >= clients.results["right"] > 0
-    assert not clients.results["wrong"]
+    assert migrations and not clients.results["wrong"]
     # Only a request that meets several crashes during its prefill may end with an error.
     assert all("prefill workers crashed on this prompt" in problem for problem in clients.problems), clients.problems
     assert clients.results["error"] <= clients.results.total() / 20

@@ -1,12 +1,10 @@
-"""Ranks crash at random moments and their persistent KV cache is reused: no response may change."""
+"""Ranks crash at random token counts and their persistent KV cache is reused: no response may change."""
 
 from __future__ import annotations
 
 import os
 import random
 import signal
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -15,6 +13,7 @@ from kevlar_testing.e2e.dp_attention import CASES, FLAGS
 from kevlar_testing.e2e.losing_ranks import MANY
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import HOST_TIER
+from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import CHECKS, assert_same, run_all
 from kevlar_testing.plugins.tiers import short_and_soak
 
@@ -35,17 +34,18 @@ STAGES = ("--pp-size", "2")
 def test_responses_are_unchanged_by_repeated_rank_crashes(
     models: Path, tmp_path: Path, model: str, flags: tuple[str, ...], kills: int
 ) -> None:
-    """Each kill hits either rank of either group."""
+    """Each kill hits either rank of the busier group."""
     chance = random.Random(5)
     with Server(models / model, tmp_path / "log", *flags, "--restart-backoff", "0.1", *MANY, env=CHECKS) as server:
         expected = run_all(server, CASES)
         for _ in range(kills):
-            group = chance.randrange(2)
+            streams = Streams(server, CASES)
+            streams.wait_total(chance.randint(1, 100))  # no response is complete yet
+            group = server.serving_group()
             before = server.group(group)
-            with ThreadPoolExecutor(1) as pool:
-                running = pool.submit(run_all, server, CASES)
-                time.sleep(chance.random())
-                os.kill(chance.choice(before["pids"]["ranks"]), signal.SIGKILL)
-                assert_same(expected, running.result())
+            os.kill(chance.choice(before["pids"]["ranks"]), signal.SIGKILL)
+            answers = streams.answers()
+            assert_same(expected, answers)
+            assert any(answer.redirects for answer in answers)
             server.wait(lambda s: s["groups"][group]["epoch"] > before["epoch"], "the next epoch")  # noqa: B023
             server.wait_ready()

@@ -15,6 +15,7 @@ import pytest
 
 from kevlar_testing.e2e.cases import FLAGS, PROMPT, Answer, Case, answered, catalogue, check
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
 from sglang_kevlar.client import ResumingTransport
 
 
@@ -70,26 +71,10 @@ class _Part(httpx.SyncByteStream):
         self._connection.close()
 
 
-#: seconds from the first request to the kill. One kill must hit running requests, which may all finish in a second.
-DELAYS = (0.5, 0.2, 0.1, 0.0, 0.0)
-
-
-def cut_run(case: Case, url: str, seed: int) -> tuple[Answer, int]:
-    network = Cutting(seed)
-    transport = ResumingTransport(network, attempts=200, backoff=0.01, backoff_max=0.05)
-    with httpx.Client(transport=transport, timeout=180) as client:
-        return case.run(url, client=client), network.cuts
-
-
 @pytest.fixture(scope="module")
 def baseline(server: Server) -> list[tuple[Case, Answer]]:
     cases = [case for case in catalogue(server.url, seeded=False) if case.path != "/v1/score"]
     return answered(server.url, cases)
-
-
-def redirected_since(server: Server, failovers: int) -> int:
-    records = server.wait(lambda s: len(s["failovers"]) > failovers, "failover record", 30)["failovers"]
-    return sum(record["redirected"] for record in records[failovers:])
 
 
 @pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.slow), True])
@@ -97,21 +82,22 @@ def redirected_since(server: Server, failovers: int) -> int:
 def test_every_endpoint_resumes_exactly_after_a_disconnect_at_any_point(
     server: Server, baseline: Any, kill: bool
 ) -> None:
-    for delay in DELAYS if kill else (0.0,):
-        server.wait_ready()
-        server.wait_idle()
-        failovers = len(server.status()["failovers"])
-        with ThreadPoolExecutor(16) as pool:
-            runs = [pool.submit(cut_run, case, server.url, number) for number, (case, _) in enumerate(baseline)]
-            if kill:
-                time.sleep(delay)
-                server.kill(server.serving_group())
-            results = [run.result() for run in runs]
-        check(baseline, (answer for answer, _ in results))
-        assert sum(cuts for _, cuts in results) > len(results) / 2
-        if kill and redirected_since(server, failovers):
-            return
-    assert not kill, "no kill came while something ran"
+    networks = {case.name: Cutting(seed) for seed, (case, _) in enumerate(baseline)}
+
+    def run(case: Case, events: list[dict[str, Any]]) -> Answer:
+        transport = ResumingTransport(networks[case.name], attempts=200, backoff=0.01, backoff_max=0.05)
+        with httpx.Client(transport=transport, timeout=180) as client:
+            return case.run(server.url, client=client, events=events)
+
+    server.wait_ready()
+    failovers = len(server.status()["failovers"])
+    streams = Streams(run, [case for case, _ in baseline])
+    if kill:
+        streams.wait_total(100)
+        server.kill(server.serving_group())
+        assert server.migrated_since(failovers)
+    check(baseline, streams.answers())
+    assert sum(network.cuts for network in networks.values()) > len(baseline) / 2
 
 
 def streamed(server: Server, key: str, tokens: int) -> Any:

@@ -9,7 +9,6 @@ import contextlib
 import os
 import random
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -22,8 +21,8 @@ from kevlar_testing.e2e.token_requests import request, tokens
 from kevlar_testing.plugins.tiers import short_and_soak
 from sglang_kevlar.kv import transport
 
-#: seconds between two kills, at most, if there are groups of both roles
-PAUSE = 4.0
+#: the most tokens between two kills, once there are groups of both roles
+MAX_TOKENS_BETWEEN_KILLS = 600
 FLAGS = (
     "--prefill-groups", "2", "--max-total-tokens", "20000", "--restart-backoff", "0.1",
     "--restart-backoff-max", "0.5", "--hold-timeout", "600", "--max-redirects", "1000", "--poison-deaths", "100",
@@ -31,7 +30,7 @@ FLAGS = (
 CASES = [request(tokens(length, length), 60) for length in (40, 300, 900, 1500)]
 
 
-def kill_one(server: Server, role: str) -> bool:
+def kill_one(server: Server, clients: ClosedLoopClients, role: str) -> bool:
     """Kill the rank of the busiest group with this role. Returns whether there was such a group."""
 
     def able(status: dict) -> list[dict]:
@@ -39,7 +38,7 @@ def kill_one(server: Server, role: str) -> bool:
 
     # Otherwise no request would be handed off.
     server.wait(lambda status: len({group["work"] for group in able(status)}) == 2, "groups of both roles")
-    time.sleep(random.uniform(0, PAUSE))
+    clients.wait_for_tokens(random.randint(1, MAX_TOKENS_BETWEEN_KILLS))
     victims = [group for group in able(server.status()) if group["work"] == role]
     with contextlib.suppress(ValueError, ProcessLookupError):
         os.kill(max(victims, key=lambda group: group["running"])["pids"]["ranks"][0], signal.SIGKILL)
@@ -73,7 +72,8 @@ def test_responses_survive_random_crashes_of_either_role(
         stack.callback(clients.end)
         dead = 0
         while dead < kills:
-            dead += kill_one(server, ("prefill", "decode")[dead % 2])
+            dead += kill_one(server, clients, ("prefill", "decode")[dead % 2])
         clients.end()
         print(dict(clients.results), f"{clients.moved} moves", server.status()["hand_overs"])
         assert clients.results.keys() == {"right"}, "\n".join(clients.problems)
+        assert clients.moved

@@ -19,6 +19,7 @@ import pytest
 from kevlar_testing import monitoring
 from kevlar_testing.e2e.cases import Answer, Case
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import (
     CHECKS,
     RECOMPUTED,
@@ -88,24 +89,22 @@ def test_kv_is_replicated_again_after_a_failover(server: Server) -> None:
     cases = [request(tokens(1000, seed), 3000) for seed in range(30, 34)]
     expected = run_all(server, cases)
     flush(server)
-    with ThreadPoolExecutor(len(cases)) as pool:
-        running = [pool.submit(case.run, server.url) for case in cases]
-        first = server.serving_group()
-        server.wait(lambda s: s["groups"][first]["shadow"]["sent_tokens"] > 0, "shadow", 60)
-        time.sleep(1)
-        server.kill(first)
-        lost = server.wait(lambda s: s["groups"][first]["state"] != "ready", "loss of the first group", 10)
-        survivor = 1 - first
-        before = lost["groups"][survivor]["shadow"]["sent_tokens"]
-        wait_linked(server)
-        # The new target is offered the KV of all running requests. The counters may be half a second old.
-        offered = before + sum(len(case.body["input_ids"]) for case in cases)
-        server.wait(lambda s: s["groups"][survivor]["shadow"]["sent_tokens"] >= offered, "snapshot", 60)
-        time.sleep(1.5)
-        server.wait(lambda s: s["groups"][survivor]["shadow"]["lag_tokens"] <= len(cases) * RECOMPUTED, "no lag", 60)
-        assert server.group(survivor)["running"] == len(cases), "they ended too soon"
-        server.kill(survivor)
-        answers = [one.result() for one in running]
+    streams = Streams(server, cases)
+    streams.wait(100)
+    first = server.serving_group()
+    server.kill(first)
+    lost = server.wait(lambda s: s["groups"][first]["state"] != "ready", "loss of the first group", 10)
+    survivor = 1 - first
+    before = lost["groups"][survivor]["shadow"]["sent_tokens"]
+    wait_linked(server)
+    # The new target is offered the KV of all running requests. The counters may be half a second old.
+    offered = before + sum(len(case.body["input_ids"]) for case in cases)
+    server.wait(lambda s: s["groups"][survivor]["shadow"]["sent_tokens"] >= offered, "snapshot", 60)
+    streams.wait(max(streams.token_counts()) + ANSWER)
+    server.wait(lambda s: s["groups"][survivor]["shadow"]["lag_tokens"] <= len(cases) * RECOMPUTED, "no lag", 60)
+    assert server.group(survivor)["running"] == len(cases), "they ended too soon"
+    server.kill(survivor)
+    answers = streams.answers()
     assert_same(expected, answers)
     twice = [answer for answer in answers if answer.redirects == 2]
     assert twice

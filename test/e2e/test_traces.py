@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import importlib.util
 import secrets
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 
-from kevlar_testing.e2e.cases import PROMPT
+from kevlar_testing.e2e.cases import Answer, Case, native
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.trace_collector import Collector, Span
 
 pytestmark = pytest.mark.skipif(
@@ -43,25 +43,25 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory, collector: Co
         yield server
 
 
-def ask(server: Server, trace: str) -> dict[str, Any]:
-    sampling = {"temperature": 0, "max_new_tokens": 200, "ignore_eos": True}
-    body = {"text": PROMPT, "sampling_params": sampling}
-    headers = {"traceparent": f"00-{trace}-{secrets.token_hex(8)}-01"}
-    return httpx.post(f"{server.url}/generate", json=body, headers=headers, timeout=180).json()
+def traced() -> Case:
+    """A request whose name is the id of its trace."""
+    return native(secrets.token_hex(16), sampling={"max_new_tokens": 200})
+
+
+def ask(server: Server, case: Case, events: list[dict[str, Any]] | None = None) -> Answer:
+    with httpx.Client(headers={"traceparent": f"00-{case.name}-{secrets.token_hex(8)}-01"}) as client:
+        return case.run(server.url, client=client, events=events)
 
 
 @pytest.mark.timeout(600)
 def test_a_redirect_is_a_span_of_the_requests_own_trace(server: Server, collector: Collector) -> None:
-    traces = [secrets.token_hex(16) for _ in range(4)]
-    with ThreadPoolExecutor(4) as pool:
-        running = [pool.submit(ask, server, trace) for trace in traces]
-        group = server.serving_group()
-        server.wait(lambda s: s["groups"][group]["running"] >= 1, "a running request", 30)
-        time.sleep(0.3)
-        server.kill(group)
-        answers = [one.result() for one in running]
-    marked = [trace for trace, answer in zip(traces, answers, strict=True) if "kevlar" in answer["meta_info"]]
-    assert marked, "none was moved"
+    cases = [traced() for _ in range(4)]
+    streams = Streams(partial(ask, server), cases)
+    streams.wait()
+    group = server.serving_group()
+    server.kill(group)
+    marked = [case.name for case, answer in zip(cases, streams.answers(), strict=True) if answer.redirects]
+    assert marked, "the kill hit no request"
     spans = collector.wait(
         lambda all: (
             (found := [one for one in all if one.name == "kevlar_redirect"]) and len(found) >= len(marked) and found
@@ -99,7 +99,8 @@ def test_a_redirect_is_a_span_of_the_requests_own_trace(server: Server, collecto
 @pytest.mark.timeout(600)
 def test_a_request_without_a_failover_has_no_redirect_span(server: Server, collector: Collector) -> None:
     server.wait_ready()
-    trace = secrets.token_hex(16)
-    assert "kevlar" not in ask(server, trace)["meta_info"]
+    case = traced()
+    assert ask(server, case).redirects == 0
+    trace = case.name
     collector.wait(lambda all: any(s.trace == trace and s.name.strip().startswith("Req ") for s in all), "root span")
     assert not [s for s in collector.spans if s.trace == trace and s.name == "kevlar_redirect"]

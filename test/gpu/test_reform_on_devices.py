@@ -50,8 +50,8 @@ def test_the_other_rank_survives_over_nccl(models: Path, tmp_path: Path, two_ran
     """Even while the survivor waits for the crashed rank in a CUDA graph, where it spends most time under load."""
     with serving(models, tmp_path / "log", *two_ranks) as world:
         world.leave(0)  # both ranks are alive, and one waits for the other
-        for rank, after in ((1, 0.3), (0, 0.3), (1, 0.1), (0, 0.5)):
-            world.lose(0, [rank], after)
+        for rank, tokens in ((1, 10), (0, 10), (1, 1), (0, 20)):
+            world.lose(0, [rank], tokens)
         log = (tmp_path / "log").read_text()
         assert log.count("re-formed around") == 5
         assert "does not leave" not in log

@@ -44,7 +44,7 @@ async def train(engine: Any, models: list[Path], steps: int) -> dict[str, Any]:
     manager, chance, samples = engine.tokenizer_manager, random.Random(3), []
     with Kills(Watched(manager.kevlar_status), 3.0, seed=6) as kills:
         version = 0
-        while version < steps or not kills.count:
+        while version < steps or not kills.has_migrated_a_request():
             version += 1
             new = [Sample([chance.randrange(5, 250) for _ in range(8)], LONGEST) for _ in range(BATCH)]
             running = [asyncio.create_task(sample_of(manager, sample)) for sample in new]

@@ -12,6 +12,8 @@ from typing import Any
 
 import httpx
 
+from kevlar_testing.plugins import lockstep
+
 #: How many kills may miss the program's requests before the test gives up.
 TRIES = 6
 LOGPROB_TOLERANCE = 1e-3
@@ -57,20 +59,19 @@ class Watched:
 
 
 class Killer(threading.Thread):
-    """SIGKILLs a rank of the busiest group after ``delay`` seconds, as soon as that group is running a request."""
+    """SIGKILLs a rank of the busiest group after ``steps`` forward passes, as soon as that group runs a request."""
 
-    def __init__(self, watched: Watched, delay: float) -> None:
+    def __init__(self, watched: Watched, steps: int) -> None:
         super().__init__(daemon=True)
-        self._watched, self._delay = watched, delay
+        self._watched, self._due = watched, lockstep.steps() + steps
         self._end = threading.Event()
 
     def run(self) -> None:
-        self._end.wait(self._delay)
-        while not self._end.is_set():
-            group = self._watched.busiest()
-            if group["running"] and self._watched.kill(group):
-                return
-            self._end.wait(0.002)
+        while not self._end.wait(0.002):
+            if lockstep.steps() >= self._due:
+                group = self._watched.busiest()
+                if group["running"] and self._watched.kill(group):
+                    return
 
     def stop(self) -> None:
         self._end.set()
@@ -78,7 +79,8 @@ class Killer(threading.Thread):
 
 
 class Kills(threading.Thread):
-    """Kills the busiest group every 0.5 to 1.5 times ``pause`` seconds, provided that all groups are ready."""
+    """Faults in the background of a long run: kills the busiest group while that group runs a request and all groups
+    are ready. Two kills are at least 0.5 to 1.5 times ``pause`` seconds apart."""
 
     def __init__(self, watched: Watched, pause: float, seed: int) -> None:
         super().__init__(daemon=True)
@@ -92,6 +94,9 @@ class Kills(threading.Thread):
             if group["running"] and self._watched.whole():
                 self.count += self._watched.kill(group)
 
+    def has_migrated_a_request(self) -> bool:
+        return self._watched.redirected() > 0
+
     def __enter__(self) -> Kills:
         self.start()
         return self
@@ -104,13 +109,13 @@ class Kills(threading.Thread):
 def assert_same_output_after_kill(watched: Watched, program: Callable[[], Any], seed: int) -> None:
     """Run ``program`` without a failure, then with kills until a request has migrated. The outcomes must be equal."""
     chance = random.Random(seed)
-    started = time.monotonic()
+    first_step = lockstep.steps()
     expected = program()
-    seconds = time.monotonic() - started
+    steps = lockstep.steps() - first_step
     for _ in range(TRIES):
         watched.wait_all_ready()
         before = watched.redirected()
-        killer = Killer(watched, seconds * chance.uniform(0.05, 0.8))
+        killer = Killer(watched, int(steps * chance.uniform(0.05, 0.8)))
         killer.start()
         try:
             outcome = program()

@@ -24,6 +24,8 @@ LONG_PROMPT = " ".join(
 #: flags of a server that serves the whole catalogue, some of it in chunks or after queueing
 FLAGS = ("--enable-deterministic-inference", "--chunked-prefill-size", "256", "--max-running-requests", "16")
 FLAGS += ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")
+#: Range for the tokens that all streams of the catalogue have together at a kill. Most requests are then unfinished.
+KILL_AT_TOKENS = (1, 400)
 #: most of its characters are several tokens
 CHARACTERS = "你好🥹🥹🥹!今天👩‍🚀天气很好。" * 2
 

@@ -14,6 +14,7 @@ from typing import Any
 import httpx
 
 from kevlar_testing.e2e.cases import Answer, Case
+from kevlar_testing.waiting import eventually
 
 
 class Events(list[Any]):
@@ -42,6 +43,8 @@ class ClosedLoopClients:
         self.results: Counter[str] = Counter()
         self.problems: list[str] = []
         self.moved = 0
+        #: the streamed tokens that each client has received in its finished responses, and its current response
+        self._received = [(0, Events()) for _ in range(count)]
         self.silence = 0.0
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._ask, args=(seed,)) for seed in range(count)]
@@ -57,6 +60,8 @@ class ClosedLoopClients:
             if self._salted:
                 case = dataclasses.replace(case, body={**case.body, "cache_salt": f"{seed}.{turn}"})
             events = Events()
+            earlier, last = self._received[seed]
+            self._received[seed] = earlier + len(last), events
             try:
                 answer = case.run(self._url, timeout=300, events=events)
             except httpx.HTTPError as error:
@@ -69,6 +74,15 @@ class ClosedLoopClients:
             if problem:
                 said = f"moved {answer.redirects} times, silent for {events.silence:.1f} s: {problem[:400]}"
                 self.problems.append(f"{case.name}, {said}; finish reasons: {answer.finish}")
+
+    def wait_for_tokens(self, count: int) -> None:
+        """Wait until the clients together have received ``count`` more events, each of which has a token or more."""
+
+        def received() -> int:
+            return sum(earlier + len(events) for earlier, events in self._received)
+
+        wanted = received() + count
+        eventually(lambda: received() >= wanted, 300, lambda: f"the clients have stalled: {self.problems}")
 
     def end(self) -> None:
         self._over.set()

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import json
-import sys
-from pathlib import Path
 from typing import Any
 
 import httpx
 
 from kevlar_testing.e2e.cases import PROMPT
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "net"))
 
 
 def greedy(number: int, tokens: int) -> dict[str, Any]:

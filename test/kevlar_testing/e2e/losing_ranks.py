@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import time
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import psutil
 
 from kevlar_testing.e2e.cases import LONG_PROMPT, Answer, answered, check, native
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import BEFORE, Streams, start_on
 
 CASES = [
     native("greedy", sampling={"max_new_tokens": 100}),
@@ -36,16 +36,20 @@ class World:
         """The given responses, or else new ones, equal the baseline."""
         check(self.expected, answers or [answer for _, answer in answered(self.server.url, CASES)])
 
-    def lose(self, group: int, ranks: list[int], after: float) -> None:
-        """Kill ranks of a group under load. The responses are unchanged, and the surviving ranks keep their
-        processes."""
+    def check_resumed(self, streams: Streams) -> None:
+        """The responses to `CASES` equal the baseline, and some have resumed after a failover."""
+        answers = streams.answers()
+        self.check(answers)
+        assert any(answer.redirects for answer in answers), "the kill hit no request"
+
+    def lose(self, group: int, ranks: list[int], tokens: int = BEFORE) -> None:
+        """Kill ranks of a group when its streams have ``tokens`` tokens. The responses are unchanged, and the surviving
+        ranks keep their processes."""
         before = self.server.group(group)
-        with ThreadPoolExecutor(len(CASES)) as pool:
-            running = [pool.submit(case.run, self.server.url) for case in CASES]
-            time.sleep(after)
-            for rank in ranks:
-                os.kill(before["pids"]["ranks"][rank], signal.SIGKILL)
-            self.check([one.result() for one in running])
+        streams = start_on(self.server, group, CASES, tokens)
+        for rank in ranks:
+            os.kill(before["pids"]["ranks"][rank], signal.SIGKILL)
+        self.check_resumed(streams)
         now = self.wait_epoch(group, before["epoch"])
         for rank, (one, other) in enumerate(zip(before["pids"]["ranks"], now["pids"]["ranks"], strict=True)):
             assert (one != other) is (rank in ranks), f"rank {rank}: {one}, then {other}"
@@ -67,7 +71,7 @@ class World:
     def spare_takes_over(self, group: int) -> None:
         """The only rank of a group crashes, and its spare replaces it."""
         spare = self.spare(group)
-        self.lose(group, [0], 0.3)
+        self.lose(group, [0])
         assert self.server.group(group)["pids"]["ranks"] == [spare]
 
     def spare(self, group: int) -> int:

@@ -181,6 +181,11 @@ class Server:
         status = self.wait(lambda s: any(g["running"] for g in s["groups"]), "running request", 30)
         return max(status["groups"], key=lambda g: g["running"])["id"]
 
+    def migrated_since(self, failovers: int) -> int:
+        """How many requests migrated after the first ``failovers`` failovers. Waits for the record of the next one."""
+        records = self.wait(lambda s: len(s["failovers"]) > failovers, "failover record", 30)["failovers"]
+        return sum(record["redirected"] for record in records[failovers:])
+
     # ---- end
 
     def launch_id(self) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import httpx
 
 from kevlar_testing.e2e.losing_ranks import CASES, World
 from kevlar_testing.e2e.server import START_TIMEOUT, Server
+from kevlar_testing.e2e.streams import Streams
 
 #: the hold timeout covers the restart of a killed daemon, and then of a group
 FLAGS = ["--weight-cache-mode", "client", "--hold-timeout", "120"]
@@ -72,7 +72,7 @@ def check_who_maps(world: World, spares: int = 0) -> None:
     if spares:
         world.spare_takes_over(0)
     else:
-        world.lose(0, [0], 0.3)
+        world.lose(0, [0])
     _wait_for_log(server, MAPPED, mapped + 1)
     assert _said(server, FROM_DISK) == (1 + spares) * server.groups  # as before there was a daemon
 
@@ -80,18 +80,17 @@ def check_who_maps(world: World, spares: int = 0) -> None:
 def check_changes(world: World) -> None:
     """Calls that would change the daemon's weights are refused, and running requests are unaffected."""
     server = world.server
-    with ThreadPoolExecutor(len(CASES)) as pool:
-        running = [pool.submit(case.run, server.url) for case in CASES]
-        time.sleep(0.1)
-        for path, body in (
-            ("/update_weights_from_disk", {"model_path": "anything", "abort_all_requests": True}),
-            ("/kevlar/weights", {"model_path": "anything"}),
-            ("/weights_checker", {"action": "reset_tensors"}),
-            ("/release_memory_occupation", {}),
-        ):
-            answer = httpx.post(server.url + path, json=body, timeout=30)
-            assert answer.status_code == 400 and "weight cache daemons" in answer.text, (path, answer.text)
-        world.check([one.result() for one in running])
+    streams = Streams(server, CASES)
+    streams.wait(1)
+    for path, body in (
+        ("/update_weights_from_disk", {"model_path": "anything", "abort_all_requests": True}),
+        ("/kevlar/weights", {"model_path": "anything"}),
+        ("/weights_checker", {"action": "reset_tensors"}),
+        ("/release_memory_occupation", {}),
+    ):
+        answer = httpx.post(server.url + path, json=body, timeout=30)
+        assert answer.status_code == 400 and "weight cache daemons" in answer.text, (path, answer.text)
+    world.check(streams.answers())
 
 
 def check_daemon_crash(world: World, daemon: Daemon) -> None:
@@ -99,15 +98,14 @@ def check_daemon_crash(world: World, daemon: Daemon) -> None:
     server = world.server
     from_disk = _said(server, FROM_DISK)
     before = [group["pids"]["ranks"] for group in server.status()["groups"]]
-    with ThreadPoolExecutor(len(CASES)) as pool:
-        running = [pool.submit(case.run, server.url) for case in CASES]
-        time.sleep(0.3)
-        daemon.kill()
-        daemon.forget()
-        server.wait(lambda status: all(group["state"] != "ready" for group in status["groups"]), "no group serves", 30)
-        _wait_for_log(server, "Waiting for the weight cache daemon", server.groups)
-        daemon.start()
-        world.check([one.result() for one in running])
+    streams = Streams(server, CASES)
+    streams.wait()
+    daemon.kill()
+    daemon.forget()
+    server.wait(lambda status: all(group["state"] != "ready" for group in status["groups"]), "no group serves", 30)
+    _wait_for_log(server, "Waiting for the weight cache daemon", server.groups)
+    daemon.start()
+    world.check_resumed(streams)
     server.wait_ready()
     now = [group["pids"]["ranks"] for group in server.status()["groups"]]
     assert all(one != other for one, other in zip(before, now, strict=True))
