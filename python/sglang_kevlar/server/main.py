@@ -116,6 +116,7 @@ def serve(
         limits,
         listen_sockets,
         middleware,
+        path_check,
         probe_paths,
         refused_routes,
         request_ids,
@@ -149,6 +150,7 @@ def serve(
     event_publishers.install(args.worker_groups * plan.attn_dp_size)
     for plugin in plugins:
         plugin.wrap_app(app)
+    path_check.install(app)
     if plan.frontends > 1 or inherited:
         listen_sockets.share_port([socket.socket(fileno=each) for each in inherited])
     optional = (

@@ -10,7 +10,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.external.http import parsed
-from sglang_kevlar.router.relay import crash_guards
+from sglang_kevlar.router.relay import crash_guards, paths
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import FindEndpoint, RouteKind, kind_of
@@ -21,6 +21,10 @@ from sglang_kevlar.server.routing_hints import chosen_group, routing_key
 
 #: sglang-router's and sgl-router's headers for requests that belong on one worker, in order of precedence
 _ROUTING_KEY_HEADERS = (b"x-smg-routing-key", b"x-session-id")
+_AMBIGUOUS_PATH = (
+    "the request's path has an empty segment, a dot segment or a special character, so a worker or its proxy could "
+    "take it for another route: send the route's plain path"
+)
 
 
 class RelayMiddleware:
@@ -52,6 +56,8 @@ class RelayMiddleware:
         try:
             if kind is RouteKind.OWN:
                 await self.app(scope, receive, send)
+            elif not paths.is_unambiguous(path):
+                raise RefusedError(400, _AMBIGUOUS_PATH)
             elif kind is RouteKind.INFERENCE:
                 await self._serve_inference(scope, path, receive, send)
             elif kind is RouteKind.SINGLE_WORKER_ADMIN:

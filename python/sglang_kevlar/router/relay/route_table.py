@@ -59,6 +59,8 @@ FRONTEND_ADMIN_ENDPOINTS = ("configure_logging", "freeze_gc_async", "set_trace_l
 #: Admin routes of later SGLang releases. They pause a worker or change its weights.
 _ADMIN_PREFIXES = ("/checkpoint/", "/plugin_weight_update", "/unified-cache/")
 _OWN_PREFIXES = ("/kevlar", "/metrics", "/workers", "/ready", "/docs", "/redoc", "/openapi.json")
+#: SGLang asks for no key on any path that begins with one of these.
+KEYLESS_PREFIXES = ("/health", "/liveness", "/ready", "/metrics")
 
 
 def kind_of(endpoint: Endpoint | None, path: str, only_routes: bool) -> RouteKind:
@@ -68,9 +70,10 @@ def kind_of(endpoint: Endpoint | None, path: str, only_routes: bool) -> RouteKin
     if path.startswith(_ADMIN_PREFIXES):
         return RouteKind.SINGLE_WORKER_ADMIN
     if endpoint is None:
-        return RouteKind.UNKNOWN
+        return RouteKind.OWN if path.startswith(KEYLESS_PREFIXES) else RouteKind.UNKNOWN
     if endpoint.name in BROADCAST_ENDPOINTS:
-        return RouteKind.BROADCAST
+        # With a trailing slash, SGLang's key check sees no admin route, and a worker would only redirect.
+        return RouteKind.OWN if path.endswith("/") else RouteKind.BROADCAST
     if endpoint.is_admin:
         return RouteKind.OWN if endpoint.name in FRONTEND_ADMIN_ENDPOINTS else RouteKind.SINGLE_WORKER_ADMIN
     if not only_routes:

@@ -18,6 +18,7 @@ from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.middleware import RelayMiddleware, aborts_all
 from sglang_kevlar.router.relay.route_table import Endpoint, FindEndpoint
 from sglang_kevlar.router.relay.service import Relay
+from sglang_kevlar.router.standalone import sglang_routes
 from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
 from sglang_kevlar.router.token_mode.first_try import FirstTry
 from sglang_kevlar.router.token_mode.mode_rules import ModeRules, field_reason, is_better_relayed, may_have_field
@@ -144,7 +145,11 @@ class ApplicationEndpoints:
                 return found
         # Starlette redirects to the path without the trailing slash.
         bare = scope["path"].rstrip("/")
-        return self.find({**scope, "path": bare}) if bare not in ("", scope["path"]) else None
+        if bare not in ("", scope["path"]):
+            return self.find({**scope, "path": bare})
+        # A worker may have admin routes that this application lacks, and for which no admin key was asked.
+        is_admin = sglang_routes.is_admin_path(bare.removeprefix(scope.get("root_path", "")))
+        return Endpoint("", is_admin=True) if is_admin else None
 
 
 def install(app: Any, plan: LaunchPlan, relay: Relay) -> WorkerCompatibility:
