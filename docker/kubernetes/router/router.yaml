@@ -110,8 +110,8 @@ spec:
             preStop:
               # Until no Service sends here any more. After SIGTERM the router exits with its last response.
               exec: {command: [sleep, "10"]}
-          # The router uses one core at most. It keeps each request's body until the response ends, so raise the
-          # limit if many requests have large images or long prompts.
+          # The router uses one core at most. It keeps each request's body until the response ends, and refuses
+          # bodies that the limit cannot hold. Raise the limit if many requests have large images or long prompts.
           resources:
             requests: {cpu: "1", memory: 256Mi}
             limits: {memory: 1Gi}

@@ -643,7 +643,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     max_payload_size: Annotated[
         int,
         Flag(
-            "Maximum body size of a generation request, in bytes. Larger requests get 413.",
+            "Maximum body size of a generation request, or of any request to a router, in bytes. Larger requests get "
+            "413. A router in a container also refuses what its memory limit cannot hold.",
             at_least(1),
             metavar="BYTES",
         ),

@@ -13,6 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from sglang_cpu import cgroups
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.outcome import SCOPE_KEY
 
@@ -24,6 +25,12 @@ LARGE_BODY_BYTES = 16 << 20
 LARGE_BODIES_BUDGET_BYTES = 4 << 30
 #: Retry-After for a request that exceeds the shared budget
 RETRY_AFTER_S = 5
+#: A router holds a body as bytes, parsed, and again as the request to a worker.
+BODY_COPIES = 4
+#: What Python adds for each parsed JSON value, and for each array or object. Token ids take ten times their JSON.
+VALUE_BYTES, CONTAINER_BYTES = 64, 192
+#: A neighbour in the cgroup may leave little memory at startup, which must not make ordinary requests fail for good.
+MIN_MEMORY_BYTES = 64 << 20
 
 
 async def pieces(receive: Receive) -> AsyncIterator[bytes]:
@@ -45,38 +52,74 @@ def again(body: bytes, receive: Receive) -> Receive:
     return replay
 
 
+def declared_length(scope: Scope) -> int | None:
+    """The request's Content-Length. A chunked body has none."""
+    given = next((value for name, value in scope["headers"] if name == b"content-length"), b"").strip()
+    return int(given) if given.isdigit() else None
+
+
+def memory_for_bodies() -> int:
+    """The bytes that a router may spend on bodies under its container's limit. Huge if there is no limit."""
+    return max(MIN_MEMORY_BYTES, cgroups.free_memory() * 3 // 4)
+
+
+def memory_of(piece: bytes) -> int:
+    """An estimate of the memory that this piece of a JSON body takes until its response ends."""
+    containers = piece.count(b"[") + piece.count(b"{")
+    return BODY_COPIES * len(piece) + VALUE_BYTES * piece.count(b",") + CONTAINER_BYTES * containers
+
+
 class BodyBudget:
     """Accounts for the bodies of in-flight requests."""
 
-    def __init__(self, most: int = MAX_BODY_BYTES) -> None:
-        """``most``: size limit of one body, in bytes."""
+    def __init__(self, most: int = MAX_BODY_BYTES, memory: int | None = None) -> None:
+        """``most``: size limit of one body, in bytes. ``memory``: limit of `memory_of` all bodies that `read` holds."""
         self.most = most
         self._large = 0
+        self._memory, self._memory_used = memory, 0
 
     def take(self, size: int, counted: int) -> int:
         """Account for a body that has grown to ``size`` bytes, ``counted`` of which are already charged to the budget.
 
         Returns the bytes charged now. A large body always fits if it is the only one. Raises RefusedError.
         """
+        self.check(size, counted)
+        if size < LARGE_BODY_BYTES:
+            return counted
+        self._large += size - counted
+        return size
+
+    def check(self, size: int, counted: int = 0) -> None:
+        """As `take`, but nothing is charged: a length that is only declared must not keep other requests out."""
         if size > self.most:
             limit = f"{self.most} bytes" if self.most % (1 << 20) else f"{self.most >> 20} MiB"
             raise RefusedError(413, f"the request is larger than {limit}")
-        if size < LARGE_BODY_BYTES:
-            return counted
         others = self._large - counted
-        if others and others + size > LARGE_BODIES_BUDGET_BYTES:
+        if size >= LARGE_BODY_BYTES and others and others + size > LARGE_BODIES_BUDGET_BYTES:
             full = f"the {LARGE_BODIES_BUDGET_BYTES >> 30} GiB budget for large requests is in use: try again later"
             raise RefusedError(503, full, RETRY_AFTER_S)
-        self._large = others + size
-        return size
+
+    def _check_memory(self, needed: int, charged: int) -> None:
+        """``needed``: by one body, of which ``charged`` is already counted as used. Raises RefusedError."""
+        if self._memory is None:
+            return
+        # Not all of it, because the estimate is too low for a text that Python stores with four bytes a character.
+        if needed > self._memory * 2 // 3:
+            raise RefusedError(413, "the request is too large for the router's memory limit")
+        if self._memory_used - charged + needed > self._memory:
+            full = f"the router's {self._memory >> 20} MiB of memory for request bodies are in use: try again later"
+            raise RefusedError(503, full, RETRY_AFTER_S)
 
     def free(self, counted: int) -> None:
         self._large -= counted
 
     @asynccontextmanager
-    async def read(self, receive: Receive) -> AsyncIterator[bytes]:
-        """The whole body. Raises RefusedError."""
-        body, counted = bytearray(), 0
+    async def read(self, receive: Receive, declared: int | None = None) -> AsyncIterator[bytes]:
+        """The whole body. ``declared``: its Content-Length. Raises RefusedError."""
+        if declared:  # before the first read, at which the HTTP server sends 100 Continue
+            self.check(declared)
+            self._check_memory(BODY_COPIES * declared, 0)
+        body, counted, charged = bytearray(), 0, 0
 
         async def receive_or_refuse() -> Message:
             if (message := await receive())["type"] == "http.disconnect":
@@ -87,10 +130,15 @@ class BodyBudget:
             async for piece in pieces(receive_or_refuse):
                 body += piece
                 counted = self.take(len(body), counted)
+                added = memory_of(piece)
+                self._check_memory(charged + added, charged)
+                charged += added
+                self._memory_used += added
             whole = bytes(body)
             del body  # otherwise both copies last as long as the response
             yield whole
         finally:
+            self._memory_used -= charged
             self.free(counted)
 
 
@@ -107,27 +155,25 @@ class BodyLimit(BodyBudget):
         if scope["type"] != "http" or scope["method"] not in ("POST", "PUT"):
             await self.app(scope, receive, send)
             return
-        headers = Headers(scope=scope)
-        # A chunked body has no Content-Length.
-        length = int(given) if (given := headers.get("content-length", "")).isdigit() else None
+        length = declared_length(scope)
         if (
             (length is not None and length < min(LARGE_BODY_BYTES, self.most))
-            or "idempotency-key" in headers
+            or "idempotency-key" in Headers(scope=scope)
             or not any(route.matches(scope)[0] is Match.FULL for route in self._routes)
         ):
             await self.app(scope, receive, send)
             return
-        size, declared, counted = 0, length or 0, 0
+        size = counted = 0
 
         async def receive_counted() -> Message:
             """Raises HTTPException, which ends the endpoint."""
             nonlocal size, counted
-            message: Message = {}
-            if declared <= self.most:
+            try:
+                if length and not size:  # before the first read, at which the HTTP server sends 100 Continue
+                    self.check(length)
                 message = await receive()
                 size += len(message.get("body", b""))
-            try:
-                counted = self.take(max(size, declared), counted)
+                counted = self.take(size, counted)
             except RefusedError as refused:
                 scope[SCOPE_KEY].fail(refused.failure)
                 raise HTTPException(refused.failure.status, str(refused)) from refused

@@ -13,14 +13,16 @@ from sglang_kevlar.router.external.http import parsed
 from sglang_kevlar.router.relay import crash_guards, paths
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
-from sglang_kevlar.router.relay.route_table import FindEndpoint, RouteKind, kind_of
+from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
 from sglang_kevlar.router.relay.service import Relay
-from sglang_kevlar.server.body_limit import BodyBudget
+from sglang_kevlar.server.body_limit import BodyBudget, again, declared_length, memory_for_bodies
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.routing_hints import chosen_group, routing_key
 
 #: sglang-router's and sgl-router's headers for requests that belong on one worker, in order of precedence
 _ROUTING_KEY_HEADERS = (b"x-smg-routing-key", b"x-session-id")
+#: A health checker may send a small body, which is ignored.
+MAX_IGNORED_BODY_BYTES = 64 << 10
 _AMBIGUOUS_PATH = (
     "the request's path has an empty segment, a dot segment or a special character, so a worker or its proxy could "
     "take it for another route: send the route's plain path"
@@ -36,7 +38,7 @@ class RelayMiddleware:
     def __init__(self, app: ASGIApp, args: KevlarArgs, relay: Relay, find_endpoint: FindEndpoint) -> None:
         self.app = app
         self._only_routes = args.only_routes
-        self._bodies = BodyBudget(args.max_payload_size)
+        self._bodies = BodyBudget(args.max_payload_size, memory_for_bodies() if args.only_routes else None)
         self._relay = relay
         self._find_endpoint = find_endpoint
 
@@ -54,19 +56,29 @@ class RelayMiddleware:
         endpoint = scope["endpoint"] = self._find_endpoint(scope)  # errors are written in the format of the endpoint
         kind = kind_of(endpoint, path, self._only_routes)
         try:
-            if kind is RouteKind.OWN:
-                await self.app(scope, receive, send)
-            elif not paths.is_unambiguous(path):
+            if kind is not RouteKind.OWN and not paths.is_unambiguous(path):
                 raise RefusedError(400, _AMBIGUOUS_PATH)
-            elif kind is RouteKind.INFERENCE:
-                await self._serve_inference(scope, path, receive, send)
-            elif kind is RouteKind.SINGLE_WORKER_ADMIN:
+            if kind is RouteKind.SINGLE_WORKER_ADMIN:
                 raise self._applies_to_one_worker(path)
+            if kind is RouteKind.OWN and not self._only_routes:  # a server's own routes may take weights
+                await self.app(scope, receive, send)
+            elif path.startswith(KEYLESS_PREFIXES):  # anybody may call these, and none has a use for a body
+                if (declared_length(scope) or 0) > MAX_IGNORED_BODY_BYTES:
+                    raise RefusedError(413, f"{path} takes no request body")
+                await self._serve(kind, scope, path, b"", receive, send)
             else:
-                async with self._bodies.read(receive) as body:
-                    await self._serve_other(kind, HttpRequest.of(scope, body, parsed(body)), scope, receive, send)
+                async with self._bodies.read(receive, declared_length(scope)) as body:
+                    await self._serve(kind, scope, path, body, receive, send)
         except RefusedError as refused:
             await refusal(scope, refused.failure)(scope, receive, send)
+
+    async def _serve(self, kind: RouteKind, scope: Scope, path: str, body: bytes, receive: Receive, send: Send) -> None:
+        if kind is RouteKind.OWN:
+            await self.app(scope, again(body, receive), send)
+        elif kind is RouteKind.INFERENCE:
+            await self._serve_inference(scope, path, body, receive, send)
+        else:
+            await self._serve_other(kind, HttpRequest.of(scope, body, parsed(body)), scope, receive, send)
 
     async def _serve_other(
         self, kind: RouteKind, request: HttpRequest, scope: Scope, receive: Receive, send: Send
@@ -88,9 +100,8 @@ class RelayMiddleware:
         """Of the workers' model; None if it is unknown."""
         return None
 
-    async def _serve_inference(self, scope: Scope, path: str, receive: Receive, send: Send) -> None:
-        async with self._bodies.read(receive) as body:
-            await self._relay.to_one(self._job(scope, body, parsed(body), "standalone"), scope, receive, send)
+    async def _serve_inference(self, scope: Scope, path: str, body: bytes, receive: Receive, send: Send) -> None:
+        await self._relay.to_one(self._job(scope, body, parsed(body), "standalone"), scope, receive, send)
 
     async def _abort(self, request: HttpRequest, scope: Scope, receive: Receive, send: Send) -> None:
         """Abort a request by its id. An abort of all would also end those that other routers have sent."""

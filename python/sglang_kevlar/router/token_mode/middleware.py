@@ -40,27 +40,26 @@ class TokenModeMiddleware(RelayMiddleware):
     def _vocab_size(self) -> int | None:
         return self._compatibility.vocab_size
 
-    async def _serve_inference(self, scope: Scope, path: str, receive: Receive, send: Send) -> None:
+    async def _serve_inference(self, scope: Scope, path: str, body: bytes, receive: Receive, send: Send) -> None:
         rules, endpoint = self._rules, scope["endpoint"].name
         reason, relay_fields = rules.route_reason(endpoint), rules.relay_fields(endpoint, path)
         if reason is None and not relay_fields and not rules.prefers_relay:
-            await self._parse_here(scope, receive, send)
+            await self._parse_here(scope, again(body, receive), send)
             return
-        async with self._bodies.read(receive) as body:
-            needs_fields = reason is not None or rules.prefers_relay or may_have_field(body, relay_fields)
-            request = HttpRequest.of(scope, body, parsed(body) if needs_fields else None)
-            reason, group = reason or field_reason(request.fields, relay_fields), None
-            if reason == "settings" and (worker := self._relay.choose()) is not None:
-                # The workers differ, so the mode depends on the worker.
-                group = worker.group
-                reason = None if self._compatibility.has_same_settings(worker.http.url) else reason
-            if reason is None and rules.prefers_relay and self._is_better_relayed(request):
-                reason = "release"
-            if reason is None:
-                chosen_group.set(group)
-                await self._parse_here(scope, again(body, receive), send)
-            else:
-                await self._relay.to_one(self._job(scope, body, request.fields, reason, group), scope, receive, send)
+        needs_fields = reason is not None or rules.prefers_relay or may_have_field(body, relay_fields)
+        request = HttpRequest.of(scope, body, parsed(body) if needs_fields else None)
+        reason, group = reason or field_reason(request.fields, relay_fields), None
+        if reason == "settings" and (worker := self._relay.choose()) is not None:
+            # The workers differ, so the mode depends on the worker.
+            group = worker.group
+            reason = None if self._compatibility.has_same_settings(worker.http.url) else reason
+        if reason is None and rules.prefers_relay and self._is_better_relayed(request):
+            reason = "release"
+        if reason is None:
+            chosen_group.set(group)
+            await self._parse_here(scope, again(body, receive), send)
+        else:
+            await self._relay.to_one(self._job(scope, body, request.fields, reason, group), scope, receive, send)
 
     def _is_better_relayed(self, request: HttpRequest) -> bool:
         facts = self._compatibility.other_release_facts
