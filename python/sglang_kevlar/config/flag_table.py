@@ -482,6 +482,15 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             metavar="KEY",
         ),
     ] = None
+    worker_admin_api_key: Annotated[
+        str | None,
+        Flag(
+            "The external workers' --admin-api-key, sent with /flush_cache and /abort_request. Default: the key that "
+            "the workers get with other requests.",
+            address_flags.usable_key,
+            metavar="KEY",
+        ),
+    ] = None
     model_id: Annotated[
         str | None,
         Flag(

@@ -29,6 +29,8 @@ MAX_IDLE_CONNECTIONS = 1000
 #: SGLang sends neither status. A proxy does when the worker behind it is gone.
 BAD_GATEWAY = (502, 504)
 JSON_HEADER = b"Content-Type: application/json\r\n"
+#: The admin routes that a router calls on its workers.
+_ADMIN_PATHS = (b"/flush_cache", b"/abort_request")
 
 T = TypeVar("T")
 
@@ -188,13 +190,13 @@ def _ignore(_: bytes) -> None:
 class WorkerHttp:
     """The connection pool for one worker. Redirects are not followed, so the worker cannot send us elsewhere."""
 
-    def __init__(self, url: str, key: str | None) -> None:
+    def __init__(self, url: str, key: str | None, admin_key: str | None = None) -> None:
+        """``key``: sent with each request. ``admin_key``: sent instead to the worker's admin routes."""
         self.url, self.key = url, key
         parts = urlsplit(url)
         self._secure = parts.scheme == "https"
         self._host, self._port = parts.hostname or "", parts.port or (443 if self._secure else 80)
-        authorization = "" if key is None else f"Authorization: Bearer {key}\r\n"
-        self._head = f"Host: {parts.netloc}\r\n{authorization}".encode()
+        self._head, self._admin_head = _head(parts.netloc, key), _head(parts.netloc, admin_key or key)
         #: Path prefix: a proxy may serve several workers, each under its own path.
         self._path = parts.path.encode()
         self._idle: list[ServerConnection] = []
@@ -239,7 +241,8 @@ class WorkerHttp:
         connection, so that the worker may get the request. ``is_idempotent``: the request may be sent twice. If the
         block raises, the connection is closed, which makes the worker abort the request.
         """
-        head = b"%b %b%b HTTP/1.1\r\n%b%b" % (method, self._path, target, self._head, headers)
+        own_headers = self._admin_head if target.partition(b"?")[0] in _ADMIN_PATHS else self._head
+        head = b"%b %b%b HTTP/1.1\r\n%b%b" % (method, self._path, target, own_headers, headers)
         request = b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
         connection, status = await self._send(request, on_sending, is_idempotent)
         del request  # a copy of the body, which would otherwise last as long as the response
@@ -302,6 +305,11 @@ class WorkerHttp:
         self._is_closed = True
         for connection in list(self._idle):
             connection.close()
+
+
+def _head(host: str, key: str | None) -> bytes:
+    authorization = "" if key is None else f"Authorization: Bearer {key}\r\n"
+    return f"Host: {host}\r\n{authorization}".encode()
 
 
 async def _status(connection: ServerConnection, request: bytes) -> int:

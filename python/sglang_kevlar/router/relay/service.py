@@ -20,6 +20,7 @@ from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stall_reports import StallReports
+from sglang_kevlar.router.external.admin_key import admin_key_of
 from sglang_kevlar.router.external.http import WorkerHttp
 from sglang_kevlar.router.external.table import ExternalWorker
 from sglang_kevlar.router.external.worker_channel import ChannelTask, WorkerChannel
@@ -171,7 +172,7 @@ class Relay(RequestHooks):
     async def to_all(self, request: HttpRequest) -> Mapping[str, str]:
         """Broadcast a request to all workers. Returns the errors, by URL."""
         workers = [*self.workers.values()]
-        problems = await asyncio.gather(*(_problem_at(worker, request) for worker in workers))
+        problems = await asyncio.gather(*(_problem_at(worker, request, self._args) for worker in workers))
         return {worker.url: problem for worker, problem in zip(workers, problems, strict=True) if problem}
 
 
@@ -181,9 +182,9 @@ def _new_rid(request: HttpRequest) -> str:
     return f"{given[:MAX_REQUEST_ID_BYTES].decode('latin-1')}.{os.urandom(6).hex()}"
 
 
-async def _problem_at(worker: ExternalWorker, request: HttpRequest) -> str:
+async def _problem_at(worker: ExternalWorker, request: HttpRequest, args: KevlarArgs) -> str:
     """Send an admin request to a worker. Returns why it failed; empty if it did not."""
-    http = WorkerHttp(worker.url, worker.named.key)
+    http = WorkerHttp(worker.url, admin_key_of(worker.named, args) or worker.named.key)
     exchange = http.exchange(request.method, request.target, request.header_lines(http.key is not None), request.body)
     try:
         async with asyncio.timeout(BROADCAST_TIMEOUT_S), exchange as (status, connection):
@@ -192,4 +193,6 @@ async def _problem_at(worker: ExternalWorker, request: HttpRequest) -> str:
         return str(error) or type(error).__name__
     finally:
         http.close()
+    if status == 401:
+        return "status 401: the worker requires another key; if it has an admin key, set --worker-admin-api-key"
     return "" if status < 400 else f"status {status}: {text[:200].strip()}"

@@ -41,7 +41,7 @@ _EFFECTIVE = """
     max_payload_size max_redirects model_id moved_answers poison_deaths policy prefill_policy prefill_selector
     prometheus_host prometheus_port queue_size queue_timeout_secs relay_memory request_id_headers request_timeout_secs
     restart_backoff restart_backoff_max router_mode selector service_discovery service_discovery_namespace
-    service_discovery_port stream_keep_alive worker_api_key worker_groups worker_urls
+    service_discovery_port stream_keep_alive worker_admin_api_key worker_api_key worker_groups worker_urls
 """
 EFFECTIVE_FLAGS = frozenset(map(cli.option, _EFFECTIVE.split()))
 #: A shorter word is more likely one of SGLang's flags, such as --tp, than the beginning of one of ours.

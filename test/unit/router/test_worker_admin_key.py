@@ -1,0 +1,43 @@
+"""Workers with an admin key of their own get it on their admin routes, and nowhere else."""
+
+from __future__ import annotations
+
+import pytest
+
+from kevlar_testing.fakes.relay_world import respond_json, respond_with, router, worker
+from sglang_kevlar.router.external.http import WorkerHttp
+from sglang_kevlar.router.standalone.flags import HttpArgs
+
+pytestmark = pytest.mark.io
+KEYS = HttpArgs(api_key="client", admin_api_key="admin")
+
+
+async def with_two_keys(asked, write) -> None:
+    """As ``decide_request_auth`` in SGLang's srt/utils/auth.py: neither key replaces the other."""
+    wanted = "theirs" if asked.path.startswith(("/flush_cache", "/abort_request")) else "client"
+    await respond_with(200 if asked.headers["authorization"] == f"Bearer {wanted}" else 401)(asked, write)
+
+
+@pytest.mark.parametrize("path", ["/flush_cache?timeout=1", "/abort_request"])
+async def test_an_admin_request_reaches_a_worker_that_has_an_admin_key(path):
+    async with worker(with_two_keys) as server:
+        async with router(server, http=KEYS) as ours:
+            failed = await ours.ask(path, {"rid": "a"}, authorization="Bearer admin")
+            assert failed.status == 500 and b"--worker-admin-api-key" in failed.body
+        async with router(server, http=KEYS, worker_admin_api_key="theirs") as ours:
+            assert (await ours.ask(path, {"rid": "a"}, authorization="Bearer admin")).status == 200
+            assert (await ours.ask(path, {"rid": "a"}, authorization="Bearer client")).status == 401
+            assert (await ours.ask("/unknown", {}, authorization="Bearer client")).status == 200
+
+
+async def test_a_worker_that_was_added_by_a_request_does_not_get_the_admin_key():
+    async with worker(respond_json) as added, router(worker_admin_api_key="theirs") as ours:
+        await ours.ask("/workers", {"url": added.url})
+        await ours.ask("/flush_cache")
+        assert "authorization" not in added.asked[-1].headers
+
+
+async def test_the_client_of_a_worker_chooses_the_key_by_the_route():
+    async with worker(with_two_keys) as server:
+        http = WorkerHttp(server.url, "client", "theirs")
+        assert [(await http.ask(path, body={}))[0] for path in ("/abort_request", "/generate")] == [200, 200]
