@@ -1,7 +1,8 @@
 """The flags of SGLang-Kevlar. Each is declared once, as a field of `KevlarArgs`.
 
 The field gives the flag's name, type and default. Its `Flag` annotation gives the help text, the validator, and whether
-a remote worker group accepts the flag. `config.cli` and `cluster.join_config` build their parsers from these.
+a remote worker group and a router in relay mode obey the flag. `config.cli` and `cluster.join_config` build their
+parsers from these.
 """
 
 # No `from __future__ import annotations`: msgspec would evaluate every `Flag` again whenever it lists the fields.
@@ -38,6 +39,8 @@ class Flag(msgspec.Struct, frozen=True):
     #: How `launch_worker_group` treats the flag. "rejected": the flag is for servers only. "own": it describes the
     #: group's host, so the frontend's value is never used. "inherited": it defaults to the frontend's value.
     remote: Literal["rejected", "own", "inherited"] = "rejected"
+    #: Whether a router in relay mode obeys the flag. If not, such a router warns that the flag has no effect.
+    relay_mode: bool = False
 
 
 def at_least(minimum: int) -> Callable[[Any], str | None]:
@@ -119,6 +122,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "and requires --listen or --worker-urls.",
             at_least(0),
             default_text="as many as fit, at most 2",
+            relay_mode=True,
         ),
     ] = 2
     standby_groups: Annotated[
@@ -155,6 +159,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "remote worker group exits once its requests have migrated to other groups.",
             _non_negative_seconds,
             remote="own",
+            relay_mode=True,
         ),
     ] = DEFAULT_DRAIN_TIMEOUT_S
     stop_grace: Annotated[
@@ -174,11 +179,17 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "for a CPU gets up to four times as long.",
             _positive_seconds,
             remote="inherited",
+            relay_mode=True,
         ),
     ] = 30.0
     hang_per_ktoken: Annotated[
         float,
-        Flag("Seconds added to --hang-timeout per 1,000 tokens in a batch.", _non_negative_seconds, remote="inherited"),
+        Flag(
+            "Seconds added to --hang-timeout per 1,000 tokens in a batch.",
+            _non_negative_seconds,
+            remote="inherited",
+            relay_mode=True,
+        ),
     ] = 10.0
     start_timeout: Annotated[
         float, Flag("Restart a worker group that is not ready after this long.", _positive_seconds, remote="inherited")
@@ -190,16 +201,24 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "error event if its stream has started.",
             _non_negative_seconds,
             default_text="60, or 600 with a single worker group",
+            relay_mode=True,
         ),
     ] = 60.0
     hold_queue: Annotated[
         int,
         Flag(
-            "Maximum number of requests waiting for a worker group. Further requests get 503 immediately.", at_least(0)
+            "Maximum number of requests waiting for a worker group. Further requests get 503 immediately.",
+            at_least(0),
+            relay_mode=True,
         ),
     ] = 4096
     max_redirects: Annotated[
-        int, Flag("Maximum number of failovers per request. Migrations for maintenance do not count.", at_least(0))
+        int,
+        Flag(
+            "Maximum number of failovers per request. Migrations for maintenance do not count.",
+            at_least(0),
+            relay_mode=True,
+        ),
     ] = 8
     poison_deaths: Annotated[
         int,
@@ -207,6 +226,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Reject a request as a poison request after this many worker groups crashed while running it, if no token "
             "was delivered in between and no other request could have caused the last crash.",
             at_least(1),
+            relay_mode=True,
         ),
     ] = 2
     error_budget: Annotated[
@@ -215,11 +235,12 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Fail a worker group after this many requests within --error-window failed on it and then succeeded on "
             "another group. Requests from the same call, or with the same prompt, count once.",
             at_least(1),
+            relay_mode=True,
         ),
     ] = 8
-    error_window: Annotated[float, Flag("Length of the window for --error-budget, in seconds.", _positive_seconds)] = (
-        30.0
-    )
+    error_window: Annotated[
+        float, Flag("Length of the window for --error-budget, in seconds.", _positive_seconds, relay_mode=True)
+    ] = 30.0
     warm_start: Annotated[
         Literal["auto", "off"],
         Flag(
@@ -281,10 +302,17 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "other group is serving.",
             _non_negative_seconds,
             remote="inherited",
+            relay_mode=True,
         ),
     ] = 0.5
     restart_backoff_max: Annotated[
-        float, Flag("Maximum delay between restarts of a worker group.", _non_negative_seconds, remote="inherited")
+        float,
+        Flag(
+            "Maximum delay between restarts of a worker group.",
+            _non_negative_seconds,
+            remote="inherited",
+            relay_mode=True,
+        ),
     ] = 30.0
     control_timeout: Annotated[
         float,
@@ -386,7 +414,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         bool,
         Flag(
             "Send the same short prompt to all external workers every minute, and report a worker whose logprobs "
-            "differ from the majority's. Needs at least three workers."
+            "differ from the majority's. Needs at least three workers.",
+            relay_mode=True,
         ),
     ] = False
     stream_keep_alive: Annotated[
@@ -395,6 +424,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Send keep-alive bytes, which clients ignore, on a started stream that has been idle for this long, so "
             "that proxies do not close it while its request waits for a worker group. 0 disables keep-alives.",
             _non_negative_seconds,
+            relay_mode=True,
         ),
     ] = 15.0
     stream_retention: Annotated[
@@ -445,9 +475,12 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "0: serve them on --port.",
             port,
             metavar="PORT",
+            relay_mode=True,
         ),
     ] = 0
-    admin_host: Annotated[str, Flag("Bind address for --admin-port.", _bind_address, metavar="ADDRESS")] = "127.0.0.1"
+    admin_host: Annotated[
+        str, Flag("Bind address for --admin-port.", _bind_address, metavar="ADDRESS", relay_mode=True)
+    ] = "127.0.0.1"
     admin_key_optional: Annotated[
         bool,
         Flag(
@@ -472,6 +505,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             address_flags.usable_urls,
             metavar="URL",
             parse_item=url,
+            relay_mode=True,
         ),
     ] = ()
     worker_api_key: Annotated[
@@ -480,6 +514,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "API key sent to the external workers (--worker-urls). Default: the value of --api-key.",
             address_flags.usable_key,
             metavar="KEY",
+            relay_mode=True,
         ),
     ] = None
     worker_admin_api_key: Annotated[
@@ -489,6 +524,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "the workers get with other requests.",
             address_flags.usable_key,
             metavar="KEY",
+            relay_mode=True,
         ),
     ] = None
     model_id: Annotated[
@@ -498,6 +534,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "their --model-path if they have none.",
             _not_empty,
             metavar="NAME",
+            relay_mode=True,
         ),
     ] = None
     # See `router.discovery.pod_watch`.
@@ -505,26 +542,37 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         bool,
         Flag(
             "Discover external workers in this pod's Kubernetes cluster: the pods that match --selector, or "
-            "--prefill-selector and --decode-selector."
+            "--prefill-selector and --decode-selector.",
+            relay_mode=True,
         ),
     ] = False
     selector: Annotated[
         tuple[str, ...],
-        Flag("Label selector for worker pods. A pod must have all of the labels.", _labels, metavar="KEY=VALUE"),
+        Flag(
+            "Label selector for worker pods. A pod must have all of the labels.",
+            _labels,
+            metavar="KEY=VALUE",
+            relay_mode=True,
+        ),
     ] = ()
     prefill_selector: Annotated[
-        tuple[str, ...], Flag("Label selector for prefill pods (PD disaggregation).", _labels, metavar="KEY=VALUE")
+        tuple[str, ...],
+        Flag("Label selector for prefill pods (PD disaggregation).", _labels, metavar="KEY=VALUE", relay_mode=True),
     ] = ()
     decode_selector: Annotated[
-        tuple[str, ...], Flag("Label selector for decode pods (PD disaggregation).", _labels, metavar="KEY=VALUE")
+        tuple[str, ...],
+        Flag("Label selector for decode pods (PD disaggregation).", _labels, metavar="KEY=VALUE", relay_mode=True),
     ] = ()
-    service_discovery_port: Annotated[int, Flag("Port on which the discovered pods serve.", port, metavar="PORT")] = 80
+    service_discovery_port: Annotated[
+        int, Flag("Port on which the discovered pods serve.", port, metavar="PORT", relay_mode=True)
+    ] = 80
     service_discovery_namespace: Annotated[
         str | None,
         Flag(
             "Kubernetes namespace to watch. Default: all namespaces, which requires cluster-wide permissions.",
             _not_empty,
             metavar="NAME",
+            relay_mode=True,
         ),
     ] = None
     policy: Annotated[
@@ -533,23 +581,33 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Routing policy. cache_aware: the worker group that has the request's prefix cached, unless the load is "
             "imbalanced. manual: the group that served earlier requests with the same X-SMG-Routing-Key. "
             "power_of_two: the less loaded of two randomly chosen groups. session_aware: the group that served earlier "
-            "requests with the same x-session-id, otherwise as power_of_two."
+            "requests with the same x-session-id, otherwise as power_of_two.",
+            relay_mode=True,
         ),
     ] = "cache_aware"
     prefill_policy: Annotated[
         Policy | None,
-        Flag("Routing policy for prefill workers (PD disaggregation). Default: --policy.", metavar="POLICY"),
+        Flag(
+            "Routing policy for prefill workers (PD disaggregation). Default: --policy.",
+            metavar="POLICY",
+            relay_mode=True,
+        ),
     ] = None
     decode_policy: Annotated[
         Policy | None,
-        Flag("Routing policy for decode workers (PD disaggregation). Default: --policy.", metavar="POLICY"),
+        Flag(
+            "Routing policy for decode workers (PD disaggregation). Default: --policy.",
+            metavar="POLICY",
+            relay_mode=True,
+        ),
     ] = None
     # See `core.dp_rank_choice`.
     dp_aware: Annotated[
         bool,
         Flag(
             "Also choose the DP rank on external workers that have several (--dp-size): the rank that has the "
-            "request's prefix cached, unless the load is imbalanced."
+            "request's prefix cached, unless the load is imbalanced.",
+            relay_mode=True,
         ),
     ] = False
     # See `core.routing`.
@@ -560,6 +618,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "least loaded group. Default: 0.3 for a router, otherwise 0.",
             _fraction,
             metavar="SHARE",
+            relay_mode=True,
         ),
     ] = None
     balance_abs_threshold: Annotated[
@@ -568,6 +627,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "With cache_aware: the load is imbalanced when a group exceeds the least loaded group by more than this "
             "many requests and also has more than --balance-rel-threshold times as many.",
             at_least(0),
+            relay_mode=True,
         ),
     ] = 16
     balance_rel_threshold: Annotated[
@@ -576,6 +636,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "With cache_aware: relative threshold for load imbalance. See --balance-abs-threshold.",
             _non_negative_seconds,
             metavar="FACTOR",
+            relay_mode=True,
         ),
     ] = 1.5
     moved_answers: Annotated[
@@ -583,7 +644,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "What happens when an external worker crashes and no other can resume a response exactly. any: resume as "
             "closely as possible, and mark the response accordingly. exact: fail the request with an error that gives "
-            "the reason."
+            "the reason.",
+            relay_mode=True,
         ),
     ] = "any"
     router_mode: Annotated[
@@ -592,14 +654,16 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "token: the router's own SGLang parses each request that it can, and resumes it from token ids. relay: the "
             "workers parse all requests, and the router loads neither SGLang nor the model's files. auto: relay if "
             "SGLang is not installed. Otherwise token, except in front of workers of another SGLang release, where the "
-            "requests that relay mode resumes reliably are relayed."
+            "requests that relay mode resumes reliably are relayed.",
+            relay_mode=True,
         ),
     ] = "auto"
     hold_tool_calls: Annotated[
         bool,
         Flag(
             "In relay mode, send a streamed tool call only when it is complete, so that it survives every worker "
-            "crash. Its arguments then arrive at once."
+            "crash. Its arguments then arrive at once.",
+            relay_mode=True,
         ),
     ] = False
     relay_memory: Annotated[
@@ -609,6 +673,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "continues, but ends with an error if its worker crashes.",
             at_least(1),
             metavar="MIB",
+            relay_mode=True,
         ),
     ] = 96
     # See `router.external.tls`.
@@ -618,13 +683,17 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "CA certificate files for verifying external workers, in addition to the system's trust store.",
             _all_readable,
             metavar="FILE",
+            relay_mode=True,
         ),
     ] = ()
     client_cert_path: Annotated[
-        str | None, Flag("Client certificate file for mutual TLS with external workers.", _readable, metavar="FILE")
+        str | None,
+        Flag(
+            "Client certificate file for mutual TLS with external workers.", _readable, metavar="FILE", relay_mode=True
+        ),
     ] = None
     client_key_path: Annotated[
-        str | None, Flag("Private key file for --client-cert-path.", _readable, metavar="FILE")
+        str | None, Flag("Private key file for --client-cert-path.", _readable, metavar="FILE", relay_mode=True)
     ] = None
     # See `server.limits`.
     max_concurrent_requests: Annotated[
@@ -632,21 +701,31 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Maximum number of concurrent requests per frontend. Further requests are queued. -1: no limit.",
             _request_limit,
+            relay_mode=True,
         ),
     ] = -1
     queue_size: Annotated[
         int,
-        Flag("Maximum number of requests queued by --max-concurrent-requests. Further requests get 429.", at_least(0)),
+        Flag(
+            "Maximum number of requests queued by --max-concurrent-requests. Further requests get 429.",
+            at_least(0),
+            relay_mode=True,
+        ),
     ] = 100
     queue_timeout_secs: Annotated[
         float,
-        Flag("A request that has been queued by --max-concurrent-requests for this long gets 408.", _positive_seconds),
+        Flag(
+            "A request that has been queued by --max-concurrent-requests for this long gets 408.",
+            _positive_seconds,
+            relay_mode=True,
+        ),
     ] = 60.0
     request_timeout_secs: Annotated[
         float,
         Flag(
             "A request that takes longer than this fails with status 504, or with an error event. 0: no limit.",
             _non_negative_seconds,
+            relay_mode=True,
         ),
     ] = 0.0
     max_payload_size: Annotated[
@@ -656,11 +735,17 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "413. A router in a container also refuses what its memory limit cannot hold.",
             at_least(1),
             metavar="BYTES",
+            relay_mode=True,
         ),
     ] = 512 << 20
     cors_allowed_origins: Annotated[
         tuple[str, ...],
-        Flag("Origins allowed by CORS, such as https://example.com.", metavar="ORIGIN", default_text="all"),
+        Flag(
+            "Origins allowed by CORS, such as https://example.com.",
+            metavar="ORIGIN",
+            default_text="all",
+            relay_mode=True,
+        ),
     ] = ()
     request_id_headers: Annotated[
         tuple[str, ...],
@@ -668,6 +753,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Headers from which the request ID is read. The response returns it as x-request-id.",
             metavar="HEADER",
             default_text="x-request-id and other common headers for a router, otherwise none",
+            relay_mode=True,
         ),
     ] = ()
     prometheus_port: Annotated[
@@ -676,13 +762,15 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Dedicated port for /metrics, over plain HTTP and without an API key. 0: no dedicated port.",
             port,
             metavar="PORT",
+            relay_mode=True,
         ),
     ] = 0
-    prometheus_host: Annotated[str, Flag("Bind address for --prometheus-port.", _bind_address, metavar="ADDRESS")] = (
-        "0.0.0.0"
-    )
+    prometheus_host: Annotated[
+        str, Flag("Bind address for --prometheus-port.", _bind_address, metavar="ADDRESS", relay_mode=True)
+    ] = "0.0.0.0"
     log_dir: Annotated[
-        str | None, Flag("Also write the log to this directory, which is created if needed.", _not_empty)
+        str | None,
+        Flag("Also write the log to this directory, which is created if needed.", _not_empty, relay_mode=True),
     ] = None
     allow_version_skew: Annotated[
         bool,
@@ -698,6 +786,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "silence.",
             _lease_seconds,
             remote="inherited",
+            relay_mode=True,
         ),
     ] = 3.0
     cluster_key_file: Annotated[

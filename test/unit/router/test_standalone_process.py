@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import shlex
 import signal
 import socket
@@ -32,7 +33,7 @@ from kevlar_testing.fakes.scripted_http import Write, chunk, scripted_http
 from kevlar_testing.ports import free_port
 from sglang_kevlar import launch_router
 from sglang_kevlar.client import AsyncResumingTransport
-from sglang_kevlar.config import given_flags
+from sglang_kevlar.config import flag_table, given_flags
 from sglang_kevlar.router.launch import ALWAYS
 from sglang_kevlar.router.standalone import flags
 from sglang_kevlar.router.standalone.ports import open_ports
@@ -309,6 +310,15 @@ def test_flags_without_effect_are_accepted_and_reported(check, capsys: pytest.Ca
     assert check("--enable-trace --reasoning-parser qwen3 --keep-kv on --lease 2") == 0
     assert capsys.readouterr().out.endswith("relay mode: --enable-trace, --keep-kv, --reasoning-parser\n")
     assert given_flags.ours().issuperset(flags.EFFECTIVE_FLAGS)
+
+
+def test_every_flag_that_relay_mode_reads_is_declared_for_relay_mode() -> None:
+    package = Path(launch_router.__file__).parent
+    files = [file for part in ("standalone", "relay", "discovery") for file in package.glob(f"router/{part}/*.py")]
+    files += [*package.glob("router/external/*.py"), package / "server/limits.py"]
+    read = {name for file in files for name in re.findall(r"(?:\b_?args|\bkevlar)\.(\w+)", file.read_text())}
+    assert "relay_memory" in read
+    assert {name for name, flag in flag_table.FLAGS.items() if name in read and not flag.relay_mode} == set()
 
 
 def test_the_admin_key_comes_from_the_environment_unless_a_flag_gives_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, fields
 
 import msgspec
 
-from sglang_kevlar.config import cli, given_flags
+from sglang_kevlar.config import cli, flag_table, given_flags
 from sglang_kevlar.config.address_flags import usable_key
 from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT, port
 from sglang_kevlar.config.installation import INSTALL_COMMAND
@@ -32,18 +32,8 @@ _WITHOUT_EFFECT: dict[str, str | int] = {
     "--enable-trace": 0,
     "--otlp-traces-endpoint": 1,
 }
-#: The fields of `KevlarArgs` that this router reads. The others concern worker groups or token mode.
-_EFFECTIVE = """
-    admin_host admin_port audit_workers balance_abs_threshold balance_rel_threshold ca_cert_paths cache_threshold
-    client_cert_path client_key_path
-    cors_allowed_origins decode_policy decode_selector dp_aware drain_timeout error_budget error_window
-    hang_per_ktoken hang_timeout hold_queue hold_timeout hold_tool_calls lease log_dir max_concurrent_requests
-    max_payload_size max_redirects model_id moved_answers poison_deaths policy prefill_policy prefill_selector
-    prometheus_host prometheus_port queue_size queue_timeout_secs relay_memory request_id_headers request_timeout_secs
-    restart_backoff restart_backoff_max router_mode selector service_discovery service_discovery_namespace
-    service_discovery_port stream_keep_alive worker_admin_api_key worker_api_key worker_groups worker_urls
-"""
-EFFECTIVE_FLAGS = frozenset(map(cli.option, _EFFECTIVE.split()))
+#: Our other flags concern worker groups or token mode.
+EFFECTIVE_FLAGS = frozenset(cli.option(name) for name, flag in flag_table.FLAGS.items() if flag.relay_mode)
 #: A shorter word is more likely one of SGLang's flags, such as --tp, than the beginning of one of ours.
 _MIN_PREFIX_CHARS = 6
 _LOG_LEVELS = ("critical", "error", "warning", "info", "debug")
