@@ -55,8 +55,8 @@ class ClientConnection:
 
     __slots__ = ("cycle", "keep_alive", "last")
 
-    def __init__(self, send: Any, keep_alive_s: float = 0.0) -> None:
-        self.keep_alive = KeepAlive(send, keep_alive_s)
+    def __init__(self, send: Any, keep_alive_s: float = 0.0, headers: Sequence[tuple[bytes, bytes]] = ()) -> None:
+        self.keep_alive = KeepAlive(send, keep_alive_s, headers)
         #: uvicorn's request cycle; other HTTP servers do not expose their connection
         self.cycle: Any = getattr(send, "__self__", None)
         #: the last piece of the response that was written
@@ -89,7 +89,7 @@ class ClientConnections:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        connection = ClientConnection(send, self._keep_alive_s)
+        connection = ClientConnection(send, self._keep_alive_s, scope["headers"])
         try:
             # A copy of the scope, because the connection refers to the original: together they would be a cycle.
             await self._app({**scope, SCOPE_KEY: connection}, receive, connection.send)

@@ -1,13 +1,14 @@
 """Keeps proxies from cutting a stream that stalls, as while its request waits for a worker group to restart.
 
 Common proxies close a connection after 50 to 60 s of silence. The bytes that are sent instead must be ignored by every
-client, so they depend on the stream's format.
+client, so they depend on the stream's format and on the client.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterable
 
 from starlette.types import Message, Send
 
@@ -21,7 +22,15 @@ MAX_PER_TICK = 64
 _limiter = PerIterationLimiter(MAX_PER_TICK)
 
 
-def filler_for(start: Message) -> tuple[bytes, bytes] | None:
+def _is_sdk(request_headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    """Whether the client is an SDK of OpenAI or Anthropic. Programs often replace the SDK's User-Agent."""
+    return any(
+        name == b"x-stainless-lang" or (name == b"user-agent" and value.startswith((b"OpenAI/", b"Anthropic/")))
+        for name, value in request_headers
+    )
+
+
+def filler_for(start: Message, request_headers: Iterable[tuple[bytes, bytes]]) -> tuple[bytes, bytes] | None:
     """The keep-alive of the response that begins with ``start``, and how its events end. None if it is no stream."""
     headers = {name.lower(): value for name, value in start.get("headers", ())}
     content_type = headers.get(b"content-type", b"")
@@ -31,19 +40,31 @@ def filler_for(start: Message) -> tuple[bytes, bytes] | None:
         return b" ", b"\n"  # Ollama's clients parse every line as JSON, also an empty one
     if not content_type.startswith(b"text/event-stream"):
         return None
-    # SGLang's benchmark client parses a comment as JSON, so blank lines are the default. But once an event had an id,
-    # as in a resumable stream, OpenAI's and Anthropic's clients take a blank line for an event without data.
-    return b":\n" if RID_HEADER in headers else b"\n\n", b"\n\n"
+    # Blank lines are the default: SGLang's benchmark client parses a comment as JSON, and a client that splits at blank
+    # lines drops the event after a comment. But SDKs take a blank line for an event without data: OpenAI's for Go
+    # before 3.43.0 always, and others once an event had an id, as in a resumable stream.
+    return b":\n" if RID_HEADER in headers or _is_sdk(request_headers) else b"\n\n", b"\n\n"
 
 
 class KeepAlive:
     """Sends the messages of one response, and a keep-alive between two events after ``interval_s`` of silence."""
 
-    __slots__ = ("_event_end", "_filler", "_interval_s", "_is_between_events", "_send", "_task", "_timer", "written_at")
+    __slots__ = (
+        "_event_end",
+        "_filler",
+        "_interval_s",
+        "_is_between_events",
+        "_request_headers",
+        "_send",
+        "_task",
+        "_timer",
+        "written_at",
+    )
 
-    def __init__(self, send: Send, interval_s: float) -> None:
+    def __init__(self, send: Send, interval_s: float, request_headers: Iterable[tuple[bytes, bytes]] = ()) -> None:
         """``interval_s``: 0 sends no keep-alive."""
         self._send = send
+        self._request_headers = request_headers
         self._interval_s = interval_s
         self._filler = self._event_end = b""
         #: false while a message is being sent, and after a piece that ends within an event
@@ -57,7 +78,7 @@ class KeepAlive:
     async def send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
             await self._send(message)
-            if self._interval_s and (found := filler_for(message)) is not None:
+            if self._interval_s and (found := filler_for(message, self._request_headers)) is not None:
                 self._filler, self._event_end = found
                 self.written_at = clock.monotonic()
                 self._check_in(self._interval_s)

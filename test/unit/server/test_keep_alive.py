@@ -10,6 +10,8 @@ from anthropic._streaming import SSEDecoder as AnthropicDecoder
 from openai._streaming import SSEDecoder as OpenAIDecoder
 
 from kevlar_testing.event_loops import VirtualLoop, run_virtual
+from kevlar_testing.fakes.asgi_exchange import Exchange
+from sglang_kevlar.server.fast_path import ClientConnections
 from sglang_kevlar.server.keep_alive import KeepAlive
 
 INTERVAL_S = 15.0
@@ -80,3 +82,21 @@ def test_openai_and_anthropic_sdks_ignore_keep_alives(written, decoder, headers,
 def test_every_line_of_an_ollama_stream_stays_json(written):
     pieces = [piece for _, piece in written([(b"content-type", b"application/x-ndjson")], b"1\n", 100, b"2\n")]
     assert len(pieces) > 2 and [json.loads(line) for line in b"".join(pieces).splitlines()] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("headers", "filler"),
+    [
+        ({"user-agent": "OpenAI/Go 3.42.0"}, b":\n"),
+        ({"user-agent": "my-program", "x-stainless-lang": "go"}, b":\n"),
+        ({"user-agent": "Python/3.11 aiohttp/3.13"}, b"\n\n"),
+    ],
+)
+async def test_an_sdk_gets_no_blank_line_outside_an_event(headers, filler):
+    async def stall(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200, "headers": SSE})
+        await asyncio.sleep(INTERVAL_S + 1)
+        await send({"type": "http.response.body", "body": EVENT})
+
+    response = await Exchange(ClientConnections(stall, INTERVAL_S), "POST", "/", headers=headers).end()
+    assert response.body == filler + EVENT
