@@ -201,6 +201,18 @@ def test_error_names_the_unusable_port_or_certificate(given: str, message: str, 
         open_ports(respond_json, settings)
 
 
+@pytest.mark.io
+async def test_sglangs_variable_sets_how_long_idle_connections_stay_open(monkeypatch, capsys) -> None:
+    monkeypatch.setenv("SGLANG_TIMEOUT_KEEP_ALIVE", "75")
+    _, (server,) = open_ports(respond_json, flags.parse([*ALWAYS, "--port", "0"]))
+    await server.close()
+    assert server._server.config.timeout_keep_alive == 75
+    monkeypatch.setenv("SGLANG_TIMEOUT_KEEP_ALIVE", "75s")
+    with pytest.raises(SystemExit):
+        flags.parse(ALWAYS)
+    assert "SGLANG_TIMEOUT_KEEP_ALIVE must be" in capsys.readouterr().err
+
+
 # ---- workers
 
 

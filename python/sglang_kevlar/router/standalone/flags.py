@@ -36,6 +36,8 @@ _WITHOUT_EFFECT: dict[str, str | int] = {
 EFFECTIVE_FLAGS = frozenset(cli.option(name) for name, flag in flag_table.FLAGS.items() if flag.relay_mode)
 #: A shorter word is more likely one of SGLang's flags, such as --tp, than the beginning of one of ours.
 _MIN_PREFIX_CHARS = 6
+#: SGLang's variable for how long an idle connection stays open, and its default
+_KEEP_ALIVE_ENVIRONMENT, _KEEP_ALIVE_TIMEOUT_S = "SGLANG_TIMEOUT_KEEP_ALIVE", 5
 _LOG_LEVELS = ("critical", "error", "warning", "info", "debug")
 
 
@@ -63,6 +65,8 @@ class Settings:
     http: HttpArgs
     #: the given flags that have no effect in relay mode
     ignored: Sequence[str] = ()
+    #: how long a client's idle connection stays open
+    keep_alive_timeout_s: int = _KEEP_ALIVE_TIMEOUT_S
 
     @property
     def ignored_note(self) -> str:
@@ -86,7 +90,14 @@ def parse(argv: Sequence[str]) -> Settings:
     if problem := _problem(kevlar, http):
         cli.refuse(problem)
     ignored = (given_flags.given(argv) & given_flags.ours()) - EFFECTIVE_FLAGS | (given.keys() & _WITHOUT_EFFECT)
-    return Settings(kevlar, http, sorted(ignored))
+    return Settings(kevlar, http, sorted(ignored), _keep_alive_timeout_s())
+
+
+def _keep_alive_timeout_s() -> int:
+    given = os.environ.get(_KEEP_ALIVE_ENVIRONMENT, "").strip() or str(_KEEP_ALIVE_TIMEOUT_S)
+    if not given.isdecimal():
+        cli.refuse(f"{_KEEP_ALIVE_ENVIRONMENT} must be a whole number of seconds, got {given!r}")
+    return int(given)
 
 
 def _unknown(word: str) -> str:

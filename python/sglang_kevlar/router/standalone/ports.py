@@ -11,9 +11,6 @@ from sglang_kevlar.router.standalone.flags import HttpArgs, Settings
 from sglang_kevlar.server import admin_port, connections
 from sglang_kevlar.server.plugin import Service
 
-#: as in SGLang (``SGLANG_TIMEOUT_KEEP_ALIVE``)
-KEEP_ALIVE_TIMEOUT_S = 5
-
 
 def open_ports(app: ASGIApp, settings: Settings) -> tuple[str, list[Service]]:
     """The URL for clients, and a server for each port. Raises OSError with a message that names the flag."""
@@ -21,7 +18,7 @@ def open_ports(app: ASGIApp, settings: Settings) -> tuple[str, list[Service]]:
     _check_certificates(http)
     listener = admin_port.bind("--port", http.host, http.port)
     listener.listen()  # until then, another socket could be bound to the same port
-    options: dict[str, Any] = {"timeout_keep_alive": KEEP_ALIVE_TIMEOUT_S, "log_config": None, "ws": "none"}
+    options: dict[str, Any] = {"timeout_keep_alive": settings.keep_alive_timeout_s, "log_config": None, "ws": "none"}
     # A log line for each request would cost as much as the request.
     options |= {"log_level": http.log_level_http or "warning", "access_log": http.log_level_http in ("info", "debug")}
     options["proxy_headers"] = options["access_log"]  # nothing else reads a client's address

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fastapi import FastAPI, Request, Response
+from sglang.srt.environ import envs
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure import Failure
@@ -85,7 +86,8 @@ def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_
         app = application(servers, server_args.api_key, server_args.admin_api_key)
         level = server_args.log_level_http or server_args.log_level
         listening = [socket.socket(fileno=each) for each in sockets]
-        port = _Port(app, [], listening, http=HttpProtocol, log_level=level, **tls_of(server_args))
+        options = {"timeout_keep_alive": envs.SGLANG_TIMEOUT_KEEP_ALIVE.get(), **tls_of(server_args)}
+        port = _Port(app, [], listening, http=HttpProtocol, log_level=level, **options)
         found = pod_watches(args, servers)
         servers.source.start()
         port.start()
