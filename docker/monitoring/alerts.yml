@@ -10,7 +10,8 @@ groups:
           description: The launcher restarts the frontend, and its worker groups keep running. Check the launcher's log.
 
       - alert: KevlarNoGroupServes
-        expr: max by (instance) (sglang_kevlar_group_ready) == 0
+        # A router whose workers were all removed has no series of any group, but it always reports held requests.
+        expr: (max by (instance) (sglang_kevlar_group_ready) or 0 * max by (instance) (sglang_kevlar_held_requests)) == 0
         for: 10s
         labels: {severity: critical}
         annotations:

@@ -138,6 +138,15 @@ def test_alerts_fire_on_lost_groups_and_crash_loops_but_not_on_scale_down(tmp_pa
     check_alerts(tmp_path, series, cases)
 
 
+def test_an_alert_fires_when_all_workers_of_a_router_were_removed(tmp_path: Path) -> None:
+    series = [
+        {"series": 'sglang_kevlar_group_ready{instance="a",group="0"}', "values": "1x10 stale"},
+        {"series": 'sglang_kevlar_held_requests{instance="a"}', "values": "0x30"},
+    ]
+    cases = [("9m", "KevlarNoGroupServes", None), ("14m", "KevlarNoGroupServes", {"instance": "a"})]
+    check_alerts(tmp_path, series, cases)
+
+
 def test_first_events_of_a_server_fire_alerts(tmp_path: Path) -> None:
     """Uses a frontend's real metrics, for ten minutes before and ten minutes after the events."""
     (tmp_path / "before").mkdir()

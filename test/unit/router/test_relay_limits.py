@@ -23,6 +23,8 @@ from kevlar_testing.fakes.relay_world import (
 )
 from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, chunk
 from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.router.discovery.routes import id_of
 from sglang_kevlar.router.external import prefill_throttle
 from sglang_kevlar.router.external.server_info import facts_of
 from sglang_kevlar.router.relay import client_response, crash_guards, prompt_estimate
@@ -164,3 +166,25 @@ async def test_body_truncated_by_a_client_disconnect_is_refused():
     with pytest.raises(RefusedError, match="disconnected"):
         async with BodyBudget().read(receive):
             pass
+
+
+@pytest.mark.io
+async def test_requests_wait_for_a_new_worker_after_all_were_removed():
+    async with worker(respond_json) as old, worker(respond_json) as new, router(old) as ours:
+        await ours.ask(f"/workers/{id_of(old.url)}", method="DELETE")
+        await eventually(lambda: not ours.workers)
+        waiting = ours.begin("/generate", {"text": "a"})
+        await eventually(lambda: len(ours.core.failover.dispatcher.hold) or waiting.status)
+        assert (await ours.ask("/server_info", method="GET")).status == 503
+        await ours.ask("/workers", {"url": new.url})
+        assert (await waiting.end()).status == 200
+
+
+@pytest.mark.parametrize("discovers", [False, True])
+async def test_a_request_that_finds_no_worker_is_counted_as_refused(monkeypatch, discovers):
+    kinds = []
+    monkeypatch.setattr(NoMetrics, "refused", lambda _, kind: kinds.append(kind))
+    async with router(service_discovery=discovers, hold_timeout=5.0) as ours:
+        assert (await ours.ask("/health_generate", method="GET")).status == 503
+        refused = await ours.ask("/generate", {"text": "a"})
+        assert refused.status == 503 and ("waited 5 s" in refused.message) is discovers and kinds == ["no_group"]

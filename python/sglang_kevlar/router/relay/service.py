@@ -74,7 +74,10 @@ class Relay(RequestHooks):
         """``workers``: the current external workers, by group id. ``events``, ``stalls``: those of ``failover``."""
         self._args = args
         self._failover = failover
+        self._metrics = metrics
         self.workers = workers
+        #: If so, an empty table is an outage that requests wait out, as in a rollout that replaces all pods at once.
+        self._expects_workers = args.service_discovery or bool(workers)
         self.modes = ModeReport(metrics)
         budget = TranscriptBudget(args.relay_memory << 20)
         self.settings = ResumeSettings(budget, args.moved_answers == "exact", args.hold_tool_calls)
@@ -114,6 +117,7 @@ class Relay(RequestHooks):
         return self._failover.groups.router.requests_on(worker.id)
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        self._expects_workers = True
         if isinstance(channel, WorkerChannel) and self._args.only_routes and channel.server.worker_type != "prefill":
             channel.send(_ReasoningProbe(self.settings, self._probe_lock))
 
@@ -124,15 +128,15 @@ class Relay(RequestHooks):
         await self.responses.run(scope, receive, send, partial(self._relay, job, scope, receive))
 
     async def _relay(self, job: RelayJob, scope: Scope, receive: Receive, downstream: StartedResponse) -> None:
-        if not self.workers:
-            why = "no worker is registered yet: add one by POST /workers"
-            return await downstream.fail(Failure(503, why, "no_group", RETRY_AFTER_S))
+        if not (self.workers or self._expects_workers):
+            return await self._refuse(job, downstream, "no worker is registered yet: add one by POST /workers")
         bound_to = None
         # A question about the workers is not held. Beside groups of its own, a frontend has to pick an external worker.
         if job.reason is None or not self._args.only_routes:
-            await self._failover.first_group()
+            if self.workers:
+                await self._failover.first_group()
             if not (serving := self.serving()):
-                return await downstream.fail(Failure(503, "no worker can be reached", "no_group", RETRY_AFTER_S))
+                return await self._refuse(job, downstream, "no worker can be reached")
             bound_to = None if self._args.only_routes else serving[0].group
         response = ClientResponse(downstream, scope.get(fast_path.SCOPE_KEY))
         request = self._submit(job, response, bound_to)
@@ -140,6 +144,11 @@ class Relay(RequestHooks):
             await response.deliver(receive, partial(self._abandon, request))
         finally:
             self._abandon(request)
+
+    async def _refuse(self, job: RelayJob, downstream: StartedResponse, why: str) -> None:
+        if job.reason is not None:  # a health check is no client's request
+            self._metrics.refused("no_group")
+        await downstream.fail(Failure(503, why, "no_group", RETRY_AFTER_S))
 
     def _submit(self, job: RelayJob, response: ClientResponse, bound_to: int | None) -> RelayedRequest:
         dispatcher, prompt = self._failover.dispatcher, prompt_estimate.estimate(job.http.fields)
