@@ -7,6 +7,7 @@ middleware wraps both.
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from typing import Any
 
 from starlette.middleware import Middleware
@@ -16,12 +17,15 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.server import fast_path
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.midstream_errors import StartedResponse
 
 #: Retry-After for a request that the concurrency limit rejects
 RETRY_AFTER_S = 1
+#: After its timeout, a client that is behind has this long to read up to the error.
+READ_GRACE_S = 1.0
 _DISCONNECT: Message = {"type": "http.disconnect"}
 
 
@@ -78,14 +82,33 @@ class Limits:
             return
         seconds = self._args.request_timeout_secs
         response = _TimedResponse(seconds, scope, receive, send)
-        try:
-            await self.app(scope, response.receive, response.send)
-        except Exception:
-            if not response.is_late:
-                raise
-        if response.is_late and not response.complete:
-            self._metrics.refused("timeout")
-            await response.fail(Failure(504, f"the request has taken longer than {seconds:g} s", "timeout"))
+        with closing(_StalledClientGuard(scope, seconds + READ_GRACE_S)):
+            try:
+                await self.app(scope, response.receive, response.send)
+            except Exception:
+                if not response.is_late:
+                    raise
+            if response.is_late and not response.complete:
+                self._metrics.refused("timeout")
+                await response.fail(Failure(504, f"the request has taken longer than {seconds:g} s", "timeout"))
+
+
+class _StalledClientGuard:
+    """Closes the connection of a client that does not read. The request would wait in ``send``, and keep its slot."""
+
+    def __init__(self, scope: Scope, seconds: float) -> None:
+        #: uvicorn's request cycle; other HTTP servers do not expose their connection
+        self._cycle: Any = getattr(scope.get(fast_path.SCOPE_KEY), "cycle", None)
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._check)
+
+    def _check(self) -> None:
+        if hasattr(self._cycle, "flow") and self._cycle.flow.write_paused:
+            self._cycle.transport.abort()
+        else:
+            self._timer = asyncio.get_running_loop().call_later(READ_GRACE_S, self._check)
+
+    def close(self) -> None:
+        self._timer.cancel()
 
 
 class _TimedResponse(StartedResponse):

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from kevlar_testing.fakes import served_app
 from kevlar_testing.fakes.relay_world import (
     INFO,
     count_to,
@@ -21,7 +22,7 @@ from kevlar_testing.fakes.relay_world import (
     tokens_of,
     worker,
 )
-from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, chunk
+from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, Write, chunk
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.discovery.routes import id_of
@@ -188,3 +189,22 @@ async def test_a_request_that_finds_no_worker_is_counted_as_refused(monkeypatch,
         assert (await ours.ask("/health_generate", method="GET")).status == 503
         refused = await ours.ask("/generate", {"text": "a"})
         assert refused.status == 503 and ("waited 5 s" in refused.message) is discovers and kinds == ["no_group"]
+
+
+@pytest.mark.io
+async def test_a_client_that_never_reads_loses_its_slot_at_the_timeout():
+    async def flood(asked: ReceivedRequest, write: Write) -> None:
+        if asked.path != "/flood":
+            return await respond_json(asked, write)
+        await write(CHUNKED)
+        while True:
+            await write(chunk(bytes(1 << 20)))
+
+    limits = {"max_concurrent_requests": 1, "request_timeout_secs": 0.5, "queue_timeout_secs": 10.0}
+    async with worker(flood) as server, router(server, **limits) as ours, served_app.serving(ours.app) as port:
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"POST /flood HTTP/1.1\r\n\r\n")
+        await eventually(lambda: server.asked)
+        queued = await ours.ask("/generate", {"text": "a"})
+        writer.transport.abort()
+    assert queued.status == 200
