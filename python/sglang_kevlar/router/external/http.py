@@ -22,6 +22,8 @@ from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_i
 
 #: Size limit of a response that is not streamed.
 MAX_RESPONSE_BYTES = 256 << 20
+#: Limit of what arrives without any body: headers, with those of interim responses, or trailers.
+MAX_HEAD_BYTES = 256 << 10
 #: Timeout for establishing a connection.
 CONNECT_TIMEOUT_S = 5.0
 #: Limit of idle keep-alive connections. The worker closes each after a few seconds.
@@ -54,6 +56,8 @@ class ServerConnection(asyncio.Protocol):
         self.headers: list[tuple[bytes, bytes]] = []
         #: Chunks that arrived before `give` set a consumer.
         self._buffered: list[bytes] = []
+        #: Bytes received since the request, the end of the headers or the last chunk. The parser may hold them.
+        self._pending_bytes = 0
         #: Whether the whole response has arrived.
         self.is_complete = False
         #: Whether the response declares no length, and so ends when the connection closes.
@@ -72,7 +76,7 @@ class ServerConnection(asyncio.Protocol):
         self._began, self._ended = loop.create_future(), loop.create_future()
         self._consumer, self._buffered, self.headers = None, [], []
         self.is_complete = self.is_reusable = False
-        self._has_no_length = True
+        self._has_no_length, self._pending_bytes = True, 0
         if self.is_lost:
             raise ConnectionResetError("the worker closed the connection")
         self._parser = httptools.HttpResponseParser(self)
@@ -131,10 +135,14 @@ class ServerConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.bypass is not None and self.bypass(data):
             return
+        self._pending_bytes += len(data)
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
             self._fail(NotHttpError(f"the response is not HTTP: {error}"))
+            self._transport.abort()
+        if self._pending_bytes > MAX_HEAD_BYTES:
+            self._fail(ConnectionError(f"the response's headers are longer than {MAX_HEAD_BYTES >> 10} KiB"))
             self._transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -153,9 +161,11 @@ class ServerConnection(asyncio.Protocol):
 
     def on_headers_complete(self) -> None:
         if not self._began.done() and (status := self._parser.get_status_code()) >= 200:
+            self._pending_bytes = 0
             self._began.set_result(status)
 
     def on_body(self, chunk: bytes) -> None:
+        self._pending_bytes = 0
         if self._consumer is None:
             self._buffered.append(chunk)
         elif not self._ended.done():
