@@ -2,6 +2,7 @@
 
 * A request that offers an upgrade to anything but WebSocket is served as if it offered none (RFC 9110, section 7.8).
   Java's HTTP client offers ``h2c`` with every request, and uvicorn would drop the body.
+* The trailer of a chunked body is dropped. Uvicorn would add it to the request's headers.
 * A response to an HTTP/1.0 client is not chunked.
 * A request's head, and the trailer of a chunked body, are bounded in size. The head is bounded in time, too.
 """
@@ -88,6 +89,10 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
         return b"\r\n".join([*lines, b"", b""])
 
     # ---- callbacks of the parser
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if self._expects_head:
+            super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
         if self._pending_bytes > MAX_HEAD_BYTES:  # most of them may be the body

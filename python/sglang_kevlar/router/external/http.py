@@ -155,6 +155,8 @@ class ServerConnection(asyncio.Protocol):
         self.on_change(self)
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        if self._began.done():  # a trailer
+            return
         self.headers.append((name := name.lower(), value))
         if name in (b"content-length", b"transfer-encoding"):
             self._has_no_length = False
@@ -179,6 +181,7 @@ class ServerConnection(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         if not self._began.done():  # an interim response, such as 103 Early Hints
+            self.headers, self._has_no_length = [], True
             return
         self.is_complete = True
         self.is_reusable = not self.is_lost and self._parser.should_keep_alive()  # the parser knows this only now

@@ -9,14 +9,15 @@ from urllib.parse import urlsplit, urlunsplit
 
 from starlette.types import Scope
 
-from sglang_kevlar.router.external.client_request import HOP_BY_HOP_HEADERS
+from sglang_kevlar.router.external.client_request import HOP_BY_HOP_HEADERS, end_to_end
 
 Headers = Sequence[tuple[bytes, bytes]]
 
-#: Headers that the router's HTTP server writes itself, including those for CORS (--cors-allowed-origins).
+#: Hop-by-hop headers, and those that the router's HTTP server writes itself, as for CORS (--cors-allowed-origins).
 _OWN_HEADERS = frozenset(
     b"connection keep-alive transfer-encoding trailer date server access-control-allow-origin "
-    b"access-control-allow-credentials access-control-expose-headers".split()
+    b"access-control-allow-credentials access-control-expose-headers proxy-authenticate proxy-connection "
+    b"upgrade".split()
 )
 #: The events of a compressed stream could not be recorded.
 _NOT_FORWARDED = HOP_BY_HOP_HEADERS | {b"accept-encoding"}
@@ -59,14 +60,14 @@ class HttpRequest:
         """The headers for a worker. ``has_own_key``: the router sends a key of its own."""
         return b"".join(
             b"%b: %b\r\n" % (name, value)
-            for name, value in self.headers
+            for name, value in end_to_end(self.headers)
             if name not in _NOT_FORWARDED and not (has_own_key and name == b"authorization")
         )
 
 
 def response_headers(of_worker: Headers, worker_url: str) -> Iterable[tuple[bytes, bytes]]:
     """The headers of a worker's response that the client gets. Redirects to that worker point to the router."""
-    for name, value in of_worker:
+    for name, value in end_to_end(of_worker):
         if name == b"location":
             value = _without_worker(value.decode("latin-1"), worker_url).encode("latin-1")
         if name not in _OWN_HEADERS and (name, value) != (b"vary", b"Origin"):
