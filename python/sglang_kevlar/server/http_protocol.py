@@ -4,17 +4,19 @@
   Java's HTTP client offers ``h2c`` with every request, and uvicorn would drop the body.
 * The trailer of a chunked body is dropped. Uvicorn would add it to the request's headers.
 * A response to an HTTP/1.0 client is not chunked.
+* A disconnect reaches all pipelined requests. Uvicorn tells only the last one.
 * A request's head, and the trailer of a chunked body, are bounded in size. The head is bounded in time, too.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from http import HTTPStatus
 
 import httptools
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 #: the request line and all headers together
 MAX_HEAD_BYTES = 64 << 10
@@ -42,6 +44,8 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
     _is_refused = False
     #: the deadline of the head, or the end of lingering
     _timer: asyncio.TimerHandle | None = None
+    #: the requests before ``cycle`` whose responses may be incomplete; None until the client pipelines
+    _earlier_cycles: deque[RequestResponseCycle] | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -49,6 +53,10 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._stop_timer()
+        while self._earlier_cycles:
+            cycle = self._earlier_cycles.pop()
+            cycle.disconnected = True
+            cycle.message_event.set()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -106,7 +114,15 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
             return
         if self.parser.get_http_version() == "1.0":  # uvicorn closes the connection after this request
             self.app = _without_chunks(self.app)
+        if self._is_responding:
+            self._remember_cycle()
         super().on_headers_complete()
+
+    def _remember_cycle(self) -> None:
+        earlier = self._earlier_cycles = self._earlier_cycles or deque()
+        while earlier and earlier[0].response_complete:
+            earlier.popleft()
+        earlier.append(self.cycle)
 
     def on_body(self, body: bytes) -> None:
         self._pending_bytes = 0

@@ -78,3 +78,12 @@ async def test_trailers_of_a_request_do_not_become_its_headers():
     async with worker(respond_json) as server, router(server) as ours:
         await exchange(ours.app, b"POST /generate", rest)
     assert server.asked[0].body == b"{}" and "x-late" not in server.asked[0].headers
+
+
+async def test_a_304_with_a_content_length_is_relayed_without_an_error():
+    async def respond(asked, write) -> None:
+        await write(b"HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\nETag: a\r\n\r\n")
+
+    async with worker(respond) as server, router(server) as ours:
+        response = await ours.ask("/v1/models", method="GET")
+    assert (response.status, response.headers["etag"]) == (304, "a") and "content-length" not in response.headers

@@ -132,3 +132,21 @@ def test_a_body_and_a_response_may_take_longer_than_a_head():
 
 def test_invalid_http_gets_400():
     assert exchange(b"\x16\x03\x01 a TLS handshake").startswith(b"HTTP/1.1 400 ")
+
+
+@pytest.mark.io
+async def test_a_disconnect_reaches_a_request_that_has_others_pipelined_behind_it():
+    started, told = asyncio.Event(), asyncio.Event()
+
+    async def wait_for_disconnect(scope, receive, send):
+        started.set()
+        while (await receive())["type"] != "http.disconnect":
+            pass
+        told.set()
+
+    async with serving(wait_for_disconnect) as port:
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(post() * 3)
+        await started.wait()
+        writer.close()
+        await asyncio.wait_for(told.wait(), 10)

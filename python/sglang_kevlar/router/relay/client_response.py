@@ -46,6 +46,8 @@ class ClientResponse:
 
     def start(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> None:
         self.has_started = True
+        if status in (204, 304):  # these have no body, but uvicorn would expect one of the given length
+            headers = [header for header in headers if header[0] != b"content-length"]
         self._queue({"type": "http.response.start", "status": status, "headers": [*headers]})
 
     def write(self, chunk: bytes, now: float) -> None:
