@@ -53,6 +53,8 @@ spec:
       labels: {app: kevlar-router}
     spec:
       serviceAccountName: kevlar-router
+      # A Service named sglang would set SGLANG_PORT to a URL.
+      enableServiceLinks: false
       # The image's own user. Any other number does, too.
       securityContext:
         runAsNonRoot: true
@@ -91,6 +93,10 @@ spec:
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # Without this key, any pod that reaches the port can add a worker, and so read all prompts. Create it with
+            # kubectl create secret generic kevlar-router --from-literal=admin-key="$(openssl rand -hex 32)"
+            - name: SGLANG_KEVLAR_ADMIN_API_KEY
+              valueFrom: {secretKeyRef: {name: kevlar-router, key: admin-key, optional: true}}
           ports:
             - {name: http, containerPort: 30000}
           # Both probes ignore the workers: while none serves, requests wait in the router.
