@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
-from kevlar_testing.fakes.relay_world import respond_json, respond_with, router, worker
+from kevlar_testing.fakes.relay_world import INFO, respond_json, respond_with, router, worker
 from sglang_kevlar.router.external.http import WorkerHttp
 from sglang_kevlar.router.standalone.flags import HttpArgs
 
@@ -41,3 +43,15 @@ async def test_the_client_of_a_worker_chooses_the_key_by_the_route():
     async with worker(with_two_keys) as server:
         http = WorkerHttp(server.url, "client", "theirs")
         assert [(await http.ask(path, body={}))[0] for path in ("/abort_request", "/generate")] == [200, 200]
+
+
+@pytest.mark.parametrize("path", ["/server_info", "/get_server_info"])
+async def test_a_client_cannot_read_a_workers_keys(path):
+    def info(key: str, admin_key: str) -> dict:
+        keys = {"api_key": key, "admin_api_key": admin_key, "ssl_keyfile_password": None}
+        command = f"--api-key {key} --admin-api-key={admin_key}"
+        return INFO | keys | {"internal_states": [keys], "launch_command": command}
+
+    async with worker(respond_with(200, json.dumps(info("m", 'm"2')).encode())) as server, router(server) as ours:
+        response = await ours.ask(path, method="GET")
+    assert response.json() == info("<redacted>", "<redacted>") and "content-length" not in response.headers

@@ -10,7 +10,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.external.http import parsed
-from sglang_kevlar.router.relay import crash_guards, paths
+from sglang_kevlar.router.relay import crash_guards, paths, worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
@@ -84,6 +84,8 @@ class RelayMiddleware:
         self, kind: RouteKind, request: HttpRequest, scope: Scope, receive: Receive, send: Send
     ) -> None:
         if kind is RouteKind.WORKER_INFO:
+            if scope["endpoint"].name in worker_secrets.ENDPOINTS:
+                send = worker_secrets.redacting(send)
             await self._relay.to_one(RelayJob(request, None), scope, receive, send)
         elif kind is RouteKind.UNKNOWN:
             job = RelayJob(request, "route", is_idempotent=request.method in (b"GET", b"HEAD"))
