@@ -7,6 +7,7 @@ import io
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -166,7 +167,9 @@ def test_a_flushed_group_copies_no_kv_from_a_busy_group(server: Server) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_runtime_updates_are_replayed_on_a_restarted_group(server: Server, models: Path, other_weights: Path) -> None:
+def test_runtime_updates_are_replayed_on_a_restarted_group(
+    server: Server, models: Path, other_weights: Path, tmp_path: Path
+) -> None:
     """Weights from disk and an adapter are loaded into all groups, and again into a group that restarts after a
     crash."""
     server.wait_ready()
@@ -174,8 +177,10 @@ def test_runtime_updates_are_replayed_on_a_restarted_group(server: Server, model
     assert post(server, "/flush_cache?timeout=30").status_code == 200
     update = post(server, "/update_weights_from_disk", model_path=str(other_weights), weight_version="two")
     assert update.status_code == 200, update.text
-    load = post(server, "/load_lora_adapter", lora_name="late", lora_path=str(models / "lora"))
+    adapter = shutil.copytree(models / "lora", tmp_path / "adapter")
+    load = post(server, "/load_lora_adapter", lora_name="late", lora_path=str(adapter))
     assert load.status_code == 200, load.text
+    shutil.rmtree(adapter)  # as a trainer does with an old checkpoint
     adapted = native("adapted", lora_path="late", sampling={"max_new_tokens": 40})
     with ThreadPoolExecutor(8) as pool:
         after = list(pool.map(lambda _: CASE.run(server.url), range(8)))

@@ -189,6 +189,8 @@ class Paths:
         self.processes = f"{run_dir}/processes"
         #: Run-time updates of weights and adapters, which a restarted frontend reads back.
         self.changes = f"{run_dir}/changes.pickle"
+        #: Directory with copies of the LoRA adapters that this host's ranks have loaded.
+        self.adapters = f"{run_dir}/adapters"
         #: All weight versions so far, in order.
         self.versions = f"{run_dir}/versions.json"
         #: The current external workers. Written once a worker is added or removed at run time.

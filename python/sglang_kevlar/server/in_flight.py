@@ -57,6 +57,8 @@ class SglangRequest(InFlight):
         self.has_stop_strings = _has_stop_texts(message)
         #: how many tokens the current group recomputed
         self.recomputed_now = 0
+        #: the groups that were tried after a group lacked the request's LoRA adapter, including that group
+        self.tried_for_adapter: frozenset[int] = frozenset()
         #: fields of ``meta_info`` that only the group knows
         self.worker_meta: MetaInfoSource | None = None
         #: what `for_attempt` copies

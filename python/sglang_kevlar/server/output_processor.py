@@ -18,6 +18,7 @@ from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.failure import Failure, FailureKind
 from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import PendingRetry
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.retry import Retries
 from sglang_kevlar.core.routing import RequestRouter
@@ -29,7 +30,7 @@ from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.in_flight import SglangRequest, TextMismatchError
 from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
 from sglang_kevlar.upstream.adapter import outputs_api
-from sglang_kevlar.worker.messages import StartedReqOutput
+from sglang_kevlar.worker.messages import MISSING_ADAPTER, StartedReqOutput
 
 #: SGLang silently skips rows with such an id. Rows get it if they are fenced, retried, refused, or already written by
 #: the fast path.
@@ -193,12 +194,26 @@ class OutputProcessor:
             self._refuse(request, reason, "poison")
         elif is_refused_resume(entry, reason):
             self._refuse(request, reason, "not_continuable")
+        elif (other := self._group_with_adapter(channel, request, reason)) is not None:
+            request.tried_for_adapter |= {channel.group, other}
+            # A retry waits for its group even if that group is full. This one is settled, because no group is to blame.
+            request.retry = PendingRetry(channel.group, channel.epoch, reason, True, clock.monotonic(), array("q"))
+            request.retry.settled = True
+            self._dispatcher.end_for_migration(entry)
+            self._dispatcher.migrate(request, other)
         else:
             if reason and "message" in reason:
                 reason["message"] = str(reason["message"]).replace(abort.rid, entry.rid)
             abort.rid = entry.rid
             self._clients.finish_aborted(abort)
             self._dispatcher.close(entry)
+
+    def _group_with_adapter(self, channel: Channel, request: SglangRequest, reason: Any) -> int | None:
+        """If the request's group lacks its LoRA adapter: the next group to try. Each group is tried once."""
+        if not reason or reason.get("err_type") != MISSING_ADAPTER or not self._dispatcher.may_migrate(request):
+            return None
+        others = self._retries.untried_groups(request, channel.group)
+        return next((group for group in others if group not in request.tried_for_adapter), None)
 
     def _refuse(self, request: SglangRequest, reason: Any, kind: FailureKind) -> None:
         """End a request that, by its group's verdict, no group can compute."""

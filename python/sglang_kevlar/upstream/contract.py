@@ -42,6 +42,7 @@ OPTIONAL = {
     "slow-grammar-guard": "A request with a very slow grammar is not aborted",
     "profiler-guard": "A profile that fails crashes its worker group",
     "adapter-check": "LoRA adapters are not checked against the model when they are loaded",
+    "adapter-copies": "A restarted worker group needs the original files of all LoRA adapters, and does not check them",
     "stream-fast-path": "Text-only streams go through SGLang's endpoints, which takes more CPU time per token",
     "endpoint-threads": "Large chat requests are rendered on the event loop, and stall other streams meanwhile",
     "schema-cache": "The schemas of tools are validated again for every request",

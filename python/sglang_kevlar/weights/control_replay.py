@@ -17,6 +17,7 @@ from sglang.srt.managers.io_struct import (
     FlushCacheReqInput,
     FlushCacheReqOutput,
     InitWeightsUpdateGroupReqInput,
+    LoRAUpdateOutput,
     UpdateWeightFromDiskReqInput,
     UpdateWeightFromDiskReqOutput,
     UpdateWeightVersionReqInput,
@@ -35,6 +36,8 @@ from sglang_kevlar.server.control_requests import (
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import GroupEpoch
 from sglang_kevlar.upstream.adapter import messages_api
+from sglang_kevlar.weights import adapter_replay
+from sglang_kevlar.weights.adapter_replay import ADAPTER_CHANGES, ADAPTER_LOADS
 from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT_S, needs_idle_groups, wait_until_idle
 from sglang_kevlar.weights.peer_copy import WeightTransfers
 from sglang_kevlar.weights.rolling_state import ROLLING
@@ -57,7 +60,15 @@ class _RollingUpdate(Protocol):
 
 def _not_among(changes: Iterable[Any], others: Sequence[Any]) -> list[Any]:
     """The ``changes`` that ``others`` lacks. Compares by identity, because two updates may have equal fields."""
-    return [change for change in changes if all(change is not other for other in others)]
+    known = set(map(id, others))
+    return [change for change in changes if id(change) not in known]
+
+
+def _failure(reply: Any | None) -> str | None:
+    """Why a request with this reply has failed, or None."""
+    if reply is None:
+        return NO_REPLY_MARKER
+    return None if messages_api.succeeded(reply) else messages_api.error_message(reply)
 
 
 class ReplayingControlRequests(ControlRequests):
@@ -131,6 +142,8 @@ class ReplayingControlRequests(ControlRequests):
                 channel.lifecycle.has_all_updates = True
             self._changes.save_groups()
         elif self._changes.is_change(request):
+            if isinstance(request, ADAPTER_CHANGES):
+                request.rid = None  # a client may have set it (`weights.adapter_replay`)
             for channel in self._groups.channels.values():
                 channel.lifecycle.has_all_updates &= (channel.group, channel.epoch) in channels
         try:
@@ -160,6 +173,9 @@ class ReplayingControlRequests(ControlRequests):
 
     def ended(self, request: Any) -> None:
         super().ended(request)
+        if isinstance(request, ADAPTER_LOADS):
+            adapter_replay.drop_tensors(request)
+            self._changes.save_groups()  # the next frontend needs the adapter's digest
         # The communicator still compares the replies, and may roll the request back, in this loop iteration.
         asyncio.get_running_loop().call_soon(self._settle)
 
@@ -168,6 +184,10 @@ class ReplayingControlRequests(ControlRequests):
             self._changes.settle([one.in_progress for one in self._communicators.values()])
 
     def answer(self, member: GroupEpoch, reply: Any) -> bool:
+        if isinstance(reply, LoRAUpdateOutput) and member not in self._replaying:
+            communicator = self._communicators[LoRAUpdateOutput]
+            if communicator.awaits(member) and isinstance(communicator.in_progress, ADAPTER_LOADS):
+                adapter_replay.compare_digest(communicator.in_progress, reply)
         return self._transfers.answer(member, reply) or super().answer(member, reply)
 
     def group_lost(self, member: GroupEpoch) -> None:
@@ -277,9 +297,14 @@ class ReplayingControlRequests(ControlRequests):
             if self._copy_was_rolled_back(fetched):
                 return "the update whose weights it copied was rolled back meanwhile"
             wanted = self._changes.replay(old)
-            if _not_among(applied, wanted):
-                return "an update that it had received was rolled back or replaced meanwhile"
-            if missing := _not_among(wanted, applied):
+            if outdated := _not_among(applied, wanted):
+                if not isinstance(outdated[0], ADAPTER_LOADS):
+                    return "an update that it had received was rolled back or replaced meanwhile"
+                # Trainers unload an adapter at every step. If that restarted the group, it might never catch up.
+                if (reason := await self._replay(channel, adapter_replay.undoing(outdated[0]))) is not None:
+                    return reason
+                applied = _not_among(applied, outdated[:1])
+            elif missing := _not_among(wanted, applied):
                 if (reason := await self._apply_update(channel, missing[0], rolling)) is not None:
                     return reason
                 applied.append(missing[0])
@@ -331,13 +356,25 @@ class ReplayingControlRequests(ControlRequests):
 
     async def _replay(self, channel: Channel, change: Any) -> str | None:
         name = type(change).__name__.removesuffix("ReqInput")
-        if (reason := channel.refusal(change)) is not None:
+        message = adapter_replay.as_replayed(change) if isinstance(change, ADAPTER_CHANGES) else change
+        if (reason := channel.refusal(message)) is not None:
             return f"{name} cannot be replayed to it: {reason}"
         logger.info("%s: replaying %s", channel.lifecycle, name)
         if isinstance(change, NO_REPLY_REQUESTS):
             self._groups.send(channel, change)
             return None
-        reason = await self._ask(channel, change)
+        reply = await self._ask(channel, message)
+        if isinstance(change, ADAPTER_LOADS) and reply is not None:
+            adapter_replay.compare_digest(change, reply)
+            if reply.rid == adapter_replay.MISSING:
+                logger.error(
+                    "%s serves without the LoRA adapter %s: %s. Unload the adapter, and load it again.",
+                    channel.lifecycle,
+                    change.lora_name,
+                    reply.error_message,
+                )
+                return None
+        reason = _failure(reply)
         return None if reason is None else f"{name} could not be replayed to it: {reason}"
 
     async def _idle(self, channel: Channel) -> str | None:
@@ -346,11 +383,11 @@ class ReplayingControlRequests(ControlRequests):
         SGLang flushes the cache after a weight update. A scheduler exits if that fails because requests are still
         running.
         """
-        reason = await self._ask(channel, FlushCacheReqInput(timeout_s=IDLE_TIMEOUT_S))
+        reason = _failure(await self._ask(channel, FlushCacheReqInput(timeout_s=IDLE_TIMEOUT_S)))
         return None if reason is None else f"its requests do not finish: {reason}"
 
-    async def _ask(self, channel: Channel, request: Any) -> str | None:
-        """Send one request to a group that is not up to date. Returns None, or why the request failed.
+    async def _ask(self, channel: Channel, request: Any) -> Any | None:
+        """Send one request to a group that is not up to date. Returns the reply, or None if there is none in time.
 
         Such a group gets no other requests, so its next reply belongs to this one.
         """
@@ -359,12 +396,11 @@ class ReplayingControlRequests(ControlRequests):
         try:
             self._groups.send(channel, request)
             async with asyncio.timeout(self.timeout):
-                answer = await self._replaying[member]
+                return await self._replaying[member]
         except (TimeoutError, ConnectionError):
-            return NO_REPLY_MARKER
+            return None
         finally:
             del self._replaying[member]
-        return None if messages_api.succeeded(answer) else messages_api.error_message(answer)
 
     def _starts_with_old(self) -> bool:
         """Whether a group that starts now should get the old weights of a rolling update."""

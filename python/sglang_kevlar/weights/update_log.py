@@ -409,7 +409,10 @@ class UpdateLog:
         if isinstance(request, UnloadLoRAAdapterReqInput):
             adapters = {name: changes for name, changes in now.adapters.items() if name != request.lora_name}
             if request.lora_name in self._start_adapters:
-                adapters[request.lora_name] = (request,)
+                # Only the first unload has the id of the adapter that a new group starts with.
+                earlier = now.adapters.get(request.lora_name, ())
+                unloads = (change for change in earlier if isinstance(change, UnloadLoRAAdapterReqInput))
+                adapters[request.lora_name] = (next(unloads, request),)
             return replace(now, adapters=adapters)
         if isinstance(request, SetInternalStateReq):
             earlier = {} if now.settings is None else now.settings.server_args

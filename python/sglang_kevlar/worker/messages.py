@@ -30,6 +30,9 @@ WEIGHT_WRITERS = (*WEIGHT_UPDATES, *MEMORY_REQUESTS, io_struct.CheckWeightsReqIn
 #: The end of the id of an audit's probe. A client cannot choose the end of its request's wire id.
 PROBE_SUFFIX = ".audit;"
 
+#: ``err_type`` with which a group rejects a request whose LoRA adapter it could not restore
+MISSING_ADAPTER = "MissingAdapter"
+
 _FIELDS = TokenizedGenerateReqInput.__struct_fields__
 #: reads all fields in one call, because this runs for every request of a failed group
 _values = attrgetter(*_FIELDS)

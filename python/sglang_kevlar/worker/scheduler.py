@@ -9,13 +9,19 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from http import HTTPStatus
 from typing import Any
 
 import torch
-from sglang.srt.managers.io_struct import CloseSessionReqInput, TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
+from sglang.srt.managers.io_struct import (
+    AbortReq,
+    CloseSessionReqInput,
+    TokenizedEmbeddingReqInput,
+    TokenizedGenerateReqInput,
+)
 from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.runtime_context import get_exec, get_parallel
@@ -34,6 +40,7 @@ from sglang_kevlar.worker.guarded_requests import place_embeddings
 from sglang_kevlar.worker.intake import GuardedIntake, guard_payloads, guard_profiler
 from sglang_kevlar.worker.interfaces import Handler, KVConnector, RankPlugin, SchedulerHooks
 from sglang_kevlar.worker.messages import (
+    MISSING_ADAPTER,
     REQUESTS,
     CloseSessionsReq,
     ResumedGenerateReqInput,
@@ -66,6 +73,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
     heartbeat: HeartbeatWriter | _NoHeartbeat = _NoHeartbeat()
     #: Not None during warm-up and poison bisection. The scheduler then runs the trial's requests and receives nothing.
     trial: Trial | None = None
+    #: the LoRA adapters that other groups have and this group could not load: the error for their requests, by id
+    missing_adapters: Mapping[str, str] = {}
 
     #: the features whose `start` has returned True; `_features` is always the first list followed by the second
     _connectors: Sequence[KVConnector] = ()
@@ -331,14 +340,27 @@ class KevlarScheduler(scheduler_api.Scheduler):
             self.handle_generate_request(recv_req)
 
     def handle_generate_request(self, recv_req: TokenizedGenerateReqInput, **more: Any) -> None:
+        if self._reject_without_adapter(recv_req):
+            return
         with self._attaching(recv_req):
             if recv_req.input_embeds is not None and recv_req.session_params is None:
                 place_embeddings(recv_req, self.tp_worker.model_runner.model, get_parallel().pp_rank == 0)
             super().handle_generate_request(recv_req, **more)
 
     def handle_embedding_request(self, recv_req: TokenizedEmbeddingReqInput, **more: Any) -> None:
+        if self._reject_without_adapter(recv_req):
+            return
         with self._attaching(recv_req):
             super().handle_embedding_request(recv_req, **more)
+
+    def _reject_without_adapter(self, recv_req: Any) -> bool:
+        """SGLang would queue a request whose adapter is missing, and crash when it forms the next batch."""
+        if not self.missing_adapters or (why := self.missing_adapters.get(recv_req.lora_id)) is None:
+            return False
+        # SGLang answers 400 too if it cannot reload an adapter. With a 5xx, a gateway would avoid the whole server.
+        reason = {"type": "abort", "status_code": HTTPStatus.BAD_REQUEST, "message": why, "err_type": MISSING_ADAPTER}
+        self.ipc_channels.send_to_tokenizer.send_output(AbortReq(rid=recv_req.rid, finished_reason=reason), recv_req)
+        return True
 
     @contextmanager
     def _attaching(self, message: Any) -> Iterator[None]:

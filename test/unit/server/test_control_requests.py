@@ -28,6 +28,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     FreezeGCReq,
     InitWeightsUpdateGroupReqInput,
     InitWeightsUpdateGroupReqOutput,
+    LoadLoRAAdapterFromTensorsReqInput,
     LoadLoRAAdapterReqInput,
     LoRAUpdateOutput,
     PauseGenerationReqInput,
@@ -35,6 +36,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     ReleaseMemoryOccupationReqOutput,
     SetInternalStateReq,
     SetInternalStateReqOutput,
+    UnloadLoRAAdapterReqInput,
     UpdateWeightFromDiskReqInput,
     UpdateWeightFromDiskReqOutput,
     UpdateWeightsFromDistributedReqInput,
@@ -47,6 +49,7 @@ from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.core.group_source import Place  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.weights import control_guards  # noqa: E402
+from sglang_kevlar.weights.adapter_replay import FROM_TENSORS, MISSING  # noqa: E402
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests  # noqa: E402
 from sglang_kevlar.weights.messages import ServeWeightsReq, ServeWeightsReqOutput  # noqa: E402
 from sglang_kevlar.weights.update_log import UpdateLog  # noqa: E402
@@ -814,3 +817,63 @@ def test_group_has_replied_once_all_its_dp_ranks_have(refuses: bool) -> None:
             assert [answer.success for answer in await task] == [False, True]
 
     play(script, parts=2)
+
+
+async def applied(w: World, request: Any, digest: str | None = "digest") -> Any:
+    """Let group 0, the only serving group, carry out an adapter request. Returns the caller's reply."""
+    call = await begin(w.lora(request))
+    w.answer(0, LoRAUpdateOutput(rid=digest, success=True))
+    return (await call)[0]
+
+
+async def test_every_later_load_of_an_adapter_has_the_digest_of_the_first() -> None:
+    w = World()
+    w.channel(0), w.channel(1)
+    call = await begin(w.lora(LoadLoRAAdapterReqInput(rid="the client's", lora_name="a", lora_path="/p")))
+    for group, expected in enumerate((None, "digest")):
+        assert w.sent[-1][0] == group and w.sent[-1][1].rid == expected
+        w.answer(group, LoRAUpdateOutput(rid="digest", success=True))
+        await steps()
+    assert [reply.rid for reply in await call] == [None, None]
+    starting = await begin(w.control.prepare(w.channel(2, up_to_date=False)))
+    assert w.sent[-1][1].rid == "digest"
+    w.answer(2, LoRAUpdateOutput(rid="another digest", success=True))
+    assert "differ between worker groups" in await starting
+
+
+async def test_a_group_serves_without_an_adapter_that_it_cannot_restore(caplog: pytest.LogCaptureFixture) -> None:
+    w = World()
+    w.channel(0)
+    await applied(w, load("gone")), await applied(w, load("kept"))
+    starting = await begin(w.control.prepare(w.channel(1, up_to_date=False)))
+    w.answer(1, LoRAUpdateOutput(rid=MISSING, success=False, error_message="no such directory"))
+    await steps()
+    w.answer(1, LoRAUpdateOutput(rid="digest", success=True))
+    assert await starting is None and "without the LoRA adapter gone: no such directory" in caplog.text
+
+
+async def test_an_adapter_from_tensors_is_replayed_without_its_tensors() -> None:
+    w = World()
+    w.channel(0)
+    request = LoadLoRAAdapterFromTensorsReqInput(lora_name="t", config_dict={}, serialized_named_tensors=[b"handle"])
+    request.lora_id = "id"
+    await applied(w, request, FROM_TENSORS)
+    assert w.changes.replay()[0].serialized_named_tensors == []
+    starting = await begin(w.control.prepare(w.channel(1, up_to_date=False)))
+    assert isinstance(w.sent[-1][1], LoadLoRAAdapterReqInput) and w.sent[-1][1].lora_id == "id"
+    w.answer(1, LoRAUpdateOutput(rid=FROM_TENSORS, success=True))
+    assert await starting is None
+
+
+async def test_a_starting_group_catches_up_with_a_trainer_that_replaces_hundreds_of_adapters() -> None:
+    w = World()
+    w.channel(0)
+    for number in range(200):
+        await applied(w, load(str(number)))
+    starting = await begin(w.control.prepare(w.channel(1, up_to_date=False)))
+    await applied(w, UnloadLoRAAdapterReqInput(lora_name="0"), None)
+    while not starting.done():
+        w.answer(1, LoRAUpdateOutput(success=True))
+        await steps()
+    replayed = [(type(message), message.lora_name) for group, message in w.sent if group == 1]
+    assert await starting is None and len(replayed) == 201 and replayed[1] == (UnloadLoRAAdapterReqInput, "0")

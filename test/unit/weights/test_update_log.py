@@ -105,8 +105,9 @@ def test_initial_adapters_can_be_unloaded_and_reloaded():
     gone, back = unload("start"), load("start", "/new")
     assert after(gone).replay() == [gone]
     assert after(gone, back).replay() == [gone, back]
-    gone_again = unload("start")
-    assert after(gone, back, gone_again).replay() == [gone_again]
+    # A new group has the adapter under the id of the first unload.
+    gone_again = UnloadLoRAAdapterReqInput(lora_name="start", lora_id="of the second load")
+    assert after(gone, back, gone_again).replay() == [gone]
 
 
 def test_pause_lasts_until_continued_and_abort_is_no_pause():

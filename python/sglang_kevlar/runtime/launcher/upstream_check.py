@@ -13,7 +13,14 @@ from sglang_kevlar.upstream import contract, known_warnings, missing_files, patc
 logger = logging.getLogger(__name__)
 
 #: optional features of the ranks, which would each repeat a warning
-_GUARDS = ("sampling-guard", "logit-processor-guard", "slow-grammar-guard", "profiler-guard", "adapter-check")
+_GUARDS = (
+    "sampling-guard",
+    "logit-processor-guard",
+    "slow-grammar-guard",
+    "profiler-guard",
+    "adapter-check",
+    "adapter-copies",
+)
 
 
 def load() -> None:

@@ -1,34 +1,52 @@
-"""Connects a scheduler to the weights feature: weights that outlive an epoch, and transfers between groups."""
+"""Connects a scheduler to the weights feature: weights and adapters that outlive an epoch, and transfers."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.core.group_messages import WEIGHTS_AT, WEIGHTS_FROM, WEIGHTS_NAME
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.runtime.bootstrap import Incarnation
+from sglang_kevlar.upstream import contract
 from sglang_kevlar.weights.messages import FetchWeightsReq, ServeWeightsReq
+from sglang_kevlar.weights.rank.adapter_copies import AdapterCopies
+from sglang_kevlar.weights.rank.adapters import RankAdapters
 from sglang_kevlar.weights.rank.loader import StartWeights
 from sglang_kevlar.weights.rank.transfer import RankWeights
 from sglang_kevlar.worker.interfaces import Handler, RankPlugin
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.server_args import ServerArgs
 
 
 class WeightsPlugin(RankPlugin):
     changes_model = (FetchWeightsReq,)
 
     _transfers: RankWeights
+    #: None without LoRA
+    _adapters: RankAdapters | None = None
 
     def __init__(self, loader: StartWeights, incarnation: Incarnation, rank: int) -> None:
         """``loader`` belongs to the process, and may have served earlier epochs."""
         self._loader, self._incarnation, self._rank = loader, incarnation, rank
+        # Checked now, because `worker.rank` replaces SGLang's class `Scheduler` during the construction.
+        self._copies_adapters = contract.holds("adapter-copies")
         loader.begin(ahead=incarnation.ahead)
+
+    def around_init(self, server_args: ServerArgs) -> AbstractContextManager[None]:
+        if not (server_args.enable_lora or server_args.lora_paths) or not self._copies_adapters:
+            return nullcontext()
+        plan, copies = self._incarnation.plan, AdapterCopies(self._incarnation.paths.adapters, self._incarnation.group)
+        on_one_host = len(plan.ranks) == plan.tp_size * plan.pp_size
+        self._adapters = RankAdapters(copies, self._rank, self._rank // plan.tp_size, on_one_host)
+        return self._adapters.installed()
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
+            **({} if self._adapters is None else self._adapters.handlers()),
             ServeWeightsReq: lambda request: self._transfers.serve(request),
             FetchWeightsReq: lambda request: self._transfers.fetch(request),
             ShadowPlanReq: lambda plan: self._transfers.follow(plan.content),
@@ -44,6 +62,8 @@ class WeightsPlugin(RankPlugin):
         self._transfers = RankWeights(
             scheduler, incarnation.plan, incarnation.paths, *place, self._rank, loader.offer(*place), loader.gpu_weights
         )
+        if self._adapters is not None:
+            self._adapters.start(scheduler)
         return True
 
     def add_init_info(self, info: dict[str, Any]) -> None:
