@@ -310,6 +310,20 @@ def test_an_urgent_order_ends_the_backoff_of_its_own_epoch_only(group: Group) ->
     assert group.ready(after=2).epoch == 3
 
 
+def test_the_warm_standby_of_a_refused_epoch_is_promoted_only_after_the_backoff(group: Group) -> None:
+    group.configure(makes_next=True, restart_backoff=500, restart_backoff_max=500)
+    group.start()
+    group.kill_group(group.report(lambda r: r.next_epoch == "ready").epoch, kind="errors")
+    promoted = group.report(lambda r: r.epoch == 2 and r.next_epoch == "ready")
+    assert promoted.formed == "ahead"
+    group.kill_group(2, kind="unfit")
+    for _ in range(2):
+        waiting = group.report(lambda r: r.phase == "down" or r.epoch > 2)
+        assert waiting.retry_in > 400 and waiting.next_epoch == "ready"
+    group.kill_group(2, urgent=True)
+    assert group.ready(after=2).formed == "ahead"
+
+
 def test_the_stacks_of_an_epoch_that_hangs_are_logged_before_it_is_killed(group: Group) -> None:
     group.start()
     group.kill_group(group.ready().epoch, kind="hang")

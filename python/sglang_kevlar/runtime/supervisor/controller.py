@@ -139,6 +139,8 @@ class EpochController(ABC, Generic[M]):
         self._next_start = 0.0
         #: the epoch after whose end there is no backoff
         self._urgent_epoch = -1
+        #: the last epoch that the frontend could not use
+        self._refused_epoch = -1
         #: when to report killed processes that have not exited, and the text of that report
         self._stuck_report_at = float("inf")
         self._stuck_text = ""
@@ -460,15 +462,16 @@ class EpochController(ABC, Generic[M]):
             notes.append(why)
         if not promotes:
             self._discard_standby()
-        delay = 0.0 if end.planned or promotes or self._epoch == self._urgent_epoch else self._delay()
+        at_once = end.planned or self._epoch == self._urgent_epoch or (promotes and not self._was_refused_early())
+        delay = 0.0 if at_once else self._delay()
         self._next_start, self._stuck_report_at = now + delay, now + _STUCK_AFTER_S
         if end.kind is not None:
             # Report this before others see processes exit, or they would take those exits for the cause.
             self._report_first()
         self._dismiss(now)
-        then = (
-            f"promoting warm standby epoch {self._standby.number}" if self._standby.members else self._what_next(delay)
-        )
+        then = self._what_next(delay)
+        if self._standby.members:
+            then = f"promoting warm standby epoch {self._standby.number}" + (f" in {delay:g} s" if delay else "")
         self._log(f"epoch {self._epoch} ended: {end.cause}; {'; '.join([then, *notes])}")
         if self._exit_on_failed_start and self._ready_at is None and not self._has_fallback(end):
             self._exit_status = self._exit_status or EXIT_FAILED_START
@@ -507,6 +510,10 @@ class EpochController(ABC, Generic[M]):
         """For how many seconds the last epoch served; None if it never became ready."""
         return None if self._ready_at is None else self._ended_at - self._ready_at
 
+    def _was_refused_early(self) -> bool:
+        """Whether the frontend refused the last epoch soon after its start, and so may refuse the next one too."""
+        return self._epoch == self._refused_epoch and (self._served_for() or 0.0) < self._kevlar.restart_backoff_max
+
     def _record_outcome(self, end: EpochEnd, now: float) -> list[str]:
         """Record the outcome in the circuit breakers of the restart methods. Returns the consequences, for the log."""
         if self._ready_at is None and not end.planned and end.by_itself and self._how_formed() in ("warm", "cold"):
@@ -540,6 +547,10 @@ class EpochController(ABC, Generic[M]):
         else:
             # The frontend often reacts to a crash that the supervisor sees a little later, with a more precise cause.
             self._end_soon("order", _EXIT_VISIBLE_S, lambda: self._given_up(cause))
+
+    def _on_refused(self, epoch: int) -> None:
+        """The frontend cannot use ``epoch``, although its processes are ready. A kill order follows."""
+        self._refused_epoch = max(epoch, self._refused_epoch)
 
     def _skip_backoff(self, epoch: int) -> None:
         """Requests are waiting for this group, whose ``epoch`` has ended or is about to, and had made progress."""

@@ -338,6 +338,8 @@ class Supervisor(EpochController[Member]):
             return
         if message.kind == "hang" and message.epoch == self._epoch:
             self._dump_stacks(message.cause)
+        if message.kind == "unfit":
+            self._on_refused(message.epoch)
         if message.urgent:
             self._skip_backoff(message.epoch)
         self._on_kill_order(message.epoch, message.cause, message.planned)
