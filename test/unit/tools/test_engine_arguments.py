@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 from pathlib import Path
 
 import pytest
 import torch
 
 from kevlar_testing.fakes.frontend_fakes import plan
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.config.cli import engine_flags
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.engine import Engine
@@ -44,3 +46,29 @@ def test_cpu_tensors_are_serialized_by_value_so_that_every_group_can_read_them(m
         for _ in range(2):
             ((name, read),) = dict(MultiprocessingSerializer.deserialize(payload)).items()
             assert name == "w" and torch.equal(read, weight) and not read.is_shared()
+
+
+@pytest.mark.parametrize("method", ["generate", "async_generate"])
+@pytest.mark.parametrize(
+    ("given", "rank"),
+    [
+        ({"data_parallel_rank": 0}, 0),
+        ({"data_parallel_rank": 1, "routed_dp_rank": None}, 1),
+        ({"data_parallel_rank": 1, "routed_dp_rank": 2}, 2),
+        ({"data_parallel_rank": None}, None),
+    ],
+)
+@pytest.mark.skipif(IS_0_5, reason="SGLang 0.5 has the argument")
+async def test_generate_takes_the_data_parallel_rank_of_sglang_0_5(method: str, given: dict, rank: int | None) -> None:
+    class RoutedError(Exception):
+        pass
+
+    def route(routed_dp_rank: int | None) -> None:  # the first step of both methods
+        raise RoutedError(routed_dp_rank)
+
+    engine = Engine.__new__(Engine)
+    engine._resolve_routed_dp_rank = route
+    with pytest.raises(RoutedError) as routed:
+        await getattr(engine, method)("prompt", **given)
+    assert routed.value.args == (rank,)
+    assert "sampling_params" in inspect.signature(getattr(engine, method)).parameters

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Awaitable
 from typing import Any
 
@@ -9,6 +10,8 @@ from sglang.srt.entrypoints import engine
 from sglang.srt.managers import tokenizer_control_mixin, tokenizer_manager
 from sglang.srt.managers.utils import get_input_length_error
 from sglang.srt.runtime_context import get_parallel
+
+from sglang_kevlar.upstream.v1_0.removed_options import current_generate_arguments
 
 # SGLang wakes every waiting request every few seconds to poll for a client disconnect, so ten thousand requests would
 # wake in one loop iteration. `OutcomeMiddleware` aborts the request on a disconnect instead. This is a hundred days:
@@ -45,7 +48,18 @@ class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc
 
 
 class Engine(engine.Engine):  # type: ignore[misc]
-    """SGLang's offline engine. A subclass may override ``serialize_tensors_per_rank``."""
+    """SGLang's offline engine, which also takes the keyword arguments of SGLang 0.5.
+
+    A subclass may override ``serialize_tensors_per_rank``.
+    """
+
+    @functools.wraps(engine.Engine.generate)
+    def generate(self, *args: Any, **kwargs: Any) -> Any:
+        return super().generate(*args, **current_generate_arguments(kwargs))
+
+    @functools.wraps(engine.Engine.async_generate)
+    async def async_generate(self, *args: Any, **kwargs: Any) -> Any:
+        return await super().async_generate(*args, **current_generate_arguments(kwargs))
 
 
 def tensor_readers(tp_size: int, pp_size: int) -> int:

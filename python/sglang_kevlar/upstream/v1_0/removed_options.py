@@ -1,4 +1,4 @@
-"""Translates the flags, values and environment variables that SGLang 1.0 has removed, so that old commands still work.
+"""Translates the flags, arguments and environment variables that SGLang 1.0 has removed, so that old programs work.
 
 Everything here is pure. SGLang's own lists are ``REMOVED_FLAGS``, ``REMOVED_CHOICES`` and ``REMOVED_ENVS``; a test
 compares them with these tables.
@@ -52,6 +52,9 @@ RENAMED_KEYWORDS = {
     "max_loaded_loras": "max_host_loras",
     "max_loras_per_batch": "max_device_loras",
 }
+
+#: arguments of ``Engine.generate`` and ``Engine.async_generate``, and their new names
+RENAMED_GENERATE_ARGUMENTS = {"data_parallel_rank": "routed_dp_rank"}
 
 #: environment variables, and their new names
 RENAMED_VARIABLES = {
@@ -152,6 +155,15 @@ def current_value(field: str, value: Any) -> Any:
 def current_keywords(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """The keyword arguments of an ``Engine``, with the names and values that this release has for them."""
     return {RENAMED_KEYWORDS.get(name, name): current_value(name, value) for name, value in arguments.items()}
+
+
+def current_generate_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """The keyword arguments of ``Engine.generate``, with this release's names. As in 0.5, the new name wins."""
+    current = {name: value for name, value in arguments.items() if name not in RENAMED_GENERATE_ARGUMENTS}
+    for old, new in RENAMED_GENERATE_ARGUMENTS.items():
+        if arguments.get(old) is not None and current.get(new) is None:
+            current[new] = arguments[old]
+    return current
 
 
 def _with_value(name: str, value: str) -> tuple[str, ...] | None:
