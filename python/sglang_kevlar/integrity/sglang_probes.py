@@ -19,7 +19,7 @@ from sglang.srt.managers.io_struct import (
     AbortReq,
     CheckWeightsReqInput,
     GetInternalStateReq,
-    ReleaseMemoryOccupationReqInput,
+    ResumeMemoryOccupationReqInput,
     TokenizedGenerateReqInput,
 )
 from sglang.srt.sampling.sampling_params import SamplingParams
@@ -58,8 +58,14 @@ class _Running:
 
 
 class SglangProbes(RequestHooks):
-    def __init__(self, failover: Failover[Any], control_is_idle: Callable[[], bool]) -> None:
-        """``control_is_idle``: `ControlRequests.is_idle`."""
+    def __init__(
+        self, failover: Failover[Any], control_is_idle: Callable[[], bool], release_discards_weights: bool
+    ) -> None:
+        """``control_is_idle``: `ControlRequests.is_idle`, which is false while memory is released.
+
+        ``release_discards_weights``: whether the weights' memory has arbitrary content after a release and a resume.
+        """
+        self._release_discards_weights = release_discards_weights
         self._control_is_idle = control_is_idle
         self._groups = failover.groups
         # With the frontend's mark, outputs come back to this frontend, and its successor aborts what is left.
@@ -70,7 +76,7 @@ class SglangProbes(RequestHooks):
         self.generation = 0
         self._quiet_until = 0.0
         self._settled_at = 0.0
-        #: whether a trainer has overwritten or released the weights, and has not updated them yet
+        #: whether a trainer has overwritten or discarded the weights, and has not updated them yet
         self._weights_are_void = False
         #: by the probe's number of decode steps, which tells the known answer from KV audits
         self._crashes: defaultdict[int, CircuitBreaker] = defaultdict(lambda: CircuitBreaker(MAX_CRASHES))
@@ -119,7 +125,7 @@ class SglangProbes(RequestHooks):
         self.generation += 1
         if isinstance(request, WEIGHT_UPDATES):
             self._weights_are_void = False
-        elif _voids_weights(request):
+        elif _voids_weights(request, self._release_discards_weights):
             self._weights_are_void = True
         self._quiet_until = clock.monotonic() + ABORT_TIMEOUT_S + QUIET_S
         if self._running:
@@ -154,9 +160,10 @@ class SglangProbes(RequestHooks):
                 self._crashes[running.probe.decode_steps].failed(clock.monotonic())
 
 
-def _voids_weights(request: object) -> bool:
-    if isinstance(request, ReleaseMemoryOccupationReqInput):
-        return not request.tags or "weights" in request.tags
+def _voids_weights(request: object, release_discards_weights: bool) -> bool:
+    # The resume counts, because a release may be refused, and is then followed by no resume.
+    if isinstance(request, ResumeMemoryOccupationReqInput):
+        return release_discards_weights and (not request.tags or "weights" in request.tags)
     return isinstance(request, CheckWeightsReqInput) and request.action == "reset_tensors"
 
 

@@ -25,11 +25,13 @@ PROBE = Probe(Context(array("q", range(100))), scored_after=67)
 
 
 class World:
-    def __init__(self) -> None:
+    def __init__(self, release_discards_weights=True) -> None:
         self.sent = []
         self.channel = SimpleNamespace(group=0, closed=False, lifecycle=SimpleNamespace(poison_found=False))
         groups = SimpleNamespace(send=lambda _, message: self.sent.append(message))
-        self.probes = SglangProbes(SimpleNamespace(groups=groups, journal=SimpleNamespace(mark="")), lambda: True)
+        self.probes = SglangProbes(
+            SimpleNamespace(groups=groups, journal=SimpleNamespace(mark="")), lambda: True, release_discards_weights
+        )
 
     async def begin(self) -> asyncio.Task:
         task = asyncio.create_task(self.probes.run(self.channel, self.probes.generation, PROBE))
@@ -105,3 +107,19 @@ async def test_released_weights_are_not_probed_until_their_update(world):
     assert "released" in world.probes.obstacle()
     await world.probes.before_control(io_struct.UpdateWeightFromDiskReqInput(model_path="new"))
     assert world.probes.obstacle() is None
+
+
+async def test_audits_continue_after_a_sleep_that_keeps_the_weights():
+    probes = World(release_discards_weights=False).probes
+    await probes.before_control(io_struct.ReleaseMemoryOccupationReqInput())
+    await probes.before_control(io_struct.ResumeMemoryOccupationReqInput())
+    assert probes.obstacle() is None
+    await probes.before_control(io_struct.CheckWeightsReqInput(action="reset_tensors"))
+    await probes.before_control(io_struct.ResumeMemoryOccupationReqInput())
+    assert "reset" in probes.obstacle()
+
+
+async def test_audits_continue_after_a_refused_release():
+    probes = World().probes
+    await probes.before_control(io_struct.ReleaseMemoryOccupationReqInput())
+    assert probes.obstacle() is None
