@@ -76,6 +76,11 @@ def fates(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
     return text + (f"; requests that use {error} fail with an error" if (error := named(ERROR)) else "")
 
 
+def flag_warnings(used: Sequence[Served]) -> list[str]:
+    """A warning for each flag in use that does not do what it does in SGLang."""
+    return [f"{option(row.field)}: {row.remark.replace('`', '')}" for row in used if row.warns]
+
+
 def untested_warning(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
     """A warning that lists the untested flags and model classes in use. Empty if there are none."""
     names = [option(row.field) for row in used if not row.ran]

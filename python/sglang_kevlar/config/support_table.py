@@ -33,6 +33,8 @@ class Served(msgspec.Struct, frozen=True):
     applies: Callable[[Any], bool] | None = None
     #: Whether the flag disables KV copies between worker groups.
     alone: bool = False
+    #: Whether ``remark`` is also logged at startup, because the flag does not do what an SGLang user expects.
+    warns: bool = False
 
 
 class Kind(msgspec.Struct, frozen=True):
@@ -117,6 +119,11 @@ _ONCE = "all groups would write the same files; run it once with --stock"
 # Remarks that several supported flags share.
 _PER_GROUP = "Per worker group."
 _GROUP_RESTARTS = "When a rank crashes, its whole group restarts."
+_ELASTIC_EP = (
+    "Elastic EP does not keep the surviving ranks here: when a rank crashes, its whole group restarts, and the "
+    "group's requests resume as after any other crash. To keep those ranks serving, run SGLang's own server behind "
+    "the router (`sglang_kevlar.launch_router`)."
+)
 _RANKS = "When a rank crashes, its whole group restarts. On GPUs with `--reform on`, only that rank is replaced."
 _SHARDED = "A request's KV cache is sharded across the ranks of its group, and is not copied between groups."
 _DP_ATTENTION = "Each DP rank has its own requests and KV cache. " + _GROUP_RESTARTS
@@ -233,7 +240,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _recomputed("enable_prefill_cp", _SHARDED),
     _recomputed("enable_cp_tp_group_sharing", _SHARDED),
     _recomputed("enable_kv_cache_sharding", _SHARDED),
-    _other_than("elastic_ep_backend", ("none",), _GROUP_RESTARTS + " SGLang would continue with the other ranks."),
+    _other_than("elastic_ep_backend", ("none",), _ELASTIC_EP + " Refused with DP attention.", warns=True),
     Served("max_ep_size", "Ranks cannot join a running group."),
     Served("base_gpu_id", "First device of group 0. The other groups use the devices that follow."),
     Served(

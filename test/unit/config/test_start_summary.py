@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.config.start_summary import fates, summary, untested_warning
-from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, Kind, Served
+from sglang_kevlar.config.start_summary import fates, flag_warnings, summary, untested_warning
+from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, SERVED, Kind, Served
 
 
 @pytest.mark.parametrize(
@@ -76,3 +76,8 @@ def test_recovery_modes_and_untested_features_are_listed() -> None:
 def test_summary_mentions_the_warm_standby_of_a_single_group() -> None:
     line = summary(KevlarArgs(worker_groups=1), [[0]], None, makes_next=True)
     assert line.endswith("its requests resume on its warm standby")
+
+
+def test_elastic_ep_gets_a_warning_that_points_to_the_router() -> None:
+    (warning,) = flag_warnings(SERVED)
+    assert warning.startswith("--elastic-ep-backend: ") and "whole group restarts" in warning and "router" in warning

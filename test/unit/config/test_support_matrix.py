@@ -220,3 +220,12 @@ def test_a_recommended_command_is_judged_by_its_model_and_its_flags(monkeypatch)
     assert judged(dcp_size=8) == ("may start, never ran", "--dcp-size")
     outcome, why = judged(dcp_size=8, grpc_port=5000)
     assert outcome == "refused" and why.startswith("--grpc-port 5000: ")
+
+
+def test_elastic_ep_is_refused_only_with_dp_attention(server_args_class):
+    elastic = {"model_path": "m", "elastic_ep_backend": "mooncake"}
+    prepare._check_supported(server_args_class(**elastic), None)
+    has_size = "attn_dp_size" in support_matrix.known_fields()
+    dp_attention = {"attn_dp_size": 2} if has_size else {"enable_dp_attention": True, "dp_size": 2}
+    with pytest.raises(prepare.LaunchRefusedError, match=r"mooncake with DP attention.*router"):
+        prepare._check_supported(server_args_class(**elastic, **dp_attention), None)

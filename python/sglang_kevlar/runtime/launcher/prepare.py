@@ -45,7 +45,7 @@ from sglang_kevlar.config.plan import (
     NodeArgs,
     Paths,
 )
-from sglang_kevlar.config.start_summary import fates, summary, untested_warning
+from sglang_kevlar.config.start_summary import fates, flag_warnings, summary, untested_warning
 from sglang_kevlar.config.support_table import KINDS, RECOMPUTED, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
 from sglang_kevlar.runtime.launcher import upstream_check
@@ -324,6 +324,8 @@ def _log_fault_tolerance(
         logger.warning("--reform on and --spare-ranks are for GPUs and change nothing here. See --next-epoch.")
     if kevlar.next_epoch == "on" and why_no_standby is not None:
         logger.warning("--next-epoch on: the warm standby is off: %s.", why_no_standby)
+    for text in flag_warnings(used):
+        logger.warning("%s", text)
     if warning := untested_warning(used, kinds):
         logger.warning("%s.", warning)
 
@@ -419,6 +421,13 @@ def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: b
     problems += support_matrix.refusals(lambda name: ours.get(name, getattr(values, name)), os.environ, known)
     if values.speculative_algorithm and not flags_api.SPECULATES:
         problems.append(f"--speculative-algorithm {values.speculative_algorithm}: served with SGLang 0.5.23 and later")
+    if values.elastic_ep_backend not in (None, "none") and flags_api.attn_dp_size(values) > 1:
+        # The ranks would report which of them are alive to SGLang's data parallel controller, which no group has.
+        problems.append(
+            f"--elastic-ep-backend {values.elastic_ep_backend} with DP attention: a worker group cannot route around "
+            "a failed DP rank, and restarts as a whole; remove the flag, or run SGLang's own server behind the router "
+            "(sglang_kevlar.launch_router)"
+        )
     if problems:
         raise LaunchRefusedError("\n  ".join(["not supported:", *problems]) + "\n(--stock runs SGLang's own server)")
 
