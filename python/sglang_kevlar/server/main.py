@@ -117,6 +117,7 @@ def serve(
         listen_sockets,
         middleware,
         path_check,
+        path_labels,
         probe_paths,
         refused_routes,
         request_ids,
@@ -136,6 +137,8 @@ def serve(
         from sglang_kevlar.server import fast_path_hooks
 
         fast_path_hooks.install()
+    if contract.holds_or_warn("path-labels"):
+        path_labels.install()
     middleware.install(app, plugins)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
     endpoints.patch_server_info(app, manager.count_ranks)

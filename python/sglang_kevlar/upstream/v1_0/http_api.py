@@ -15,6 +15,8 @@ from sglang_kevlar.upstream.releases import UpstreamMismatchError, how_to_instal
 
 #: the module whose ``describe_kv_events_publisher`` is called for ``/server_info``
 SERVER_INFO_MODULE = "sglang.srt.entrypoints.server_utils"
+#: the module whose ``_get_fastapi_request_path`` gives the ``endpoint`` label of the HTTP metrics
+HTTP_METRICS_MODULE = "sglang.srt.observability.http_request_metrics"
 #: the name of the endpoint function of ``/invocations``
 SAGEMAKER_ENDPOINT = "sagemaker_invocations"
 
