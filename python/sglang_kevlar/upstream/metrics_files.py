@@ -1,12 +1,17 @@
-"""Keeps a full disk from crashing a process that records metrics.
+"""The files in which processes record metrics. They survive a full disk, and crashes do not add to them.
 
 prometheus_client maps sparse files. If the disk is full, the kernel kills the process at the first write to an
 unallocated page (SIGBUS). Here, space is allocated before anything is written.
+
+It also gives each process new files, and those with counters must stay, because sums must not decrease. Here, a process
+continues to count in the files of a process that has exited.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import itertools
 import logging
 import os
 import struct
@@ -42,6 +47,8 @@ class PreallocatedMetricsFile:
     def __init__(self, filename: str) -> None:
         self._name = filename
         self._file: int | None = None
+        #: the lock that reserves a file of counters or histograms for this process
+        self._lock: int | None = None
         self._values: Any = None
         self._written: set[str] = set()
         self._try_at = 0.0
@@ -58,9 +65,10 @@ class PreallocatedMetricsFile:
     def close(self) -> None:
         if self._values is not None:
             self._values.close()
-        if self._file is not None:
-            os.close(self._file)
-        self._values = self._file = None
+        for descriptor in (self._file, self._lock):
+            if descriptor is not None:
+                os.close(descriptor)
+        self._values = self._file = self._lock = None
 
     def _allocated(self, key: str) -> Any:
         """The file, or None if no space can be allocated for this entry."""
@@ -70,6 +78,8 @@ class PreallocatedMetricsFile:
         if now < self._try_at:
             return None
         try:
+            if self._lock is None and not os.path.basename(self._name).startswith("gauge_"):
+                self._name, self._lock = _reserve(self._name)
             if self._file is None:
                 self._file = _open(self._name)
             _allocate(self._file, _ENTRY_OVERHEAD_BYTES + len(key.encode()))
@@ -92,6 +102,21 @@ class PreallocatedMetricsFile:
 def install() -> None:
     """Make prometheus_client use these files. Call this before the first metric is created."""
     values.MmapedDict = PreallocatedMetricsFile  # type: ignore[assignment, attr-defined]
+
+
+def _reserve(name: str) -> tuple[str, int]:
+    """The first file for the metric type of ``name`` that no living process uses, and the lock that reserves it."""
+    prefix = name.rpartition("_")[0]
+    for slot in itertools.count():
+        lock = os.open(f"{prefix}_slot{slot}.lock", os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            break
+        except OSError as error:
+            os.close(lock)
+            if not isinstance(error, BlockingIOError):
+                raise
+    return f"{prefix}_slot{slot}.db", lock
 
 
 def _open(name: str) -> int:

@@ -79,6 +79,16 @@ def test_restarted_frontend_keeps_counters_and_forgets_gauges(tmp_path: Path) ->
     assert got["sglang_kevlar_detection_seconds_count"] == 2
 
 
+def test_crashes_add_no_files_and_lose_no_counts(tmp_path: Path) -> None:
+    """The children crash while their parent lives, and then the next process replaces the parent."""
+    steps = ["install_files", "start", "record_failover", *["record_failover_in_child"] * 3, "record_failover"]
+    for failovers in (5, 10):
+        got = values(steps, tmp_path)
+        assert got['sglang_kevlar_failovers_total{cause="hang",group="1"}'] == failovers
+        assert got["sglang_kevlar_detection_seconds_count"] == failovers
+        assert [len(list(tmp_path.glob(f"{kind}_*.db"))) for kind in ("counter", "histogram")] == [2, 2]
+
+
 def test_only_gauges_of_dead_processes_are_removed(tmp_path: Path) -> None:
     dead = subprocess.Popen(["true"])
     dead.wait()

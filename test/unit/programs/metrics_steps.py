@@ -103,10 +103,19 @@ class Steps:
 
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = os.environ["LATE_DIRECTORY"]
 
-    def fill_disk(self) -> None:
+    def install_files(self) -> None:
         from sglang_kevlar.upstream import metrics_files
 
         metrics_files.install()
+
+    def record_failover_in_child(self) -> None:
+        if (child := os.fork()) == 0:
+            self.record_failover()
+            self.crash()
+        os.waitpid(child, 0)
+
+    def fill_disk(self) -> None:
+        self.install_files()
         from prometheus_client import Counter, Histogram
 
         self.answers = Counter("answers", "Answers.", ("kind",))

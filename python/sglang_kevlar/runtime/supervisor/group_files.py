@@ -55,14 +55,9 @@ def remove(paths: Paths, launch_id: str, group: int, living: Collection[int] = (
         remove_shared_memory(launch_id, f"-g{group}e{epoch}[!0-9]")
 
 
-def remove_metrics(paths: Paths, pid: int, counted: bool) -> None:
-    """Remove the metrics of a dead process from Prometheus' multi-process files.
-
-    Its gauges are stale, and always removed. Its counters stay if the process ever served (``counted``), because the
-    sums over all processes must not decrease.
-    """
-    pattern = "gauge_*" if counted else "*"
-    for file in glob.glob(f"{glob.escape(paths.prometheus)}/{pattern}_{pid}.db"):
+def remove_gauges(paths: Paths, pid: int) -> None:
+    """Remove the gauges of a dead process. Another process continues its counters (`upstream.metrics_files`)."""
+    for file in glob.glob(f"{glob.escape(paths.prometheus)}/gauge_*_{pid}.db"):
         # The frontend removes such files, too, and may have been faster.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(file)

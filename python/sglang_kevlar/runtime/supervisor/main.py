@@ -210,7 +210,6 @@ class Supervisor(EpochController[Member]):
     def _on_ready(self) -> None:
         for each in self._members.values():
             each.stderr.forget()
-            each.has_served = True
         if self._plan.makes_next:
             self._early.begin(self._members.values())
         if self._status is not None:
@@ -248,7 +247,7 @@ class Supervisor(EpochController[Member]):
         self._unwatch(member.ready_fd)
         self._unwatch(member.stderr.fileno())
         member.close()
-        group_files.remove_metrics(self._paths, member.process.pid, counted=member.has_served)
+        group_files.remove_gauges(self._paths, member.process.pid)
         self._dead.append(member)
         self._reap_adopted()
         self._gone_if_empty()

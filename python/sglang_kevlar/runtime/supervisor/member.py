@@ -25,8 +25,6 @@ class Member:
         self.epoch = 0
         #: whether the process serves in that epoch
         self.ready = False
-        #: whether it has ever served
-        self.has_served = False
         #: the message with which the process reported that it is ready
         self.init_info: dict[str, object] | None = None
         self.stderr = MemberStderr()
