@@ -24,6 +24,7 @@ from sglang_kevlar.server.fan_out import RefusedCallError
 from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.plugin import Rollout, ServerPlugin, Siblings
 from sglang_kevlar.upstream.adapter import frontend_api
+from sglang_kevlar.worker.messages import HEALTH_PROBE_PREFIX
 
 #: the group that a health probe must go to, or None to let the router choose
 probed_group: contextvars.ContextVar[int | None] = contextvars.ContextVar("probed_group", default=None)
@@ -123,7 +124,7 @@ class AdminMixin(frontend_api.TokenizerManager):
 
     async def _generate_one(self, group: int) -> None:
         # SGLang's health-check id is not used, because a busy scheduler ignores such requests.
-        rid = f"kevlar-probe-{uuid.uuid4().hex}"
+        rid = f"{HEALTH_PROBE_PREFIX}{uuid.uuid4().hex}"
         fields: dict[str, Any] = {"rid": rid, "input_ids": [0], "log_metrics": False}
         fields["sampling_params"] = {"max_new_tokens": 1, "temperature": 0.0}
         request = GenerateReqInput(**fields) if self.is_generation else EmbeddingReqInput(**fields)

@@ -73,7 +73,7 @@ from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPl
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
 from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.worker.messages import CloseSessionsReq
+from sglang_kevlar.worker.messages import HEALTH_PROBE_PREFIX, CloseSessionsReq
 
 logger = logging.getLogger(__name__)
 Json: TypeAlias = dict[str, Any]
@@ -377,6 +377,9 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self.failover.abort(AbortReq(rid=request.rid))
 
     def abort_request(self, rid: str = "", abort_all: bool = False) -> None:
+        if probed_group.get() is not None and rid.startswith(HEALTH_PROBE_PREFIX):
+            self.failover.abort(AbortReq(rid=rid))  # SGLang would count the health probe as an aborted request
+            return
         # The requests of a batch, or of a call with `n` > 1, have other ids than the one that the client gave.
         abort_one = super().abort_request
         for sub_rid in [] if abort_all else self.calls.abort(rid, self.rid_to_state):

@@ -29,6 +29,8 @@ WEIGHT_WRITERS = (*WEIGHT_UPDATES, *MEMORY_REQUESTS, io_struct.CheckWeightsReqIn
 
 #: The end of the id of an audit's probe. A client cannot choose the end of its request's wire id.
 PROBE_SUFFIX = ".audit;"
+#: the start of the id of a health probe; its wire id may have a frontend's mark in front
+HEALTH_PROBE_PREFIX = "kevlar-probe-"
 
 #: ``err_type`` with which a group rejects a request whose LoRA adapter it could not restore
 MISSING_ADAPTER = "MissingAdapter"
@@ -82,6 +84,11 @@ def resume_of(message: object) -> ResumeState | None:
 def is_audit_probe(request: Any) -> bool:
     """``request``: a tokenized request, or the scheduler's `Req`."""
     return bool(request.rid and request.rid.endswith(PROBE_SUFFIX))
+
+
+def is_probe(request: Any) -> bool:
+    """Whether the request is a health probe or an audit's probe. For metrics only: a client may imitate the former."""
+    return is_audit_probe(request) or HEALTH_PROBE_PREFIX in request.rid
 
 
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:

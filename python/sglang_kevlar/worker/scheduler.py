@@ -10,7 +10,7 @@ import dataclasses
 import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from http import HTTPStatus
 from typing import Any
@@ -50,6 +50,7 @@ from sglang_kevlar.worker.messages import (
     resume_of,
 )
 from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay
+from sglang_kevlar.worker.probe_metrics import ProbeMetrics
 from sglang_kevlar.worker.replicas import as_replica
 from sglang_kevlar.worker.sampler_warmup import compile_sampler
 from sglang_kevlar.worker.warmup import warm_up
@@ -92,6 +93,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
     _last_was_prefill = False
     #: the message that SGLang is turning into a `Req` right now
     _arriving: Any = None
+    #: None if this rank records no metrics
+    _probe_metrics: ProbeMetrics | None = None
 
     send_output_work: Any
     pp_outputs: Any
@@ -153,6 +156,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._forced = ForcedDecode(self.model_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
         compile_sampler(self.device, get_exec().kernel.sampling_backend)
+        if contract.holds("probe-metrics") and self.metrics_reporter.enable_metrics:
+            self._probe_metrics = ProbeMetrics(self.metrics_reporter)
 
     def set_features(self, connectors: Sequence[KVConnector], plugins: Sequence[RankPlugin] = ()) -> None:
         """Call the hooks of these started features from now on, and of no others."""
@@ -160,7 +165,11 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._exposes_kv = any(connector.exposes_kv for connector in connectors)
 
     def warm_up(self) -> None:
-        warm_up(self, super().run_event_loop)
+        with self._without_metrics():
+            warm_up(self, super().run_event_loop)
+
+    def _without_metrics(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._probe_metrics is None else self._probe_metrics.muted()
 
     def init_ipc_channels(self, port_args: PortArgs) -> None:
         self._port_args = port_args
@@ -249,7 +258,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
             for connector in self._connectors:
                 connector.on_crash()
             try:
-                PoisonBisect(self, loop).run(error)
+                with self._without_metrics():
+                    PoisonBisect(self, loop).run(error)
             except Exception:
                 logger.exception("Could not determine whether a request crashed the scheduler.")
             raise error
@@ -382,6 +392,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
             req.kevlar_message, state = for_replay(self._arriving), resume_of(self._arriving)
         if self.trial is not None:
             self.trial.begin(req)
+        if self._probe_metrics is not None:
+            self._probe_metrics.on_queued(req)
         if state is None:
             self.load_kv_for(req)
         elif req.to_finish is None:
@@ -447,6 +459,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._last_was_prefill = bool(batch.forward_mode.is_extend())
         if self._last_was_prefill:
             self._report_started(batch)
+            if self._probe_metrics is not None:
+                self._probe_metrics.before_prefill(batch)
         self._running_batch_tokens.append(self._tokens_of(batch))
         self.heartbeat.forward(sum(self._running_batch_tokens))
         for connector in self._connectors:
@@ -485,7 +499,11 @@ class KevlarScheduler(scheduler_api.Scheduler):
             self._wait_for_forward(result)
         for connector in self._connectors:
             connector.before_result(batch, result)
-        super().process_batch_result(batch, result)
+        if self._probe_metrics is not None and self._probe_metrics.running:
+            with self._probe_metrics.around_result(batch):
+                super().process_batch_result(batch, result)
+        else:
+            super().process_batch_result(batch, result)
         self._forced.check(batch)
         for connector in self._connectors:
             connector.after_result(batch)

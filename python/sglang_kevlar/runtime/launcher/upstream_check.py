@@ -20,6 +20,7 @@ _GUARDS = (
     "profiler-guard",
     "adapter-check",
     "adapter-copies",
+    "probe-metrics",
 )
 
 
