@@ -14,6 +14,7 @@ from sglang.srt.server_args import ServerArgs
 from kevlar_testing.fakes.mock_worker import StandIn
 from sglang_kevlar.config.plan import KevlarArgs, Unparsed
 from sglang_kevlar.router.external import release, settings
+from sglang_kevlar.router.external.server_info import facts_of
 from sglang_kevlar.router.startup.worker_flags import choose
 
 #: Settings that SGLang's endpoints read, but that belong to the router itself or that the worker applies.
@@ -85,3 +86,9 @@ async def test_release_mismatch_names_the_install_command() -> None:
 
     (line,) = await check()
     assert "install-engine --sglang 0.5.23" in line
+
+
+@pytest.mark.parametrize(("sizes", "ranks"), [({}, 1), ({"dp_size": 4}, 4), ({"dp_size": 1, "attn_dp_size": 8}, 8)])
+def test_each_dp_rank_adds_to_the_capacity_of_a_worker(sizes: dict[str, int], ranks: int) -> None:
+    facts = facts_of({"model_path": "m", "max_total_num_tokens": 1000, **sizes})
+    assert (facts.ranks, facts.capacity) == (ranks, 1000 * ranks)

@@ -101,8 +101,9 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
 
 
 def _ranks(info: Mapping[str, Any]) -> int:
-    count = info.get("dp_size")
-    return count if isinstance(count, int) and count > 1 else 1
+    sizes = (info.get("dp_size"), info.get("attn_dp_size"))
+    # SGLang 0.5 gives the ranks of DP attention as ``dp_size``, and 1.0 lets only one of the two exceed 1.
+    return max([1, *(size for size in sizes if isinstance(size, int))])
 
 
 def fields_of(schema: Any) -> Fields:
