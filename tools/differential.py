@@ -72,6 +72,10 @@ _SAMPLING: list[Json] = [
     {"repetition_penalty": 1, "frequency_penalty": 0},
     {"skip_special_tokens": False},
     {"regex": "[a-c]{5}"},
+    # Only the scheduler finds these errors, after a stream has begun.
+    {"regex": "("},
+    {"ebnf": "root ::= undefined"},
+    {"json_schema": "{"},
     {"n": 2},
     {"top_p": 7},
     {"temperature": -1},

@@ -91,6 +91,14 @@ def test_relayed_responses_equal_those_of_the_rust_server(models: Path, tmp_path
     assert not found, "\n".join(found)
 
 
+def test_an_error_of_the_scheduler_is_streamed_as_the_worker_streams_it(tricky) -> None:
+    worker, router = tricky
+    requests = [each for each in differential.catalogue(worker.url) if each.body.get("regex") == "("]
+    assert len(requests) == 4 and not (found := differential.compare(worker.url, router.url, requests)), found
+    for request in (each for each in requests if each.body["stream"]):
+        assert differential.ask(router.url, request)["body"]["event "]["error"]["code"] == 400
+
+
 def test_an_adapter_that_the_worker_loads_at_run_time_is_served_with_failover(tricky, models: Path) -> None:
     worker, router = tricky
     adapter = {"lora_name": "late", "lora_path": str(models / "lora")}

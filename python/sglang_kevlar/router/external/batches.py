@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
+from http import HTTPStatus
 from typing import Any
 
 import msgspec
@@ -22,7 +23,7 @@ _OPTIONAL = {field.name: None for field in msgspec.structs.fields(BatchStrOutput
 def ended(rid: str, status: int, message: str) -> Row:
     """The final output of a request that a worker rejected or failed."""
     kind = "BadRequestError" if status < 500 else "InternalServerError"
-    reason = {"type": "abort", "status_code": status, "message": message, "err_type": kind}
+    reason: dict[str, Any] = {"type": "abort", "status_code": status, "message": message, "err_type": kind}
     if status == 400:
         reason[REFUSED_AT_ONCE] = True
     return Row(rid, "", array("q"), 0, 0, 0, Meta(0), reason)
@@ -33,7 +34,7 @@ def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
     usage = [(row.meta.prompt_tokens - row.offset, row.meta.cached_tokens, row.meta.num_retractions) for row in rows]
     fields: dict[str, Any] = {
         "rids": [row.rid for row in rows],
-        "finished_reasons": [row.reason for row in rows],
+        "finished_reasons": [row.reason and _as_scheduler_reports(row.reason) for row in rows],
         "output_strs": [row.text for row in rows],
         **outputs_api.token_fields([row.tokens for row in rows]),
         **outputs_api.usage_fields(usage),
@@ -55,6 +56,13 @@ def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
     return BatchStrOutput(**{**_OPTIONAL, **fields})
 
 
+def _as_scheduler_reports(reason: dict[str, Any]) -> dict[str, Any]:
+    """SGLang's OpenAI endpoints stream an abort as an error only if its status is an `HTTPStatus`, not an int."""
+    status = reason.get("status_code")
+    return {**reason, "status_code": _STATUSES.get(status, status)} if isinstance(status, int) else reason
+
+
+_STATUSES = {status.value: status for status in HTTPStatus}
 _PASSED_THROUGH = ("routed_experts", "indexer_topk")
 
 
