@@ -56,7 +56,6 @@ class _ReasoningProbe(ChannelTask):
     async def run(self, channel: WorkerChannel) -> None:
         no_client = HttpRequest(b"POST", "", b"", (), b"", {})
         worker = WorkerClient(channel, self.rid, no_client, prompt_estimate.estimate({}))
-        channel.unstreamed.add(self.rid)
         async with self._lock:
             await reasoning_probe.probe(worker, self._settings)
 
