@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import HoldQueue, SuspectTrials, must_wait
 from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.failure import RETRY_AFTER_S as RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import CannotSendError, Channel
@@ -32,8 +33,6 @@ RequestT = TypeVar("RequestT", bound=InFlight)
 
 logger = logging.getLogger(__name__)
 
-#: seconds that a client is told to wait after a 503
-RETRY_AFTER_S = 5
 #: Held requests are dispatched in portions, so that other streams get their tokens in between. One portion has this
 #: many context tokens, which take some milliseconds. Sending a request costs as much as ``REQUEST_COST`` tokens besides
 #: its own.

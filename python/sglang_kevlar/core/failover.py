@@ -25,6 +25,7 @@ from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher, RequestT
 from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import Channel, TokenSink
@@ -178,6 +179,7 @@ class Failover(ABC, Generic[RequestT]):
         except OSError as error:  # clients have taken all file descriptors of this process
             self.worker_groups.kill(ready.group, ready.epoch, f"the frontend cannot open a connection to it: {error}")
             return
+        channel.on_fault = partial(self._on_fault, channel)
         self.spawn(self._attach(channel))
 
     async def _attach(self, channel: Channel) -> None:
@@ -226,6 +228,14 @@ class Failover(ABC, Generic[RequestT]):
                 if not channel.closed:
                     await self.handle_message(channel, channel.take())
                     self.dispatcher.pump()
+
+    async def _on_fault(self, channel: Channel, wire_rid: str, fault: Fault) -> Step:
+        async with self.lock:
+            request = self.dispatcher.find(wire_rid, channel)
+            # The requests of a lost group stay until the fence, which finds the suspects among them.
+            if request is None or not channel.lifecycle.is_ready:
+                return Step.END
+            return self.retries.on_fault(request, fault)
 
     # ---- a group is lost -----------------------------------------------------------------------------------------
 

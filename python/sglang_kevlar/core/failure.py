@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+#: seconds that a client is told to wait after a 503
+RETRY_AFTER_S = 5
+
 #: the ``code`` of an error response, and a label of the metrics
 FailureKind = Literal[
     "invalid",

@@ -24,8 +24,12 @@ def is_internal_error(reason: Reason) -> bool:
     return (
         _aborted(reason, HTTPStatus.INTERNAL_SERVER_ERROR)
         and reason is not None
-        and not str(reason.get("message", "")).startswith(_CAPACITY)
+        and not is_out_of_memory(str(reason.get("message", "")))
     )
+
+
+def is_out_of_memory(message: str) -> bool:
+    return message.startswith(_CAPACITY)
 
 
 def is_non_finite(reason: Reason) -> bool:

@@ -17,11 +17,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
@@ -80,6 +81,8 @@ class Channel:
         self.closed = False
         #: finds the fast path of an attempt by its wire id, if the attempt has one
         self.token_sink: Callable[[str], TokenSink | None] = lambda _: None
+        #: decides what follows a fault of the attempt with this wire id, and ends the attempt if that is the decision
+        self.on_fault: Callable[[str, Fault], Awaitable[Step]]
 
     async def connected(self) -> bool:
         """Wait until the group can be sent to, for a limited time. Returns whether it can."""

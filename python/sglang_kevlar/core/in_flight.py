@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.faults import AttemptBudget
 from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.weights_name import WeightsName
@@ -95,8 +96,8 @@ class InFlight(ABC):
         self.is_handed_off = False
         #: set when a group has failed this request with an internal error
         self.retry: PendingRetry | None = None
-        #: the groups whose queues were full for this request
-        self.full_groups: frozenset[int] = frozenset()
+        #: None until an external worker has failed or refused this request
+        self.budget: AttemptBudget | None = None
 
     @property
     def is_probe(self) -> bool:

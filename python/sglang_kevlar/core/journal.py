@@ -95,10 +95,14 @@ class Entry:
     started: bool = False
     #: whether this attempt has delivered a token
     had_token: bool = False
+    #: whether ``had_token`` is only presumed, because the request has no output before its end
+    is_progress_presumed: bool = False
     redirects: int = 0
     #: How many of the ``redirects`` were no failovers, but drains, restarts by an operator, or retries. They do not
     #: count for --max-redirects, so that maintenance cannot use up the budget for failovers.
     uncounted_migrations: int = 0
+    #: how often the request was sent again after a fault (`core.faults`); these count for --max-redirects too
+    resends: int = 0
     #: handoffs from a prefill group to a decode group, which do not count as ``redirects``
     handoffs: int = 0
     #: tokens that were recomputed because of migrations, as the resuming groups reported
@@ -205,7 +209,7 @@ class Journal:
         # SGLang aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
         end = MIGRATED_SUFFIX if entry.redirects or entry.handoffs else ";"
         wire_rid = f"{self.mark}{entry.rid}{WIRE_SEPARATOR}{self._incarnation}.{self._next_attempt}{end}"
-        entry.started = entry.had_token = False
+        entry.started = entry.had_token = entry.is_progress_presumed = False
         entry.attempt = Attempt(wire_rid, group, epoch, entry.reserved_tokens, now)
         entry.weights = has
         self._by_wire[wire_rid] = entry
@@ -249,7 +253,22 @@ class Journal:
         entry.started = entry.had_token = True
         entry.crashes_without_progress.clear()
         entry.intake_crashes.clear()
+        entry.suspect = entry.is_progress_presumed = False
+
+    def presume_progress(self, entry: Entry) -> None:
+        """The group has outlived the prefill of a request that shows no output before its end.
+
+        That ends the request's trial. It does not clear the request of earlier crashes, since it may cause them later.
+        """
+        entry.started = entry.had_token = entry.is_progress_presumed = True
         entry.suspect = False
+
+    def count_resend(self, entry: Entry) -> None:
+        entry.resends += 1
+
+    def attempts_left(self, entry: Entry) -> int:
+        """How many more failovers and resends --max-redirects allows."""
+        return self._args.max_redirects - (entry.redirects - entry.uncounted_migrations + entry.resends)
 
     def forbid_resume(self, entry: Entry, why: str) -> None:
         """From now on the request can neither resume nor start again. ``why`` is a clause."""
@@ -364,6 +383,14 @@ class Journal:
             entry.sole_suspect = len(blamed) == 1 and (not self.mark or entry.sole_suspect_confirmed)
             # Requests that only waited in the group are rarely the cause, and there may be many of them.
             entry.suspect = bool(entry.crashes_without_progress) or len(entry.intake_crashes) > 1
+        # A crash after a presumed prefill is weaker evidence, so it takes one crash more.
+        late = [
+            entry
+            for entry in lost
+            if entry.is_progress_presumed and len(entry.crashes_without_progress) > self._args.poison_deaths
+        ]
+        if len(late) == 1 and not innocent:
+            late[0].sole_suspect = True
         lost.sort(key=lambda entry: entry.context_tokens, reverse=True)
         return lost
 
@@ -390,7 +417,7 @@ class Journal:
                 f"request {rid}: worker groups {groups} died one after the other as soon as they were given it; it is "
                 f"not given to another group",
             )
-        if entry.redirects - entry.uncounted_migrations > args.max_redirects:
+        if self.attempts_left(entry) < 0:
             return Refusal("redirect_limit", f"request {rid}: moved {args.max_redirects} times, the limit")
         if self.is_migratable(entry):
             return None

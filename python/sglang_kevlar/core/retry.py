@@ -7,17 +7,21 @@
   position, the cached KV is discarded (`core.kv_discards`).
 
 If the retry fails too, the client gets the error. No group is blamed and no cache is touched.
+
+The faults of external workers come here too, and `core.faults` decides about them.
 """
 
 from __future__ import annotations
 
 import logging
 from array import array
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Any
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dispatcher import Dispatcher
+from sglang_kevlar.core.faults import AttemptBudget, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.finish_reasons import Reason, is_internal_error, is_non_finite
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import InFlight, PendingRetry
@@ -55,25 +59,66 @@ class Retries:
         reason["err_type"] = "BadRequestError" if is_clients else "InternalServerError"
         return False
 
-    def untried_groups(self, request: InFlight, group: int) -> list[int]:
-        """The serving groups but ``group`` whose queues were not full for this request, the least busy first."""
-        serving = self._router.with_weights(self._dispatcher.weights_for(request.entry))
-        others = serving.keys() - request.full_groups - {group}
-        return sorted(others, key=lambda other: (serving[other].tokens, other))
+    def on_fault(self, request: InFlight, fault: Fault) -> Step:
+        """Decide what follows a fault of the request's attempt. Unless the attempt goes on, this ends it."""
+        dispatcher, entry, attempt = self._dispatcher, request.entry, request.entry.attempt
+        assert attempt is not None
+        request.budget = request.budget or AttemptBudget()
+        decision = request.budget.decide(fault, self._situation(request, attempt.group), clock.monotonic())
+        if decision.is_counted:
+            dispatcher.journal.count_resend(entry)
+            target = attempt.group if decision.group is None else decision.group
+            said = "Request %r failed on worker group %d; retrying on group %d: %.300s"
+            logger.warning(said, entry.rid, attempt.group, target, fault.message)
+        if decision.failure is not None:
+            dispatcher.abort_attempt(request)
+            message = f"request {entry.rid}: {decision.failure.message}"
+            dispatcher.refuse(request, replace(decision.failure, message=message))
+        elif decision.step is Step.MIGRATE:
+            if fault.blames_worker or fault.kind is FaultKind.INTERNAL_ERROR:
+                reason = {"type": "abort", "status_code": fault.status, "message": fault.message}
+                is_settled = not fault.blames_worker or decision.group == attempt.group
+                request.retry = PendingRetry(
+                    attempt.group, attempt.epoch, reason, not entry.had_token, clock.monotonic(), array("q"), is_settled
+                )
+            dispatcher.abort_attempt(request)
+            dispatcher.end_for_migration(entry)
+            dispatcher.migrate(request, decision.group)
+        else:
+            return decision.step
+        dispatcher.pump()
+        return Step.END
 
-    def avoid_full_group(self, request: InFlight, group: int) -> None:
-        """Migrate a request for which the queue of ``group`` is full. It tries each group once, then waits."""
-        request.full_groups |= {group}
-        others = self.untried_groups(request, group)
-        if others and not request.is_probe and self._dispatcher.may_migrate(request):
-            self._dispatcher.abort_attempt(request)
-            self._dispatcher.end_for_migration(request.entry)
-            self._dispatcher.migrate(request, others[0])
+    def on_served(self, request: InFlight, has_ended: bool) -> None:
+        """The request has its first output from its current group, or has ended well there."""
+        pending = request.retry
+        # A first token says enough only if the first group had none. Otherwise a later one may fail again.
+        if pending is not None and not pending.settled and (has_ended or pending.before_first_token):
+            pending.settled = True
+            self._groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
+
+    def _situation(self, request: InFlight, group: int) -> Situation:
+        dispatcher, entry = self._dispatcher, request.entry
+        serving = self._router.with_weights(dispatcher.weights_for(entry))
+        others = serving.keys() - {group} if not request.is_probe and dispatcher.may_migrate(request) else ()
+        why_final = entry.non_resumable_reason if entry.has_begun or entry.delivered else None
+        has_run = entry.redirects > entry.uncounted_migrations or entry.resends or request.delivered_tokens
+        return Situation(
+            group,
+            sorted(others, key=lambda other: (serving[other].tokens, other)),
+            request.delivered_tokens,
+            0 if request.is_probe else dispatcher.journal.attempts_left(entry),
+            why_final,
+            # The relay can give a new request the worker's own refusal.
+            waits_for_capacity=not request.is_relayed or bool(has_run),
+        )
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         entry, attempt = request.entry, request.entry.attempt
         assert attempt is not None
         if request.is_probe or not self._dispatcher.journal.is_migratable(entry):
+            return False
+        if request.budget is not None and request.budget.has_passed_on:
             return False
         serving = self._router.with_weights(self._dispatcher.weights_for(entry))
         others = [group for group in serving if group != attempt.group]
@@ -99,10 +144,8 @@ class Retries:
             self._judge_kv(request, pending, tokens)
             return
         ended_well = reason is not None and reason.get("type") != "abort"
-        # A first token says enough only if the first group had none. Otherwise a later one may fail again.
-        if ended_well or (pending.before_first_token and tokens):
-            pending.settled = True
-            self._groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
+        if ended_well or tokens:
+            self.on_served(request, ended_well)
 
     def _judge_kv(self, request: InFlight, pending: PendingRetry, tokens: array[int]) -> None:
         entry, position = request.entry, len(pending.output_ids)

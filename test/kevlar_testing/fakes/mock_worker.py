@@ -1,6 +1,7 @@
 """A mock external worker: SGLang's HTTP API over a one-line model, in this process and without SGLang.
 
-Each token depends on all earlier tokens, so a response is correct only if it resumed from the correct prefix.
+Each token depends on all earlier tokens, so a response is correct only if it resumed from the correct prefix. The
+paths in comments are below ``sglang/srt`` of SGLang 1.0.1.
 """
 
 from __future__ import annotations
@@ -8,13 +9,16 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import itertools
 import json
 import ssl
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
 from aiohttp import web
+
+from sglang_kevlar.router.external.source import PROBE_RID_PREFIX
 
 VOCABULARY = 200
 #: the code point to which `Letters` decodes token 0
@@ -47,6 +51,18 @@ def answer(prompt: Sequence[int], count: int) -> list[int]:
     for _ in range(count):
         context.append(next_token(context))
     return context[len(prompt) :]
+
+
+class Job:
+    """A request in the scheduler."""
+
+    def __init__(self, body: Mapping[str, Any], rank: int) -> None:
+        self.rid, self.rank = body.get("rid", "unnamed"), rank
+        self.tokens: list[int] = []
+        #: "running", "waiting" (queued or retracted), or "lost": the scheduler has dropped it without a word
+        self.state = "running"
+        #: set to end the request with this finish reason
+        self.abort: dict[str, Any] | None = None
 
 
 class Room:
@@ -112,7 +128,24 @@ class StandIn:
         self.more_meta: dict[str, Any] = {}
         self.headers: list[Any] = []
         self._answers: list[web.Request] = []
-        self._running = 0
+        #: whether the detokenizer is stopped: the scheduler runs its requests to their end, and no output arrives
+        self.detokenizer_stopped = False
+        #: the DP ranks whose schedulers stall
+        self.dead_ranks: set[int] = set()
+        #: if set, the finish reason with which the scheduler ends each new request
+        self.aborts_with: dict[str, Any] | None = None
+        #: For how long the HTTP process blocks after a poison request before it exits. SGLang's default is 5 s
+        #: (``running_phase_sigquit_handler`` in managers/tokenizer_manager.py).
+        self.lingers_s = 0.0
+        #: For how long the HTTP process blocks per character of a text, which it tokenizes on its event loop before it
+        #: checks the length (``_tokenize_one_request`` in managers/tokenizer_manager.py).
+        self.encode_s_per_character = 0.0
+        self.jobs: list[Job] = []
+        #: the ids of requests whose connections broke; SGLang notices that only every 4 s (``_stream_one_response``)
+        self._abandoned: set[str] = set()
+        self._ranks = max(self._info.get("dp_size", 1), self._info.get("attn_dp_size", 1))
+        self._next_rank = itertools.cycle(range(self._ranks))
+        self._loads: dict[int, dict[str, Any]] = {}
         self._cached: set[bytes] = set()
         self._computing = asyncio.Lock()
         self._runner: web.AppRunner | None = None
@@ -127,10 +160,12 @@ class StandIn:
             [
                 web.get("/server_info", self._say(lambda: self._info)),
                 web.get("/model_info", self._say(lambda: {"model_path": "m"})),
-                web.get("/v1/loads", self._say(lambda: {"loads": [self._load()]})),
+                web.get("/v1/loads", self._say(lambda: {"loads": [*map(self._load, range(self._ranks))]})),
                 web.get("/health_generate", self._makes_tokens),
                 web.get("/ready", self._is_ready),
                 web.post("/generate", self._counted),
+                web.put("/generate", self._counted),
+                web.post("/v1/detokenize", self._detokenize),
                 web.post("/abort_request", self._abort),
             ]
         )
@@ -154,6 +189,7 @@ class StandIn:
                 connection.transport.abort()
         await runner.cleanup()
         self._cached.clear()
+        self._abandoned.clear()
 
     @property
     def is_alive(self) -> bool:
@@ -168,8 +204,33 @@ class StandIn:
         response: web.StreamResponse = await handler(request)
         return response
 
-    def _load(self) -> dict[str, int]:
-        return {"num_running_reqs": self._running, "num_waiting_uncached_tokens": 0}
+    def _load(self, rank: int) -> dict[str, Any]:
+        """A scheduler renews its report's timestamp also while it is idle (``on_idle`` in managers/scheduler.py)."""
+        if rank not in self._loads or not (self.hangs or rank in self.dead_ranks or self._computing.locked()):
+            jobs = [job for job in self.jobs if job.rank == rank]
+            running = [job for job in jobs if job.state == "running"]
+            waiting = sum(job.state == "waiting" for job in jobs)
+            self._loads[rank] = {
+                "timestamp": asyncio.get_running_loop().time(),
+                "dp_rank": rank,
+                "num_running_reqs": len(running),
+                "num_waiting_reqs": waiting,
+                "num_waiting_uncached_tokens": waiting,
+                "num_used_tokens": sum(len(job.tokens) for job in running),
+            }
+        return self._loads[rank]
+
+    async def _detokenize(self, request: web.Request) -> web.Response:
+        return web.json_response({"text": [*map(Letters().decode, (await request.json())["tokens"])]})
+
+    def pause_by_abort(self) -> None:
+        """The default mode of ``/pause_generation`` (``pause_generation`` in managers/tokenizer_manager.py)."""
+        self.paused = True
+        self.abort_all({"type": "abort", "message": "Aborted", "status_code": None})
+
+    def abort_all(self, reason: dict[str, Any]) -> None:
+        for job in self.jobs:
+            job.abort = reason
 
     def _say(self, what: Callable[[], Any]) -> Any:
         async def handler(_: web.Request) -> web.Response:
@@ -180,7 +241,9 @@ class StandIn:
     async def _makes_tokens(self, _: web.Request) -> web.Response:
         while self.paused:
             await asyncio.sleep(0.01)
-        return web.Response(status=503 if self.hangs or self.ends else 200)
+        # A busy scheduler answers past the detokenizer (``maybe_send_health_check_signal`` in managers/scheduler.py).
+        is_stuck = self.detokenizer_stopped and not any(job.state == "running" for job in self.jobs)
+        return web.Response(status=503 if self.hangs or self.ends or is_stuck else 200)
 
     async def _is_ready(self, _: web.Request) -> web.Response:
         return web.Response(status=503 if self.unready or self.ends or self.paused else 200)
@@ -195,6 +258,7 @@ class StandIn:
             if request.transport is not None:
                 request.transport.abort()
         self._answers.clear()
+        self._abandoned.update(job.rid for job in self.jobs if job.rid != "unnamed")
 
     async def _prefill(self, tokens: Sequence[int]) -> int:
         """Returns how many tokens were cached."""
@@ -204,26 +268,62 @@ class StandIn:
             await asyncio.sleep(self._per_token * (len(tokens) - cached))
         return cached
 
-    async def _whole(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        made = answer(body["input_ids"], body["sampling_params"]["max_new_tokens"])
-        await asyncio.sleep(self._step * len(made))
-        reason = {"type": "length", "length": len(made)}
+    async def _decode(self, request: web.Request, job: Job, body: Mapping[str, Any]) -> AsyncIterator[dict | None]:
+        """Add tokens to the job. Yields the finish reason, or None, whenever the HTTP process gets output."""
+        context, wanted, reason = bytearray(body["input_ids"]), body["sampling_params"]["max_new_tokens"], None
+        while reason is None:
+            async with self._computing:  # so that a prefill stalls all decoding
+                pass
+            stalls = self.hangs or self.paused or job.state != "running" or job.rank in self.dead_ranks
+            if job.abort is not None:
+                yield job.abort
+                return
+            if not stalls:
+                job.tokens.append(next_token(context, self.differs))
+                context.append(job.tokens[-1])
+                reason = {"type": "length", "length": wanted} if len(job.tokens) == wanted else None
+                if not self.detokenizer_stopped:
+                    yield reason
+                elif reason is not None:
+                    job.state, reason = "lost", None
+            if request.transport is None:
+                raise ConnectionResetError
+            await asyncio.sleep(0.01 if stalls else self._step)
+        self._cached.add(bytes(context))
+
+    async def _whole(self, request: web.Request, job: Job, body: Mapping[str, Any]) -> web.Response:
+        reason, made = [each async for each in self._decode(request, job, body)][-1], job.tokens
+        if status := reason.get("status_code"):  # ``_handle_abort_finish_reason`` in managers/tokenizer_manager.py
+            return web.json_response({"detail": reason["message"]}, status=status)
         meta = {"finish_reason": reason, "prompt_tokens": len(body["input_ids"]), "completion_tokens": len(made)}
         if "beam_width" not in body["sampling_params"]:
-            return {"text": Letters().decode(made), "output_ids": made, "meta_info": meta}
+            return web.json_response({"text": Letters().decode(made), "output_ids": made, "meta_info": meta})
         beams = [{"text": Letters().decode(made), "output_ids": made, "meta_info": {**meta, "sequence_score": -0.1}}]
         beams += [{"text": "", "output_ids": [1], "meta_info": {"finish_reason": reason, "sequence_score": -0.5}}]
-        return {"beam_results": beams}
+        return web.json_response({"beam_results": beams})
 
     async def _counted(self, request: web.Request) -> web.StreamResponse:
-        self._running += 1
+        body = await request.json()
+        rank = body.get("routed_dp_rank")
+        self.jobs.append(job := Job(body, next(self._next_rank) if rank is None else rank))
+        job.abort = self.aborts_with
         try:
-            return await self._generate(request)
+            if job.rid.startswith(PROBE_RID_PREFIX):
+                return await self._whole(request, job, body)
+            return await self._generate(request, job, body)
+        except ConnectionResetError:
+            return web.Response()
         finally:
-            self._running -= 1
+            self.jobs.remove(job)
+
+    async def _crash(self) -> None:
+        await asyncio.sleep(10 * self._step)
+        self.hangs = self.silent = True
+        await asyncio.sleep(self.lingers_s)
+        await self.die()
 
     async def _until(self, request: web.Request, what: Callable[[], bool]) -> None:
-        """Wait for the other worker in PD disaggregation. Raises ConnectionResetError if the client disconnects."""
+        """Wait for a condition. Raises ConnectionResetError if the client disconnects."""
         while not what():
             if request.transport is None:
                 raise ConnectionResetError
@@ -251,13 +351,19 @@ class StandIn:
         room.taken = True
         return 0
 
-    async def _generate(self, request: web.Request) -> web.StreamResponse:
-        body = await request.json()
+    async def _generate(self, request: web.Request, job: Job, body: dict[str, Any]) -> web.StreamResponse:
         self.asked.append(body)
         self.headers.append(request.headers)
         if self.proxy_status is not None:
             return web.Response(status=self.proxy_status, text="<html>Bad Gateway</html>")
-        prompt, params = body["input_ids"], body["sampling_params"]
+        if job.rid in self._abandoned:  # ``_init_req_state`` in managers/tokenizer_manager.py
+            return web.json_response({"error": {"message": f"Duplicate request ID detected: {job.rid}"}}, status=400)
+        if "text" in body:
+            self.silent = True
+            await asyncio.sleep(self.encode_s_per_character * len(body["text"]))
+            self.silent = False
+            return web.json_response({"error": {"message": "too long"}}, status=400)
+        prompt = body["input_ids"]
         if self.full:
             if not body.get("stream"):
                 return web.json_response({"detail": "The request queue is full."}, status=503)
@@ -269,33 +375,23 @@ class StandIn:
         self._answers.append(request)
         if self._worker_type == "prefill":
             return await self._compute(request, body)
-        if not body.get("stream"):
-            if self._worker_type:
-                await self._get_kv(request, body)
-            return web.json_response(await self._whole(body))
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
-        await response.prepare(request)
+        if body.get("stream"):
+            await response.prepare(request)
         if self.poison(body):
-            asyncio.get_running_loop().call_later(10 * self._step, lambda: asyncio.ensure_future(self.die()))
-            await asyncio.sleep(3600)
+            self._crashing = asyncio.ensure_future(self._crash())
+            await self._until(request, lambda: False)
         cached = await (self._get_kv(request, body) if self._worker_type else self._prefill(prompt))
-        made: list[int] = []
-        context = bytearray(prompt)
+        if not body.get("stream"):
+            return await self._whole(request, job, body)
         with contextlib.suppress(ConnectionError):
-            while len(made) < params["max_new_tokens"]:
-                async with self._computing:  # so that a prefill stalls all decoding
-                    pass
-                while self.hangs or self.paused:
-                    await asyncio.sleep(0.01)
-                made.append(next_token(context, self.differs))
-                context.append(made[-1])
-                done = len(made) == params["max_new_tokens"]
-                shown = made if self._repeats else made[-1:]
+            async for reason in self._decode(request, job, body):
+                shown = job.tokens if self._repeats else job.tokens[-1:]
                 meta = {
-                    "id": body["rid"],
-                    "finish_reason": {"type": "length", "length": len(made)} if done else None,
+                    "id": job.rid,
+                    "finish_reason": reason,
                     "prompt_tokens": len(prompt),
-                    "completion_tokens": len(made),
+                    "completion_tokens": len(job.tokens),
                     "cached_tokens": cached,
                     "weight_version": self._info.get("weight_version"),
                     **self.more_meta,
@@ -303,7 +399,5 @@ class StandIn:
                 event = {"text": Letters().decode(shown), "output_ids": shown, "meta_info": meta}
                 written = json.dumps(event, separators=(",", ":"), ensure_ascii=False)
                 await response.write(f"data: {written}\n\n".encode())
-                await asyncio.sleep(self._step)
-            self._cached.add(bytes(context))
             await response.write(b"data: [DONE]\n\n")
         return response

@@ -20,6 +20,7 @@ from kevlar_testing.fakes.scripted_http import (
 )
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.router.external.source import PROBE_RID_PREFIX
 from sglang_kevlar.router.standalone.app import application
 from sglang_kevlar.router.standalone.flags import HttpArgs, Settings
 from sglang_kevlar.router.standalone.router import StandaloneRouter
@@ -41,7 +42,8 @@ async def worker(
     """A worker that responds to the router's monitoring by itself. ``asked`` has only the requests of clients."""
 
     async def respond(asked: ReceivedRequest, write: Write) -> None:
-        if asked.path in _MONITORED and "x-request-id" not in asked.headers:
+        is_probe = PROBE_RID_PREFIX.encode() in asked.body
+        if is_probe or (asked.path in _MONITORED and "x-request-id" not in asked.headers):
             server.asked.remove(asked)
             await respond_with(200, json.dumps(INFO | info).encode())(asked, write)
             return

@@ -6,11 +6,12 @@ import asyncio
 import json
 import random
 import socket
+from typing import Any
 
 import httpx
 import pytest
 
-from kevlar_testing.fakes.relay_world import CrashError, count_to, counting, router, token_event, worker
+from kevlar_testing.fakes.relay_world import CrashError, Router, count_to, counting, router, token_event, worker
 from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, Write, chunk
 from sglang_kevlar.router.relay import direct_path
 from sglang_kevlar.server.admin_port import ExtraPort
@@ -25,7 +26,8 @@ def erratic(tokens: int, seed: int):
         chance, pending = random.Random(seed), b""
         await write(CHUNKED)
         for position in range(tokens):
-            event = token_event(position + 1, position)
+            comment = b": from a proxy\r\n" * (chance.random() < 0.1)
+            event = comment + token_event(position + 1, position)
             pending += chunk(event[:30]) + chunk(event[30:]) if chance.random() < 0.1 else chunk(event)
             end = chance.choices([len(pending), 0, chance.randrange(len(pending))], [8, 1, 1])[0]
             await write(pending[:end])
@@ -36,6 +38,22 @@ def erratic(tokens: int, seed: int):
         raise CrashError
 
     return respond
+
+
+async def through_a_socket(ours: Router, body: dict[str, Any]) -> list[str]:
+    listener = socket.create_server(("127.0.0.1", 0))
+    port = ExtraPort(ours.app, [], [listener], http=HttpProtocol, log_config=None)
+    port.start()
+    try:
+        async with httpx.AsyncClient(timeout=20) as client:
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}/generate"
+            return (await client.post(url, json=body)).text.split("\n\n")
+    finally:
+        await port.close()
+
+
+def tokens_in(events: list[str]) -> list[int]:
+    return [token for event in events for token in json.loads(event.partition("data: ")[2])["output_ids"]]
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -49,18 +67,23 @@ async def test_a_stream_that_was_copied_directly_resumes_after_its_last_token(mo
 
     monkeypatch.setattr(direct_path.DirectPath, "copy", counted)
 
-    async def main() -> list[str]:
-        async with worker(erratic(200, seed)) as a, worker(counting()) as b, router(a, b, policy="round_robin") as ours:
-            listener = socket.create_server(("127.0.0.1", 0))
-            port = ExtraPort(ours.app, [], [listener], http=HttpProtocol, log_config=None)
-            port.start()
-            try:
-                async with httpx.AsyncClient(timeout=20) as client:
-                    url = f"http://127.0.0.1:{listener.getsockname()[1]}/generate"
-                    return (await client.post(url, json=count_to(210))).text.split("\n\n")
-            finally:
-                await port.close()
-
-    *events, done, rest = await main()
-    assert [token for event in events for token in json.loads(event[6:])["output_ids"]] == [*range(1, 211)]
+    async with worker(erratic(200, seed)) as a, worker(counting()) as b, router(a, b, policy="round_robin") as ours:
+        *events, done, rest = await through_a_socket(ours, count_to(210))
+    assert tokens_in(events) == [*range(1, 211)]
     assert (done, rest) == ("data: [DONE]", "") and True in copied and False in copied
+
+
+@pytest.mark.io
+async def test_an_error_event_is_never_copied_directly():
+    async def fail(asked: ReceivedRequest, write: Write) -> None:
+        await write(CHUNKED)
+        for position in range(20):
+            await write(chunk(token_event(position + 1, position)))
+            await asyncio.sleep(0.002)
+        meta = {"finish_reason": {"type": "abort", "status_code": 500, "message": "NaN"}, "completion_tokens": 20}
+        await write(chunk(b"data: %b\n\n" % json.dumps({"text": "", "output_ids": [], "meta_info": meta}).encode()))
+        await asyncio.sleep(60)
+
+    async with worker(fail) as a, worker(counting()) as b, router(a, b, policy="round_robin") as ours:
+        *events, _, _ = await through_a_socket(ours, count_to(30))
+    assert tokens_in(events) == [*range(1, 31)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import ssl
 import subprocess
 from itertools import pairwise
@@ -17,6 +16,7 @@ from kevlar_testing.fakes.frontend_fakes import AbortReq
 from kevlar_testing.fakes.mock_worker import Letters, StandIn, answer
 from kevlar_testing.fakes.scripted_http import HANG_TIMEOUT_S
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.faults import Fault, FaultKind, Step
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.router.external import channel, source, table, tls
@@ -392,30 +392,32 @@ def test_request_is_retried_when_the_queue_is_full(tmp_path, whole) -> None:
     play(script, tmp_path)
 
 
-async def test_migrated_requests_are_retried_first_on_a_full_worker(monkeypatch) -> None:
-    monkeypatch.setattr(channel, "BUSY_RETRY_INTERVAL_S", 0.01)
+async def test_migrated_requests_are_retried_first_on_a_full_worker() -> None:
     one, order = object.__new__(channel.ExternalWorkerChannel), []
     one._waiting_for_capacity = set()
 
     async def wait(rid: str) -> None:
-        await one._wait_for_capacity(rid, math.inf)
+        await one._wait_for_capacity(rid)
         order.append(rid)
 
     await asyncio.gather(*map(wait, ("new", f"moved{MIGRATED_SUFFIX}", f"other{MIGRATED_SUFFIX}")))
     assert order[-1] == "new"
 
 
-async def test_embedding_is_retried_when_the_queue_is_full(monkeypatch) -> None:
+async def test_embedding_is_retried_when_the_queue_is_full() -> None:
     said: list[Any] = [(503, {"detail": "full"}), (200, [{"embedding": [0.5], "meta_info": {}}])]
     got: list[Any] = []
 
     async def ask(*_, **__) -> Any:
         return said.pop(0)
 
-    monkeypatch.setattr(channel, "BUSY_RETRY_INTERVAL_S", 0)
+    async def on_fault(_: str, fault: Fault) -> Step:
+        return Step.WAIT if fault.kind is FaultKind.QUEUE_FULL else Step.PASS_ON
+
     one = object.__new__(channel.ExternalWorkerChannel)
     one.http, one.put = SimpleNamespace(ask=ask, url="", key=None), got.append
-    one._worker_rids, one._wire_ids = {}, WireIds()
+    one._worker_rids, one._wire_ids, one._own_runs, one._waiting_for_capacity = {}, WireIds(), {}, set()
+    one.on_fault, one.tokens = on_fault, 0
     await one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest())
     assert got[-1].embeddings == [[0.5]]
 

@@ -28,13 +28,13 @@ from kevlar_testing.fakes.relay_world import (
     worker,
 )
 from kevlar_testing.fakes.scripted_http import CHUNKED, HANG_TIMEOUT_S, ReceivedRequest, Write, chunk, dead_url, head
+from sglang_kevlar.core import faults
+from sglang_kevlar.router.external import worker_channel
 from sglang_kevlar.router.relay import (
     attempt,
     client_response,
     prompt_estimate,
     route_table,
-    worker_client,
-    worker_events,
 )
 from sglang_kevlar.router.resume import transcript
 from sglang_kevlar.router.standalone.flags import HttpArgs
@@ -282,9 +282,9 @@ async def test_stream_that_exceeds_the_transcript_budget_continues_but_cannot_re
 
 @pytest.mark.io
 async def test_resume_retries_a_full_worker_until_the_busy_timeout(monkeypatch):
-    monkeypatch.setattr(worker_client, "BUSY_RETRY_INTERVAL_S", 0.01)
+    monkeypatch.setattr(worker_channel, "QUEUE_FULL_INTERVAL_S", 0.01)
     for refusals, timeout_s in ((3, 60), (10**9, 0.1)):
-        monkeypatch.setattr(worker_client, "BUSY_TIMEOUT_S", timeout_s)
+        monkeypatch.setattr(faults, "QUEUE_FULL_TIMEOUT_S", timeout_s)
 
         async def busy(asked: ReceivedRequest, write: Write, refusals: int = refusals) -> None:
             is_full = asked.path == "/generate" and sum(each.path == "/generate" for each in b.asked) <= refusals
@@ -344,12 +344,12 @@ async def test_requests_on_a_hung_worker_resume_once_the_worker_is_declared_lost
 
 
 @pytest.mark.io
-async def test_a_silent_stream_is_a_hang_but_a_long_unstreamed_request_is_not():
+async def test_without_a_load_report_a_silent_stream_resumes_but_a_long_unstreamed_request_stays():
     flags = {"hang_timeout": 0.5, "hang_per_ktoken": 0.0, **IN_ORDER}
     patient = flags | {"hang_timeout": HANG_TIMEOUT_S}
     async with worker(counting(2, hang)) as a, worker(counting()) as b, router(a, b, **patient) as ours:
         assert tokens_of(await ours.ask("/generate", count_to(5))) == [1, 2, 3, 4, 5]
-        assert [each["kind"] for each in ours.core.kevlar_status()["failovers"]] == ["hang"]
+        assert not ours.core.kevlar_status()["failovers"], "the worker passes its health check"
 
     async def slow(asked: ReceivedRequest, write: Write) -> None:
         await asyncio.sleep(3.5)
@@ -513,17 +513,6 @@ async def test_concurrency_limit_and_timeout_apply():
 )
 def test_unusual_request_bodies_get_a_small_prompt_estimate(request_):
     assert 0 < prompt_estimate.estimate(request_).tokens < 10
-
-
-def test_event_beyond_the_size_limit_is_an_error(monkeypatch):
-    monkeypatch.setattr(worker_events, "MAX_RESPONSE_BYTES", 10)
-    taken = []
-    events = worker_events.WholeEvents(b"\n\n", taken.append)
-    for piece in (b"a\n", b"\nb", b"\n\nc\n\nd"):
-        events.feed(piece)
-    assert taken == [b"a\n\n", b"b\n\nc\n\n"]
-    with pytest.raises(ConnectionError, match="longer"):
-        events.feed(b"d" * 10)
 
 
 @pytest.mark.io

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import itertools
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -24,39 +25,24 @@ from sglang.srt.managers.io_struct import (
 from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.faults import Fault
 from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
-from sglang_kevlar.router.external import batches
+from sglang_kevlar.router.external import batches, faults
 from sglang_kevlar.router.external.body import asked, explicit
 from sglang_kevlar.router.external.client_request import ClientRequest
 from sglang_kevlar.router.external.continuation import Segment, next_segment
 from sglang_kevlar.router.external.errors import CannotResumeError
 from sglang_kevlar.router.external.events import BadEventError, Event, EventReader, Failed, Meta
-from sglang_kevlar.router.external.http import BAD_GATEWAY, message_of, parsed
-from sglang_kevlar.router.external.messages import ApproximateOutput, QueueFullOutput, WorkerFieldsOutput
+from sglang_kevlar.router.external.faults import FaultError, ResendError
+from sglang_kevlar.router.external.http import JSON_HEADER, ServerConnection, message_of, parsed
+from sglang_kevlar.router.external.messages import ApproximateOutput, WorkerFieldsOutput
 from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.pd_pairs import (
-    BusyError,
-    KVTransferUnreachableError,
-    PrefillFailedError,
-    PrefillLostError,
-    PrefillRefusedError,
-    PrefillRequest,
-    Prompt,
-)
+from sglang_kevlar.router.external.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
 from sglang_kevlar.router.external.response import DivergedError, Row, WorkerResponse
 from sglang_kevlar.router.external.wire_ids import WireIds
-from sglang_kevlar.router.external.worker_channel import (
-    BUSY_RETRY_INTERVAL_S,
-    BUSY_TIMEOUT_S,
-    CONTROL_TIMEOUT_S,
-    MAX_PREFILL_CRASHES,
-    MAX_RECONNECTS,
-    QUEUE_FULL_STATUSES,
-    WorkerChannel,
-    WorkerEpoch,
-)
+from sglang_kevlar.router.external.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel, WorkerEpoch
 from sglang_kevlar.runtime.monitor.loads import together
 from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 
@@ -100,8 +86,6 @@ class ExternalWorkerChannel(WorkerChannel):
         #: The last `WorkerFieldsOutput` of each request.
         self._fields: dict[str, dict[str, Any]] = {}
         self._rows: dict[str, Row] = {}
-        #: Migrated requests that wait because the worker's queue is full.
-        self._waiting_for_capacity: set[str] = set()
 
     def load(self) -> LoadSnapshot | None:
         try:
@@ -175,8 +159,7 @@ class ExternalWorkerChannel(WorkerChannel):
     async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         headers = client.header_lines(self.http.key is not None)
         rid, response = message.rid, WorkerResponse(message, self._shared.model)
-        no_replay_reason, approximate, disconnects, crashes = "", "", 0, 0
-        full_since: float | None = None
+        no_replay_reason = approximate = ""
         try:
             if rid.endswith(MIGRATED_SUFFIX):
                 await self.admit_migrated(rid, len(message.input_ids or ()) + len(response.tokens))
@@ -194,69 +177,61 @@ class ExternalWorkerChannel(WorkerChannel):
                 try:
                     if await self._run(response, segment, wire_rid, headers):
                         return
-                    full_since = None
                     if segment.offset == 0:
                         no_replay_reason = "min_new_tokens with a grammar takes two requests"
                 except DivergedError:
                     no_replay_reason = "a replay from the start produced different tokens"
                     self.abort_at_worker(wire_rid)
-                except BusyError as full:
-                    full_since = clock.monotonic() if full_since is None else full_since
-                    self.put(QueueFullOutput(rid))
-                    await self._wait_for_capacity(rid, full_since + BUSY_TIMEOUT_S)
-                    if clock.monotonic() - full_since > BUSY_TIMEOUT_S:
-                        self._end(
-                            rid, 503, f"the queue of {self.http.url} has been full for {BUSY_TIMEOUT_S:g} s: {full}"
-                        )
-                        return
-                except KVTransferUnreachableError as unreachable:
-                    self._end(
-                        rid, 500, f"{self.http.url}: {unreachable}"
-                    )  # the frontend then retries on another worker
-                    return
+                except ResendError:
+                    pass
                 except PrefillRefusedError as refused:
                     self._end(rid, refused.status, str(refused))
                     return
-                except OSError as error:
-                    disconnects, crashes = disconnects + 1, crashes + isinstance(error, PrefillLostError)
-                    if isinstance(error, PrefillFailedError):
-                        logger.info("Retrying the prefill of request %r: %s", rid, error)
+                except (OSError, FaultError) as error:
                     if self.pairs is not None:
                         self.abort_at_worker(wire_rid)  # the decode worker may wait for KV that never comes
-                    if crashes >= MAX_PREFILL_CRASHES:
-                        self._end(rid, 503, f"{crashes} prefill workers crashed on this prompt")
-                        return
-                    why = f"{type(error).__name__}: {error}"
-                    if not await self.is_alive() or self.closed:
-                        return  # the response resumes on another worker
-                    if disconnects > MAX_RECONNECTS:
-                        self._end(rid, 500, f"the connection to {self.http.url} broke {disconnects} times: {why}")
+                    if not await self._recovers(rid, faults.of_error(error, self.http.url)):
                         return
         except CannotResumeError as why:
             self._end(rid, 503, f"it cannot be resumed on another worker: {why}")
-        except BadEventError as why:
-            if await self.is_alive():
-                self._end(rid, 500, f"{self.http.url} sent a response that is not in SGLang's format: {why}")
 
-    async def _wait_for_capacity(self, rid: str, until: float) -> None:
-        """Wait before a retry. Migrated requests are retried before new ones."""
-        if rid.endswith(MIGRATED_SUFFIX):
-            self._waiting_for_capacity.add(rid)
-        try:
-            await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
-            while self._waiting_for_capacity and rid not in self._waiting_for_capacity and clock.monotonic() < until:
-                await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
-        finally:
-            self._waiting_for_capacity.discard(rid)
+    async def _recovers(self, rid: str, fault: Fault) -> bool:
+        """Whether to send the request again. Otherwise it has ended with ``fault``."""
+        if not (resends := await self.recover(rid, fault)):
+            self._end(rid, fault.status, fault.message)
+        return resends
 
     async def _run(self, response: WorkerResponse, segment: Segment, wire_rid: str, headers: bytes) -> bool:
         """Run one segment. Returns whether the whole response has finished."""
-        # A response that no other worker could resume is requested unstreamed, so it can restart until it is complete.
-        streams, rid, reader = response.message.stream, response.message.rid, EventReader()
+        rid = response.message.rid
         self.prompt_tokens[rid] = len(response.message.input_ids or ()) + segment.offset
+        # A response that no other worker could resume is requested unstreamed, so it can restart until it is complete.
+        body = {**segment.body, "rid": wire_rid, "stream": response.message.stream}
+        params = body["sampling_params"] = explicit(body["sampling_params"], self.server)
+        is_streamed = body["stream"] and params.get("stream_interval") in (None, 1)
+        with self.watching(rid, lambda: response.segment_tokens, is_streamed, body.get(self.server.dp_rank_field)):
+            try:
+                ended = await self._exchange(response, segment, body, headers)
+            except BadEventError as why:
+                what = f"{self.http.url} sent a response that is not in SGLang's format: {why}"
+                raise FaultError(faults.malformed(what)) from None
+        if isinstance(ended, bool):
+            return ended
+        if (fault := self._fault_in(rid, ended)) is not None and await self.recover(rid, fault):
+            raise ResendError
+        if isinstance(ended, Failed):
+            self._end(rid, ended.code, ended.message)
+            return True
+        return bool(self._read(response, segment, ended))
+
+    async def _exchange(
+        self, response: WorkerResponse, segment: Segment, body: dict[str, Any], headers: bytes
+    ) -> bool | Event | Failed:
+        """Returns whether the whole response has finished, or the worker's error or abort, which is not yet handled."""
+        rid = response.message.rid
         sink: TokenSink | None = None
 
-        def take(data: bytes) -> bool | None:
+        def take(data: bytes) -> bool | Event | Failed | None:
             nonlocal sink
             if sink is not None and (text_event := reader.plain(data)) is not None and response.give(text_event, sink):
                 reader.passed(text_event)
@@ -267,48 +242,58 @@ class ExternalWorkerChannel(WorkerChannel):
                 if sink is not None and isinstance(event, Event) and response.give(event, sink):
                     self.tokens += len(event.output_ids)
                     continue
+                if isinstance(event, Failed) or self._fault_in(rid, event) is not None:
+                    return event
                 if (ended := self._read(response, segment, event)) is not None:
-                    if ended and not isinstance(event, Failed) and event.meta_info.finish_reason is None:
-                        self.abort_at_worker(wire_rid)  # a stop condition matched that the worker cannot see
+                    if ended and event.meta_info.finish_reason is None:
+                        self.abort_at_worker(body["rid"])  # a stop condition matched that the worker cannot see
                     return ended
+            if partial_event:
+                self.partial_events.check(partial_event)
             return None
 
-        body = {**segment.body, "rid": wire_rid, "stream": streams}
-        body["sampling_params"] = explicit(body["sampling_params"], self.server)
+        on_accepted = partial(self.accepted, rid, partial(self.put, StartedReqOutput(rid=rid, recomputed_tokens=0)))
         async with (
             self._prompt(rid, body) as prompt,
-            self.http.stream("/generate", {**body, **prompt.meeting}, headers) as (status, connection),
+            self._post({**body, **prompt.meeting}, headers, on_accepted) as (status, connection),
         ):
             if status != 200:
-                content = message_of(parsed(await connection.read()), status)
-                if status in QUEUE_FULL_STATUSES:
-                    raise BusyError(content)
-                if status in BAD_GATEWAY:
-                    raise ConnectionError(f"a proxy returned status {status}")
-                self._end(rid, status, content)
-                return True
+                return Failed(message_of(parsed(await connection.read()), status), status)
             if response.lacks_input_logprobs and (prefilled := await prompt.computed()) is not None:
                 response.prefill_meta = msgspec.convert(prefilled["meta_info"], Meta)
-            self.accepted(rid, partial(self.put, StartedReqOutput(rid=rid, recomputed_tokens=0)))
-            ended = await connection.give(take) if streams else take(b"data: " + await connection.read() + b"\n\n")
+            on_accepted()
+            ended: bool | Event | Failed | None
+            with self.partial_events.buffer() as partial_event:
+                reader = EventReader(partial_event)
+                if body["stream"]:
+                    ended = await connection.give(take)
+                else:
+                    ended = take(b"data: " + await connection.read() + b"\n\n")
             if ended is None:
                 raise ConnectionError(f"{self.http.url} closed the response before it was complete")
             return ended
 
-    def _read(self, response: WorkerResponse, segment: Segment, event: Event | Failed) -> bool | None:
+    def _post(
+        self, body: Mapping[str, Any], headers: bytes, on_accepted: Callable[[], None]
+    ) -> AbstractAsyncContextManager[tuple[int, ServerConnection]]:
+        post = partial(self.http.exchange, b"POST", b"/generate", JSON_HEADER + headers, msgspec.json.encode(body))
+        if body["stream"]:
+            return post()
+        # The status comes only at the end. So the request is a suspect of a crash once it is sent. And it gets a new
+        # connection, because a reused one that broke would repeat it with an id that the worker still has.
+        return post(on_sending=on_accepted, is_idempotent=False)
+
+    def _fault_in(self, rid: str, event: Event | Failed) -> Fault | None:
+        if isinstance(event, Failed):
+            return faults.of_status(event.code, event.message, rid not in self.prompt_tokens, self.pairs is not None)
+        reason = event.meta_info.finish_reason
+        return (
+            faults.of_finish_reason(reason, rid not in self.prompt_tokens, self.pairs is not None) if reason else None
+        )
+
+    def _read(self, response: WorkerResponse, segment: Segment, event: Event) -> bool | None:
         """Handle one event. Returns None while the segment continues, else whether the whole response has finished."""
         rid = response.message.rid
-        if isinstance(event, Failed):
-            if event.code in QUEUE_FULL_STATUSES:
-                raise BusyError(event.message)
-            self._end(rid, event.code, event.message)
-            return True
-        reason = event.meta_info.finish_reason
-        if rid in self.prompt_tokens and reason is not None:
-            if reason.get("status_code") in QUEUE_FULL_STATUSES:
-                raise BusyError(reason.get("message"))
-            if self.pairs is not None and reason.get("status_code") == 500:
-                raise ConnectionError(reason.get("message"))  # the KV transfer failed
         self.tokens += len(event.output_ids)
         if rid in self.prompt_tokens:  # first event of this segment
             del self.prompt_tokens[rid]
@@ -342,24 +327,23 @@ class ExternalWorkerChannel(WorkerChannel):
     async def _embed(self, message: TokenizedEmbeddingReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         if "text" not in body and "input_ids" not in body:
             body["input_ids"] = list(message.input_ids or ())
-        until = clock.monotonic() + BUSY_TIMEOUT_S
-        body["rid"] = self._take_id(message.rid, client, 1)
-        ask = partial(self.http.ask, "/encode", body=body, headers=client.header_lines(self.http.key is not None))
-        try:
-            while (reply := await ask())[0] in QUEUE_FULL_STATUSES and clock.monotonic() < until:
-                self.put(QueueFullOutput(message.rid))
-                await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
-            status, content = reply
-            if status in BAD_GATEWAY:
-                raise ConnectionError(f"a proxy returned status {status}")
-            if status != 200:
-                self._end(message.rid, status, message_of(content, status))
+        rid, headers = message.rid, client.header_lines(self.http.key is not None)
+        for number in itertools.count(1):
+            body["rid"] = self._take_id(rid, client, number)
+            try:
+                status, content = await self.http.ask("/encode", body=body, headers=headers)
+            except OSError as error:
+                fault: Fault | None = faults.of_error(error, self.http.url)
             else:
-                self.put(batches.embedding(message.rid, content[0] if isinstance(content, list) else content))
-        except OSError as error:
-            if await self.is_alive():
-                why = f"{type(error).__name__}: {error}"
-                self._end(message.rid, 500, f"the connection to {self.http.url} broke: {why}")
+                if status == 200:
+                    self.tokens += 1
+                    self.put(batches.embedding(rid, content[0] if isinstance(content, list) else content))
+                    return
+                fault = faults.of_status(status, message_of(content, status))
+            if fault is None:
+                return self._end(rid, status, message_of(content, status))
+            if not await self._recovers(rid, fault):
+                return
 
     async def _control(self, message: Any) -> None:
         try:

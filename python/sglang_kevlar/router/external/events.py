@@ -18,8 +18,6 @@ _TEXT_END = b'","output_ids":['
 _IDS_END = b'],"meta_info":'
 _END = b"\n\n"
 _DONE = b"data: [DONE]"
-#: A longer event cannot come from SGLang.
-MAX_EVENT_BYTES = 256 << 20
 #: How many bytes before the new text are compared with the previous event.
 _COMPARED_BYTES = 64
 
@@ -137,8 +135,9 @@ _text = msgspec.json.Decoder(str)
 class EventReader:
     """An incremental parser for one response, whose bytes may be split anywhere."""
 
-    def __init__(self) -> None:
-        self._buffer = bytearray()
+    def __init__(self, buffer: bytearray | None = None) -> None:
+        """``buffer``: an empty one for the incomplete event, whose size the caller bounds."""
+        self._buffer = bytearray() if buffer is None else buffer
         #: The buffer has no event terminator before this offset.
         self._searched = 0
         #: Tokens received so far.
@@ -185,8 +184,6 @@ class EventReader:
             begin = end + 2
         del buffer[:begin]
         self._searched = max(0, len(buffer) - 1)
-        if len(buffer) > MAX_EVENT_BYTES:
-            raise BadEventError(f"received an event of more than {MAX_EVENT_BYTES >> 20} MiB")
         return events
 
     def _read(self, event: bytes) -> Sequence[Event | Failed]:

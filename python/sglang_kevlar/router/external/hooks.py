@@ -6,7 +6,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.router.external.continuation import resumes_exactly
-from sglang_kevlar.router.external.messages import ApproximateOutput, QueueFullOutput, WorkerFieldsOutput
+from sglang_kevlar.router.external.messages import ApproximateOutput, WorkerFieldsOutput
 from sglang_kevlar.router.external.worker_meta import WorkerMeta
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
@@ -21,7 +21,7 @@ class ExternalWorkerHooks(RequestHooks):
         return not resumes_exactly(request.message)
 
     def on_message(self, channel: Channel, message: object) -> bool:
-        if not isinstance(message, ApproximateOutput | WorkerFieldsOutput | QueueFullOutput):
+        if not isinstance(message, ApproximateOutput | WorkerFieldsOutput):
             return False
         failover = self._failover
         if (request := failover.dispatcher.find(message.rid, channel)) is None:
@@ -29,10 +29,8 @@ class ExternalWorkerHooks(RequestHooks):
         if isinstance(message, ApproximateOutput):
             failover.events.approximate(request.entry.rid, message.why, first=not request.entry.approximate)
             failover.journal.mark_approximate(request.entry, message.why)
-        elif isinstance(message, WorkerFieldsOutput):
+        else:
             if not isinstance(request.worker_meta, WorkerMeta):
                 request.worker_meta = WorkerMeta()
             request.worker_meta.update(message.fields)
-        else:
-            failover.retries.avoid_full_group(request, channel.group)
         return True

@@ -24,10 +24,3 @@ class WorkerFieldsOutput:
 
     rid: str
     fields: dict[str, Any]
-
-
-@dataclass(frozen=True)
-class QueueFullOutput:
-    """The worker's queue is full. Request ``rid`` waits for capacity there, unless the frontend migrates it."""
-
-    rid: str

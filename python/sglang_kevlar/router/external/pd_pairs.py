@@ -18,8 +18,10 @@ from urllib.parse import urlsplit
 import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.routing import RequestRouter
+from sglang_kevlar.router.external.faults import FaultError, queue_full
 from sglang_kevlar.router.external.http import WorkerHttp, message_of
 from sglang_kevlar.router.external.server_info import ServerFacts
 
@@ -35,14 +37,6 @@ PROBE_WARN_AFTER_S = 10.0
 _DECODE_ONLY_FIELDS = ("routed_dp_rank", "data_parallel_rank", "stream_options")
 
 
-class BusyError(Exception):
-    """No worker accepts the request right now. The message says why."""
-
-
-class KVTransferUnreachableError(Exception):
-    """No ready prefill worker can transfer KV to this decode worker, but another decode worker is reachable."""
-
-
 class PrefillRefusedError(Exception):
     """A prefill worker rejected the request, and so would any other."""
 
@@ -51,12 +45,8 @@ class PrefillRefusedError(Exception):
         self.status = status
 
 
-class PrefillFailedError(ConnectionError):
-    """A prefill failed. It may succeed on another worker."""
-
-
-class PrefillLostError(PrefillFailedError):
-    """The prefill worker crashed during the prefill."""
+def prefill_crash(url: str) -> FaultError:
+    return FaultError(Fault(FaultKind.PREFILL_CRASH, 502, f"prefill worker {url} is lost"))
 
 
 class PrefillRequest(msgspec.Struct, frozen=True):
@@ -172,17 +162,12 @@ class PdPairs:
         """Run the prefill of a request whose decode worker is ``decode``.
 
         ``waits``: whether the response has no output yet. Until it has, the body of this context is interrupted if the
-        prefill fails. Raises BusyError, KVTransferUnreachableError, PrefillRefusedError, PrefillFailedError.
+        prefill fails. Raises FaultError, PrefillRefusedError.
         """
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
         group = self._router.choose(blocks, tokens, weights=decode.weights, among=decode.partners)
         if group is None:
-            others = [
-                channel.lifecycle.partners for channel in self._channels.values() if channel.lifecycle is not decode
-            ]
-            if any(partner.serves for partners in others for partner in partners):
-                raise KVTransferUnreachableError("no ready prefill worker can transfer KV to it")
-            raise BusyError("no prefill worker is ready")
+            raise FaultError(queue_full("no ready prefill worker can transfer KV to its decode worker"))
         worker, bootstrap = self._channels[group], _bootstrap_fields(self._channels[group])
         # A DP rank that the client chose applies to the decode worker.
         request = {name: value for name, value in body.items() if name not in _DECODE_ONLY_FIELDS}
@@ -211,7 +196,7 @@ class PdPairs:
             if not limit.expired():
                 raise
             if prefilling.cancelled():
-                raise PrefillLostError(f"{worker.http.url} is lost") from None
+                raise prefill_crash(worker.http.url) from None
             prefilling.result()
             raise
         finally:

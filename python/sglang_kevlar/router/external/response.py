@@ -95,6 +95,11 @@ class WorkerResponse:
         self._text, self._repeated_characters = existing[self._characters :], max(0, self._characters - len(existing))
 
     @property
+    def segment_tokens(self) -> int:
+        """How many tokens the worker has sent for the current segment."""
+        return self._offset - self._segment.offset
+
+    @property
     def lacks_input_logprobs(self) -> bool:
         return self._logprobs_wanted and not self._input_logprobs_sent
 

@@ -1,14 +1,16 @@
 """Monitors external workers: which of them are ready, and when one is lost.
 
 There are three failure detectors. An idle connection closes when the worker's process exits. A cheap request every
-second shows that its HTTP server responds. The tokens of its requests show that its scheduler makes progress. A worker
-that comes back at the same address begins a new epoch.
+second shows that its HTTP server responds. The tokens of its requests show that its scheduler makes progress
+(`silence`). A worker that comes back at the same address begins a new epoch.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import uuid
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -42,14 +44,12 @@ from sglang_kevlar.router.external.probe import (
 )
 from sglang_kevlar.router.external.published_prefixes import PublishedPrefixes
 from sglang_kevlar.router.external.server_info import ServerFacts, facts_of, first_difference
+from sglang_kevlar.router.external.silence import MAX_POLL_GAP_S, WorkerPoll, WorkerSilence
 from sglang_kevlar.router.external.table import (
-    MAX_POLL_GAP_S,
     ExternalWorker,
     ExternalWorkerTable,
     TooManyWorkersError,
     WorkerAddress,
-    WorkerPoll,
-    WorkerSilence,
 )
 from sglang_kevlar.router.external.worker_channel import WorkerChannel, WorkerEpoch
 
@@ -61,6 +61,13 @@ POLL_INTERVAL_S = 1.0
 FAST_POLL_INTERVAL_S = 0.1
 #: Prompt tokens that a worker prefills in one batch (SGLang's --max-prefill-tokens).
 PREFILL_BATCH_TOKENS = 16_384
+#: SGLang tokenizes a prompt on its event loop, before it checks the length. This is added to --lease for each million
+#: estimated tokens that were just sent, and is about four times what a fast tokenizer takes.
+ENCODE_S_PER_MTOKEN = 25.0
+#: A prompt counts as just sent until the worker has answered so many polls.
+ENCODE_POLLS = 3
+#: The ids of the requests with which a silent worker is probed begin with this.
+PROBE_RID_PREFIX = "kevlar-probe-"
 #: SGLang's health check takes a second on an idle worker.
 PAUSE_PROBE_S = 3.0
 #: Names of the same route, newest first.
@@ -81,6 +88,9 @@ class _EpochState:
     unready: str = ""
     #: Monotonic time since which generation is paused; None if it is not.
     paused_since: float | None = None
+    #: Asks the worker for a token while `WorkerSilence.needs_probe`.
+    probe: asyncio.Task[None] | None = None
+    passed_probes: int = 0
 
 
 class ExternalWorkers(GroupSource):
@@ -215,7 +225,7 @@ class ExternalWorkers(GroupSource):
         except UnusableWorkerError as why:
             self._exclude(g, f"the worker {why}")
             return None
-        if g.needs_token_check and not await _generates_tokens(http):
+        if g.needs_token_check and not await _generates_tokens(http, facts):
             self._exclude(g, f"the worker responds, but generates no token: {g.lifecycle.cause}")
             return None
         if (own := self.own_model) is not None and not model_names(info) & model_names(own):
@@ -256,12 +266,12 @@ class ExternalWorkers(GroupSource):
     async def _serve(self, g: ExternalWorker, facts: ServerFacts, http: WorkerHttp, idle: ServerConnection) -> None:
         """Run one epoch of a worker. Returns when the epoch ends."""
         ranks = DpRankChoice(facts.ranks, self._args) if self._args.dp_aware and facts.ranks > 1 else None
-        self._states[g.id] = _EpochState(facts, http, WorkerSilence(self._args), ranks)
+        state = self._states[g.id] = _EpochState(facts, http, WorkerSilence(self._args), ranks)
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
         began = clock.monotonic()
         self.act(self.table.answers(g, facts.capacity, began, facts.worker_type))
         lifecycle = g.lifecycle
-        detectors = (_wait_for_exit(http, idle), self._poll_until_lost(g), _poll_readiness(self._states[g.id]))
+        detectors = (_wait_for_exit(http, idle), self._poll_until_lost(g), _poll_readiness(state))
         watches = [asyncio.ensure_future(watch) for watch in detectors]
         subscriptions = self._subscribe_to_kv_events(g, lifecycle)
         try:
@@ -274,6 +284,7 @@ class ExternalWorkers(GroupSource):
                 watch.cancel()
             for task in subscriptions:
                 task.cancel()
+            _stop_probe(state)
         if lifecycle.kill is not None:  # the worker is alive, but was fenced
             await asyncio.sleep(g.backoff.failed(clock.monotonic() - began))
 
@@ -290,9 +301,12 @@ class ExternalWorkers(GroupSource):
         """Poll the worker. Returns when its HTTP server has been silent for --lease, or its scheduler hangs."""
         state = self._states[g.id]
         polled_at, silent_for, tokens = clock.monotonic(), 0.0, 0
+        #: `WorkerChannel.tokens_to_encode` at the last polls that the worker answered
+        encoded = deque([0], maxlen=ENCODE_POLLS)
         while True:
             await asyncio.sleep(FAST_POLL_INTERVAL_S if silent_for else POLL_INTERVAL_S)
-            silent = ""
+            silent, channel = "", state.channel
+            waiting, to_encode = (len(channel.on_next_answer), channel.tokens_to_encode) if channel else (0, 0)
             try:
                 status, _ = await state.http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S)
                 if status >= 500:
@@ -308,14 +322,22 @@ class ExternalWorkers(GroupSource):
             elif state.paused_since is not None and now - state.paused_since < self._args.hold_timeout:
                 state.silence = WorkerSilence(self._args)  # a paused worker is silent without hanging
             tokens = poll.tokens
-            if silent_for >= self._args.lease:
+            just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
+            if silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6:
                 return Loss("hang", silent, now - silent_for)
-            if not silent and (loss := state.silence.look(poll, now)) is not None:
-                # A silent worker may be waiting for its PD counterpart, or working on requests that are not streamed.
-                may_be_silent = state.facts.worker_type or (state.channel is not None and state.channel.unstreamed)
-                if not may_be_silent or not await _generates_tokens(state.http):
+            if not silent and channel is not None:
+                encoded.append(to_encode)
+                for callback in channel.on_next_answer[:waiting]:
+                    callback()
+                del channel.on_next_answer[:waiting]
+                loss, silent_requests = state.silence.look(poll, now)
+                if loss is not None:
                     return Loss(loss.kind, f"{g.url}: {loss.cause}", loss.since)
-                state.silence = WorkerSilence(self._args)
+                channel.report_silent(silent_requests)
+                if not state.silence.needs_probe:
+                    _stop_probe(state)
+                elif state.probe is None or state.probe.done():
+                    state.probe = asyncio.ensure_future(_probe_for_token(state, channel))
             self.act(self.table.suspect(g, silent or state.silence.suspicion or state.unready))
 
     async def _poll(self, g: ExternalWorker, responds: bool) -> WorkerPoll:
@@ -331,14 +353,21 @@ class ExternalWorkers(GroupSource):
                 channel.set_loads([])  # older releases lack this route, or ask the scheduler
         requests = sum(load.requests for load in channel.loads)
         g.lifecycle.foreign_requests = max(0, requests - max(mine, channel.running))
-        waiting = sum(load.num_waiting_uncached_tokens for load in channel.loads)
+        waiting = sum(load.prefill_backlog for load in channel.loads)
         # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
         # clients' prompts are unknown.
         longest = max(channel.prompts, default=0)
         if g.lifecycle.foreign_requests:
             longest = channel.server.info.get("max_req_input_len") or waiting
         prompts = min(max(waiting, sum(channel.prompts)), longest + PREFILL_BATCH_TOKENS)
-        return WorkerPoll(channel.running - len(channel.paused), channel.tokens, prompts, repr(channel.loads))
+        return WorkerPoll(
+            channel.running - len(channel.paused),
+            channel.tokens,
+            prompts,
+            channel.loads,
+            channel.watched(),
+            self._states[g.id].passed_probes,
+        )
 
 
 async def _ignore(*_: object) -> None: ...
@@ -354,8 +383,36 @@ async def _is_still_alive(lifecycle: GroupLifecycle, http: WorkerHttp) -> bool:
     return lifecycle.is_ready
 
 
-async def _generates_tokens(http: WorkerHttp) -> bool:
-    """Whether the worker generates a token on request."""
+async def _probe_for_token(state: _EpochState, channel: WorkerChannel) -> None:
+    # Without a load report, nothing would show that the probe is only queued.
+    if await (_generates_tokens(channel.http, channel.server) if channel.loads else _is_healthy(channel.http)):
+        state.passed_probes += 1
+
+
+def _stop_probe(state: _EpochState) -> None:
+    if state.probe is not None:
+        state.probe.cancel()
+        state.probe = None
+
+
+async def _generates_tokens(http: WorkerHttp, facts: ServerFacts) -> bool:
+    """Whether the worker generates a token on request.
+
+    A busy scheduler passes SGLang's health check by itself, even if the detokenizer hangs. So the health check decides
+    only for a worker that does not generate alone, or that refuses the request.
+    """
+    if not (facts.worker_type or facts.info.get("is_embedding")):
+        body = {"input_ids": [0], "sampling_params": {"max_new_tokens": 1, "temperature": 0}, "log_metrics": False}
+        try:
+            rid = f"{PROBE_RID_PREFIX}{uuid.uuid4().hex}"
+            if (await http.ask("/generate", body={**body, "rid": rid}, seconds=PROBE_TIMEOUT_S))[0] == 200:
+                return True
+        except OSError:
+            return False
+    return await _is_healthy(http)
+
+
+async def _is_healthy(http: WorkerHttp) -> bool:
     try:
         return (await http.ask("/health_generate", seconds=PROBE_TIMEOUT_S))[0] == 200
     except OSError:
@@ -387,7 +444,7 @@ async def _poll_readiness(worker: _EpochState) -> NoReturn:
             status, _ = await worker.http.ask("/ready", seconds=POLL_INTERVAL_S)  # older releases lack this route
             if status == 503 and worker.paused_since is None and await _is_paused(worker.http):
                 worker.paused_since, worker.unready = clock.monotonic(), f"{worker.http.url} is paused"
-            if status != 503 or await _generates_tokens(worker.http):
+            if status != 503 or await _is_healthy(worker.http):
                 worker.paused_since, worker.unready = None, ""
             elif worker.paused_since is None:
                 worker.unready = f"{worker.http.url} is shutting down, or fails its health check"

@@ -6,7 +6,6 @@ comes back at the same address begins a new epoch. This module must stay importa
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from itertools import count
 
 import msgspec
@@ -116,47 +115,3 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         """Mark the worker as suspect for the reason ``why``, or clear the suspicion if ``why`` is empty."""
         g.lifecycle.watch.suspicions = (why,) if why else ()
         return self._suspicion_event(g)
-
-
-#: After this fraction of the hang timeout a worker is suspect, and routing prefers others.
-SUSPECT_FRACTION = 0.25
-#: The gap between two polls counts as silence only up to this limit, so a stalled frontend raises no false alarm.
-MAX_POLL_GAP_S = 3.0
-
-
-class WorkerPoll(msgspec.Struct, frozen=True):
-    """The result of one poll of a responsive worker."""
-
-    #: This frontend's requests in flight on the worker.
-    requests: int
-    #: Tokens received from the worker so far.
-    tokens: int
-    #: Tokens that the worker may have to prefill before its next output: our prompts, and those in its load report.
-    prompts: int
-    #: The worker's load report. Any change counts as progress.
-    load: Hashable = None
-
-
-class WorkerSilence:
-    """Detects an external worker whose scheduler hangs while its HTTP server still responds.
-
-    From outside, a hung scheduler looks like a long prefill: no request on the worker gets a token. So the timeout
-    grows with the tokens to prefill, and any sign of progress resets it.
-    """
-
-    def __init__(self, args: KevlarArgs) -> None:
-        self._args = args
-        self._last: WorkerPoll | None = None
-        self._polled_at = 0.0
-        self._silent_s = 0.0
-        self.suspicion = ""
-
-    def look(self, poll: WorkerPoll, now: float) -> Loss | None:
-        last, self._last = self._last, poll
-        elapsed, self._polled_at = min(now - self._polled_at, MAX_POLL_GAP_S), now
-        quiet = last is not None and (last.tokens, last.load) == (poll.tokens, poll.load)
-        self._silent_s = self._silent_s + elapsed if quiet and poll.requests else 0.0
-        limit = self._args.hang_timeout + self._args.hang_per_ktoken * poll.prompts / 1000
-        silence = f"{poll.requests} requests received no token for {self._silent_s:.0f} s"
-        self.suspicion = silence if self._silent_s > SUSPECT_FRACTION * limit else ""
-        return Loss("hang", silence, now - self._silent_s) if self._silent_s > limit else None

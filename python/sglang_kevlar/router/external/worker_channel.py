@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -18,27 +18,24 @@ import msgspec
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
+from sglang_kevlar.core.faults import QUEUE_FULL_TIMEOUT_S, AttemptBudget, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Place, QueuedChannel
 from sglang_kevlar.core.interfaces import Abort
+from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
+from sglang_kevlar.router.external import faults
 from sglang_kevlar.router.external.http import WorkerHttp, message_of
-from sglang_kevlar.router.external.pd_pairs import (
-    BusyError,
-    PdPairs,
-    PrefillFailedError,
-    PrefillLostError,
-    PrefillRefusedError,
-)
+from sglang_kevlar.router.external.partial_events import PartialEvents
+from sglang_kevlar.router.external.pd_pairs import PdPairs, PrefillRefusedError, prefill_crash
 from sglang_kevlar.router.external.prefill_throttle import DECODE_TIME_RATIO, PrefillThrottle
 from sglang_kevlar.router.external.server_info import ServerFacts
+from sglang_kevlar.router.external.silence import RankLoad, RequestPoll
 
-#: How often a response is resumed on the same worker after its connection broke.
-MAX_RECONNECTS = 3
-#: A request fails once this many prefill workers have crashed on its prompt.
-MAX_PREFILL_CRASHES = 3
-#: The statuses by which a worker reports a full queue, the retry interval, and how long to keep retrying.
-QUEUE_FULL_STATUSES, BUSY_RETRY_INTERVAL_S, BUSY_TIMEOUT_S = (429, 503), 0.5, 60.0
+#: Interval between two tries at a worker whose queue is full.
+QUEUE_FULL_INTERVAL_S = 0.5
+#: Timeout of the question whether a worker is paused. The end of a response may wait for it.
+READINESS_TIMEOUT_S = 1.0
 #: How many prompts a worker is assumed to prefill at once.
 MAX_CONCURRENT_PREFILLS = 8
 #: Timeout of a control request.
@@ -61,20 +58,14 @@ class WorkerEpoch:
     ranks: DpRankChoice | None = None
 
 
-class RankLoad(msgspec.Struct):
-    """The fields of one DP rank in ``/v1/loads`` that the router reads."""
+@dataclass(frozen=True, eq=False, slots=True)
+class Watch:
+    """One try of a request that generates. See `silence.RequestPoll` for the fields."""
 
-    timestamp: float = 0.0
-    dp_rank: int = 0
-    num_running_reqs: int = 0
-    num_waiting_reqs: int = 0
-    num_waiting_uncached_tokens: int = 0
-    num_used_tokens: int = 0
-    num_total_tokens: int = 0
-
-    @property
-    def requests(self) -> int:
-        return self.num_running_reqs + self.num_waiting_reqs
+    rid: str
+    outputs: Callable[[], int]
+    is_streamed: bool
+    rank: int | None
 
 
 class ChannelTask(ABC):
@@ -109,7 +100,7 @@ class WorkerChannel(QueuedChannel):
         self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
         self._runs: dict[str, asyncio.Task[None]] = {}
         #: The keys in `_runs` that are no client's request, see `ChannelTask.is_request`.
-        self._own_runs: set[str] = set()
+        self._own_runs: dict[str, AttemptBudget] = {}
         self._background_tasks: set[asyncio.Task[None]] = set()
         #: Tokens to prefill for each request that has produced no output yet.
         self.prompt_tokens: dict[str, int] = {}
@@ -119,11 +110,17 @@ class WorkerChannel(QueuedChannel):
         self._throttle = PrefillThrottle()
         #: Migrated requests in prefill on this worker: token count and monotonic start time.
         self._prefilling: dict[str, tuple[int, float]] = {}
-        #: Requests that may show no output before their end, so that their silence is no sign of a hang.
-        self.unstreamed: set[str] = set()
+        self._watches: set[Watch] = set()
+        #: Migrated requests that wait because the worker's queue is full.
+        self._waiting_for_capacity: set[str] = set()
+        self.partial_events = PartialEvents()
+        #: Called once the worker has answered a poll that began after they were added.
+        self.on_next_answer: list[Callable[[], None]] = []
+        #: Estimated tokens of all prompts so far that the worker had to tokenize.
+        self.tokens_to_encode = 0
         #: Requests whose output is not being read, because their clients are slow.
         self.paused: set[str] = set()
-        #: Tokens received from the worker so far. In relay mode, each event counts as one.
+        #: Tokens received from the worker so far. In relay mode it only grows whenever output arrives.
         self.tokens = 0
         #: The last load report of each of the worker's schedulers, as the worker sent it and parsed.
         self.load_report: list[Any] = []
@@ -159,7 +156,7 @@ class WorkerChannel(QueuedChannel):
             return
         if isinstance(message, ChannelTask):
             if not message.is_request:
-                self._own_runs.add(message.rid)
+                self._own_runs[message.rid] = AttemptBudget()
             self._start(message.rid, message.run(self))
         elif isinstance(message, AbortTask):
             self._cancel(message)
@@ -181,10 +178,9 @@ class WorkerChannel(QueuedChannel):
 
     def _forget(self, rid: str) -> None:
         self._runs.pop(rid, None)
-        self._own_runs.discard(rid)
+        self._own_runs.pop(rid, None)
         self.prompt_tokens.pop(rid, None)
         self._accepted.pop(rid, None)
-        self.unstreamed.discard(rid)
         self.paused.discard(rid)
         self._end_prefill(rid)
 
@@ -221,10 +217,83 @@ class WorkerChannel(QueuedChannel):
         if tokens:
             self._throttle.end(tokens, DECODE_TIME_RATIO * (clock.monotonic() - since) if pause else 0.0)
 
+    # ---- faults --------------------------------------------------------------------------------------------------
+
+    async def recover(self, rid: str, fault: Fault) -> bool:
+        """Let the core decide about a fault. Returns True to send the request here again, False to pass the fault on.
+
+        If the request migrates or fails instead, its task is cancelled.
+        """
+        if fault.kind is FaultKind.ABORT and not await self._is_paused():
+            return False  # someone wanted this abort
+        if fault.kind not in (FaultKind.ABORT, FaultKind.QUEUE_FULL):
+            await self.is_alive()  # a crash is the fence's business, which also finds poison requests
+        if (own := self._own_runs.get(rid)) is not None:
+            step = own.decide(fault, Situation(self.group), clock.monotonic()).step
+        else:
+            step = await self.on_fault(rid, fault)
+        if step is Step.END:
+            if (task := self._runs.pop(rid, None)) is not None:
+                task.cancel()
+            raise asyncio.CancelledError
+        if step is Step.WAIT:
+            await self._wait_for_capacity(rid)
+        return step is not Step.PASS_ON
+
+    async def _is_paused(self) -> bool:
+        """SGLang's ``/pause_generation`` makes the worker unready before it aborts the requests.
+
+        A worker that is shutting down is unready too, but fails its health check at once.
+        """
+        is_unready = False
+        with suppress(OSError):
+            if is_unready := (await self.http.ask("/ready", seconds=READINESS_TIMEOUT_S))[0] == 503:
+                return (await self.http.ask("/health_generate", seconds=READINESS_TIMEOUT_S))[0] == 200
+        return is_unready
+
+    async def _wait_for_capacity(self, rid: str) -> None:
+        """Wait before a retry. Migrated requests are retried before new ones."""
+        until = clock.monotonic() + QUEUE_FULL_TIMEOUT_S
+        if is_migrated := rid.endswith(MIGRATED_SUFFIX):
+            self._waiting_for_capacity.add(rid)
+        try:
+            await asyncio.sleep(QUEUE_FULL_INTERVAL_S)
+            while self._waiting_for_capacity and not is_migrated and clock.monotonic() < until:
+                await asyncio.sleep(QUEUE_FULL_INTERVAL_S)
+        finally:
+            self._waiting_for_capacity.discard(rid)
+
+    @contextmanager
+    def watching(self, rid: str, outputs: Callable[[], int], is_streamed: bool, rank: Any) -> Iterator[None]:
+        """Watch one try for silence. ``rank``: the request's field for the DP rank, which may have any type."""
+        is_streamed = is_streamed and self.server.info.get("stream_interval", 1) == 1
+        watch = Watch(rid, outputs, is_streamed, rank if isinstance(rank, int) else None)
+        self._watches.add(watch)
+        try:
+            yield
+        finally:
+            self._watches.remove(watch)
+
+    def watched(self) -> dict[Hashable, RequestPoll]:
+        watches = (watch for watch in self._watches if watch.rid not in self.paused)
+        return {watch: RequestPoll(watch.outputs(), watch.is_streamed, watch.rank) for watch in watches}
+
+    def report_silent(self, silent: Mapping[Any, float]) -> None:
+        """``silent``: `silence.Verdict.silent`."""
+
+        async def report(rid: str, seconds: float) -> None:
+            why = f"{self.http.url} sent nothing for it for {seconds:.0f} s"
+            await self.on_fault(rid, Fault(FaultKind.SILENCE, 504, why, blames_worker=True))
+
+        for watch, seconds in silent.items():
+            self._spawn(report(watch.rid, seconds))
+
+    # ---- PD disaggregation, and aborts ---------------------------------------------------------------------------
+
     async def compute(self, path: str, body: Mapping[str, Any], prompt_tokens: int, headers: bytes = b"") -> Any:
         """Prefill a request that another worker decodes. Returns this worker's response.
 
-        Raises BusyError, PrefillRefusedError, PrefillFailedError.
+        Raises FaultError, PrefillRefusedError.
         """
         key, task = f"prefill {body['bootstrap_room']}", asyncio.current_task()
         assert task is not None
@@ -236,17 +305,20 @@ class WorkerChannel(QueuedChannel):
                 self.abort_at_worker(body["rid"])
             raise
         except OSError as error:
-            kind = PrefillFailedError if await self.is_alive() else PrefillLostError
-            raise kind(f"prefill worker {self.http.url}: {error}") from error
+            if not await self.is_alive():
+                raise prefill_crash(self.http.url) from error
+            raise faults.FaultError(faults.of_error(error, self.http.url)) from error
         finally:
             self._forget(key)
         self.tokens += 1
         if status == 200:
             return content
         message = message_of(content, status)
-        if status in QUEUE_FULL_STATUSES:
-            raise BusyError(message)
-        raise PrefillRefusedError(status, message) if status < 500 else PrefillFailedError(message)
+        if (fault := faults.of_status(status, message)) is None:
+            raise PrefillRefusedError(status, message)
+        # The decode worker is not to blame, and may get another prefill worker.
+        why = f"prefill worker {self.http.url} failed ({message})"
+        raise faults.FaultError(fault if fault.kind is FaultKind.QUEUE_FULL else faults.broken(why))
 
     def abort_at_worker(self, rid: str) -> None:
         """``rid``: the id under which the worker knows the request."""

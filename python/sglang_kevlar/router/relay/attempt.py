@@ -12,31 +12,23 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S, StallDetector
-from sglang_kevlar.router.external.http import ServerConnection
-from sglang_kevlar.router.external.pd_pairs import (
-    BusyError,
-    KVTransferUnreachableError,
-    PrefillLostError,
-    PrefillRefusedError,
-)
-from sglang_kevlar.router.external.worker_channel import (
-    MAX_PREFILL_CRASHES,
-    MAX_RECONNECTS,
-    QUEUE_FULL_STATUSES,
-    ChannelTask,
-    WorkerChannel,
-)
+from sglang_kevlar.router.external import faults
+from sglang_kevlar.router.external.faults import FaultError, ResendError
+from sglang_kevlar.router.external.http import ServerConnection, parsed
+from sglang_kevlar.router.external.pd_pairs import PrefillRefusedError
+from sglang_kevlar.router.external.worker_channel import ChannelTask, WorkerChannel
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.direct_path import DirectPath
 from sglang_kevlar.router.relay.http_request import response_headers
 from sglang_kevlar.router.relay.mode_report import ModeReport
 from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.worker_client import WorkerClient
-from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, WholeEvents
+from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, FaultGate, fault_in_body
 from sglang_kevlar.router.resume import routes
 from sglang_kevlar.router.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
 from sglang_kevlar.router.resume.transcript import TranscriptLostError
@@ -44,8 +36,8 @@ from sglang_kevlar.server.midstream_errors import is_stream
 
 logger = logging.getLogger(__name__)
 
-#: A request that is not streamed shows no first token. After this time it counts as prefilled, and so is no longer
-#: suspected of a crash.
+#: A request that is not streamed shows no first token. It counts as prefilled once its worker answers a poll after
+#: this time. A worker whose scheduler has crashed answers none, but keeps its connections open for some seconds.
 PRESUMED_PREFILL_S = 2.0
 #: A response that is not streamed is buffered up to this size, so that it can be requested again until it is complete.
 MAX_BUFFERED_BYTES = 16 << 20
@@ -78,6 +70,8 @@ class RelayAttempt(ChannelTask):
         self._entry, self._response = request.entry, request.response
         self._channel: WorkerChannel
         self._worker: WorkerClient
+        #: whether the client has got an error from this worker
+        self._is_refusal = False
 
     def _is_current(self) -> bool:
         """False once the attempt is fenced, or the request has ended."""
@@ -92,20 +86,15 @@ class RelayAttempt(ChannelTask):
         try:
             if previous is not None:
                 await asyncio.wait([previous])  # it is cancelled, and must let go of the stream first
-            if not request.job.http.is_streamed or request.job.http.fields.get("tools"):
-                channel.unstreamed.add(self.rid)  # a tool-call parser may hold back a whole call, or a whole message
             self._response.on_congestion = lambda: worker.set_reading(not self._response.is_congested)
             self._response.on_congestion()
             if self._entry.redirects and request.job.http.is_streamed:
                 await channel.admit_migrated(self.rid, request.prompt.tokens + request.events)
-            await self._run_with_reconnects()
+            await self._run_with_resends()
         except (CannotResumeError, TranscriptLostError) as why:
             self._refuse(Failure(502, f"its worker was lost, and it cannot be resumed: {why}", "not_continuable"))
         except PrefillRefusedError as refused:
             self._refuse(Failure(refused.status, str(refused), "invalid"))
-        except (BusyError, KVTransferUnreachableError) as why:
-            if not self._try_other_worker():
-                self._refuse(Failure(503, f"no worker can take it now: {why}", "queue_full", RETRY_AFTER_S))
         except Exception as error:  # otherwise the client would wait forever
             if self._is_current():
                 self._context.failover.dispatcher.fail(self._entry.rid, error)
@@ -113,31 +102,24 @@ class RelayAttempt(ChannelTask):
             self._response.on_congestion = lambda: None
             del self._worker  # break the reference cycle, which would keep the body until the next garbage collection
 
-    async def _run_with_reconnects(self) -> None:
-        """Returns when the request has ended, or has left this worker."""
-        disconnects = prefill_crashes = 0
-        while True:
+    async def _run_with_resends(self) -> None:
+        """Returns when the request has ended. If it leaves this worker, the task is cancelled."""
+        channel, request = self._channel, self._request
+        while self._is_current():
+            self._worker.has_earlier_try = self._entry.resends > 0 and channel.group in request.sent_to
+            request.sent_to.add(channel.group)
             try:
                 return await (self._resume() if self._response.has_started else self._forward())
-            except OSError as error:
-                disconnects += 1
-                prefill_crashes += isinstance(error, PrefillLostError)
-                broke = f"the connection to {self._channel.http.url} broke ({type(error).__name__}: {error})"
-            stream = self._request.stream
-            if not self._is_current():
-                return
-            if self._response.has_started and stream is not None and stream.is_complete:
+            except ResendError:
+                continue
+            except (OSError, FaultError) as error:
+                fault = faults.of_error(error, channel.http.url)
+            if self._response.has_started and request.stream is not None and request.stream.is_complete:
                 return self._finish()
-            if (why := self._entry.non_resumable_reason) is not None:
-                return self._refuse(Failure(502, f"{broke}, and {why}", "not_continuable"))
-            if prefill_crashes >= MAX_PREFILL_CRASHES:
-                return self._refuse(Failure(503, f"{prefill_crashes} prefill workers crashed on its prompt", "poison"))
-            if not await self._channel.is_alive():
-                return  # the core migrates the request
-            if disconnects > min(MAX_RECONNECTS, self._context.max_redirects):
-                if not (self._context.max_redirects and self._try_other_worker()):
-                    self._refuse(Failure(502, f"{broke} {disconnects} times", "redirect_limit", RETRY_AFTER_S))
-                return
+            if not await channel.recover(self.rid, fault):
+                if fault.kind is FaultKind.QUEUE_FULL:
+                    return self._refuse(Failure(503, fault.message, "queue_full", RETRY_AFTER_S))
+                return self._refuse(Failure(fault.status, fault.message, "internal"))
 
     def _on_sending(self) -> None:
         if not self._is_current():
@@ -160,18 +142,16 @@ class RelayAttempt(ChannelTask):
             request.stream.close()
         request.stream, request.first_facts = None, facts
         presumed_prefill = None
-        if http.is_streamed and http.method == b"POST":
+        if http.is_streamed and http.method in (b"POST", b"PUT"):
             request.stream = routes.open_stream(http.path, http.body, http.fields, facts, self._context.settings)
         else:
-            presumed_prefill = asyncio.get_running_loop().call_later(PRESUMED_PREFILL_S, self._presume_prefilled)
+            presumed_prefill = asyncio.get_running_loop().call_later(
+                PRESUMED_PREFILL_S, self._channel.on_next_answer.append, self._presume_prefilled
+            )
         body = http.body if request.stream is None else request.stream.first_body
         try:
-            exchange = self._worker.forward(body, request.job.is_idempotent, lambda: self._response.has_started)
+            exchange = self._worker.forward(body, request.job.is_idempotent, lambda: request.events)
             async with exchange as (status, connection):
-                # Only one worker has a stored response.
-                is_missing = status == 404 and http.path.startswith("/v1/responses")
-                if (is_missing or status in QUEUE_FULL_STATUSES) and self._try_other_worker():
-                    return
                 streams = is_stream({"headers": connection.headers})
                 needs_prefill = status == 200 and pd_requests.wants_prompt_logprobs(http.path, http.fields)
                 prefilled = await self._worker.prefill.computed() if needs_prefill else None
@@ -183,7 +163,7 @@ class RelayAttempt(ChannelTask):
                 elif prefilled is not None:
                     whole = pd_requests.response_with_prompt_logprobs(await connection.read(), prefilled)
                     connection.headers[:] = [(b"content-type", b"application/json")]  # the length has changed
-                    self._respond(status, connection, whole)
+                    await self._respond(status, connection, whole)
                 else:
                     await self._forward_opaque(status, connection, streams)
         finally:
@@ -200,47 +180,47 @@ class RelayAttempt(ChannelTask):
             channel.tokens += 1
             if entry.attempt is not attempt:
                 return
-            if response.has_started:
-                if events := forward(events):
-                    write(events)
-            else:
-                self._check_first_events(events)
-                if events := forward(events):
+            if events := forward(events):
+                if not response.has_started:
                     self._start(200, connection, events)
-                    write(events)
+                write(events)
 
         def complete_and_take(events: bytes) -> None:
             take(pd_requests.events_with_prompt_logprobs(events, prefilled))
 
-        direct = DirectPath(self._request, attempt, channel, self._context.latency, forward)
-        connection.bypass = direct.copy if stream.is_verbatim and prefilled is None else None
+        direct: DirectPath | None = None
+
+        def open_direct_path(gate: FaultGate) -> None:
+            nonlocal direct
+            if stream.is_verbatim and prefilled is None:
+                direct = DirectPath(self._request, attempt, channel, self._context.latency, forward, gate)
+                connection.bypass = direct.copy
+
+        self._worker.event_end = stream.event_end
+        consumer = take if prefilled is None else complete_and_take
         try:
-            await connection.give(WholeEvents(stream.event_end, take if prefilled is None else complete_and_take).feed)
+            await self._worker.give_events(connection, stream.path, consumer, lambda: entry.had_token, open_direct_path)
         finally:
             connection.bypass = None
-            if self._context.failover.journal.get(entry.rid) is entry:  # otherwise the transcript is freed
+            # The transcript of a request that has ended is freed.
+            if direct is not None and self._context.failover.journal.get(entry.rid) is entry:
                 direct.flush()
         if not stream.is_complete:
             raise ConnectionError("the stream ended before its last event")
 
-    def _check_first_events(self, events: bytes) -> None:
-        try:
-            self._worker.check_first_events(events)
-        except BusyError:
-            if self._has_other_worker():
-                raise  # otherwise the client gets the worker's own refusal
-
     async def _forward_opaque(self, status: int, connection: ServerConnection, streams: bool) -> None:
         """Forward a response that cannot be resumed. Unless it is a stream, it is held back until it is complete."""
         buffered = bytearray()
+        # A worker refuses a request, and describes itself, without its scheduler.
+        shows_progress = status == 200 and self._request.job.reason is not None
 
         def take(chunk: bytes) -> None:
-            self._channel.tokens += 1
+            self._channel.tokens += shows_progress
             if not self._is_current():
                 return
             if not self._response.has_started:
                 buffered.extend(chunk)
-                if not streams and len(buffered) <= MAX_BUFFERED_BYTES:
+                if (status != 200 or not streams) and len(buffered) <= MAX_BUFFERED_BYTES:
                     return
                 why = "relay mode cannot resume a response of this route"
                 self._context.failover.journal.forbid_resume(self._entry, why)
@@ -251,9 +231,20 @@ class RelayAttempt(ChannelTask):
         self._request.stream = None
         await connection.give(take)
         if not self._response.has_started:
-            self._respond(status, connection, bytes(buffered))
+            await self._respond(status, connection, bytes(buffered))
 
-    def _respond(self, status: int, connection: ServerConnection, body: bytes) -> None:
+    async def _respond(self, status: int, connection: ServerConnection, body: bytes) -> None:
+        """Give the client a whole response, unless it reports a fault. Raises ResendError."""
+        channel, path = self._channel, self._request.job.http.path
+        fault: Fault | None = None
+        if status == 404 and path.startswith("/v1/responses"):
+            fault = Fault(FaultKind.NOT_STORED, status, "another worker may have stored the response")
+        elif status != 200:
+            await self._worker.check_status(status, parsed(body))
+        elif routes.is_resumable(path):
+            fault = fault_in_body(body, path, channel.pairs is not None)
+        if fault is not None and await channel.recover(self.rid, fault):
+            raise ResendError
         if self._is_current():
             self._start(status, connection, b"")
             self._response.finish(body)
@@ -261,16 +252,16 @@ class RelayAttempt(ChannelTask):
 
     def _start(self, status: int, connection: ServerConnection, first_chunk: bytes) -> None:
         headers = [*response_headers(connection.headers, self._channel.http.url)]
-        if (reason := self._request.job.reason) is not None:
-            is_refusal = status >= 400 or first_chunk.startswith(ERROR_EVENT)
-            if not (reason == "refused" and is_refusal):  # then both modes agree
-                headers += self._context.modes.relayed(reason, self._entry.non_resumable_reason is None)
+        self._is_refusal = status >= 400 or first_chunk.startswith(ERROR_EVENT)
+        reason = self._request.job.reason
+        if reason is not None and not (reason == "refused" and self._is_refusal):  # then both modes agree
+            headers += self._context.modes.relayed(reason, self._entry.non_resumable_reason is None)
         self._response.start(status, headers)
 
     def _presume_prefilled(self) -> None:
-        if self._is_current():
+        if self._is_current() and not self._entry.had_token:
             self._channel.prefilled(self.rid)
-            self._context.failover.journal.mark_progress(self._entry)
+            self._context.failover.journal.presume_progress(self._entry)
 
     # ---- the client has part of a stream -------------------------------------------------------------------------
 
@@ -314,7 +305,7 @@ class RelayAttempt(ChannelTask):
         self._response.write(events, now)
         if (since := request.waits_since) is None:
             return
-        if entry.had_token:
+        if entry.had_token and not entry.is_progress_presumed:
             if now - since > STALL_MIN_S:
                 self._context.stalls.on_output(self._channel.lifecycle, entry.rid, since, now, 1, False)
         elif request.stream is None or request.stream.has_tokens:
@@ -328,6 +319,7 @@ class RelayAttempt(ChannelTask):
     def _note_progress(self) -> None:
         self._worker.on_first_output()
         self._context.failover.journal.mark_progress(self._entry)
+        self._note_served(has_ended=False)
         if self._entry.redirects:
             # The relay does not learn how much of the context the worker had cached.
             self._context.events.resumed(self._entry.rid, recomputed_tokens=0, restored_tokens=0)
@@ -336,6 +328,7 @@ class RelayAttempt(ChannelTask):
     def _finish(self) -> None:
         if self._is_current():
             self._response.finish()
+            self._note_served(has_ended=True)
             self._context.failover.dispatcher.close(self._entry)
             self._context.failover.dispatcher.pump()
 
@@ -344,12 +337,8 @@ class RelayAttempt(ChannelTask):
             named = replace(failure, message=f"request {self._entry.rid}: {failure.message}")
             self._context.failover.dispatcher.refuse(self._request, named)
 
-    def _has_other_worker(self) -> bool:
-        return bool(self._context.failover.retries.untried_groups(self._request, self._channel.group))
-
-    def _try_other_worker(self) -> bool:
-        """Migrate the request to a worker that has not refused it yet. Returns whether the request has left."""
-        if self._is_current():
-            self._context.failover.retries.avoid_full_group(self._request, self._channel.group)
-            self._context.failover.dispatcher.pump()
-        return not self._is_current()
+    def _note_served(self, has_ended: bool) -> None:
+        """If another worker has failed the request, this shows that the request was not the cause."""
+        budget = self._request.budget
+        if budget is not None and not budget.has_passed_on and not self._is_refusal:
+            self._context.failover.retries.on_served(self._request, has_ended)

@@ -7,7 +7,7 @@ compiled language. Every other read takes the usual path, through the HTTP parse
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.journal import Attempt
@@ -15,9 +15,19 @@ from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
 from sglang_kevlar.router.external.worker_channel import WorkerChannel
 from sglang_kevlar.router.relay.request import RelayedRequest
+from sglang_kevlar.router.relay.worker_events import FaultGate
 
-#: The end of a JSON event, and of its chunk. Events contain no carriage return, so this occurs nowhere else.
+#: The end of a JSON event, and of its chunk.
 _ALIGNED_END = b"}\n\n\r\n"
+#: How nearly all events of chats and completions end. No such event comes after a fault.
+_CHOICE_ENDS = tuple(
+    b'"finish_reason":null,"matched_stop":null}]%b%b' % (usage, _ALIGNED_END) for usage in (b"", b',"usage":null')
+)
+#: By route and by the length of a read: how the read begins if it is one chunk with a text delta.
+_DELTA_STARTS = {
+    path: {len(b"%x" % size) + size + 4: b"%x\r\nevent: %b\n" % (size, name) for size in range(64, 512)}
+    for path, name in (("/v1/messages", b"content_block_delta"), ("/v1/responses", b"response.output_text.delta"))
+}
 #: Copied reads are recorded at this interval or size.
 FLUSH_INTERVAL_S, FLUSH_BYTES = 1.0, 16 << 10
 
@@ -31,12 +41,15 @@ class DirectPath:
         "_channel",
         "_copied",
         "_copied_at",
+        "_delta_starts",
         "_flush_at",
+        "_gate",
         "_is_aligned",
         "_latency",
         "_record",
         "_request",
         "_response",
+        "_usual_ends",
     )
 
     def __init__(
@@ -46,10 +59,15 @@ class DirectPath:
         channel: WorkerChannel,
         latency: RollingLatency,
         record: Callable[[bytes], object],
+        gate: FaultGate,
     ) -> None:
         """``record`` gets the copied events. It must not change what the client gets (`RelayedStream.is_verbatim`)."""
         self._request, self._response, self._attempt, self._channel = request, request.response, attempt, channel
-        self._latency, self._record = latency, record
+        self._latency, self._record, self._gate = latency, record, gate
+        assert request.stream is not None
+        #: By these a read is known to report no fault, which is cheaper than a search for the gate's marks.
+        self._delta_starts = _DELTA_STARTS.get(request.stream.path)
+        self._usual_ends = _ALIGNED_END if self._delta_starts or request.stream.sends_faults_with_done else _CHOICE_ENDS
         #: whether the last read has ended with an event and its chunk
         self._is_aligned = False
         #: reads that the client has, and that are not recorded yet, with their size
@@ -61,10 +79,15 @@ class DirectPath:
     def copy(self, data: bytes) -> bool:
         """Send one read to the client. Returns False if the read has to take the usual path."""
         now, was_aligned = clock.monotonic(), self._is_aligned
-        self._is_aligned = data.endswith(_ALIGNED_END)
+        self._is_aligned = is_output = data.endswith(self._usual_ends)
+        if not is_output or ((starts := self._delta_starts) and not data.startswith(starts.get(len(data), b"\0"))):
+            self._is_aligned = is_output = data.endswith(_ALIGNED_END)
+            for mark in self._gate.marks:
+                if data.find(mark) >= 0:
+                    is_output = False
         if not (
             was_aligned
-            and self._is_aligned
+            and is_output
             and (self._copied or self._begin_batch(now))
             and (waited := now - self._copied_at) <= STALL_MIN_S  # the usual path reports stalls
             and self._response.write_chunks(data)
@@ -74,28 +97,40 @@ class DirectPath:
         self._copied.append(data)
         self._copied_at = now
         self._bytes += len(data)
-        self._channel.tokens += 1
         self._latency.tokens(now, waited, 1, False)
         if now >= self._flush_at or self._bytes >= FLUSH_BYTES:
             self.flush()
         return True
 
     def _begin_batch(self, now: float) -> bool:
-        """Whether the attempt is past its first token, and not fenced.
+        """Whether the attempt is past its first token, not fenced, and has no events held back.
 
         A fence cancels the attempt, which calls `flush` before the next attempt reads the transcript. So a read that is
         copied in between is still recorded.
         """
         self._copied_at, self._flush_at = self._request.waits_since or 0.0, now + FLUSH_INTERVAL_S
         entry = self._request.entry
-        return entry.attempt is self._attempt and entry.had_token
+        return entry.attempt is self._attempt and entry.had_token and not self._gate.is_holding
 
     def flush(self) -> None:
         """Record what was copied. Call this before the transcript is read."""
         if not (copied := self._copied):
             return
         self._copied, self._bytes = [], 0
-        self._record(b"".join(b"".join(copied).split(b"\r\n")[1::2]))  # sizes and contents of chunks alternate
+        chunks = b"".join(copied)
+        parts = chunks.split(b"\r\n")  # sizes and contents alternate, unless a proxy has added lines that end in CRLF
+        self._record(b"".join(parts[1::2] if len(parts) == 2 * len(copied) + 1 else _contents(chunks)))
+        self._channel.tokens += len(copied)
         self._request.events += len(copied)
         self._request.waits_since = self._copied_at
         self._response.note_written(self._copied_at)
+
+
+def _contents(chunks: bytes) -> Iterator[bytes]:
+    """The contents of whole HTTP chunks."""
+    at = 0
+    while at < len(chunks):
+        start = chunks.index(b"\r\n", at) + 2
+        end = start + int(chunks[at : start - 2].partition(b";")[0], 16)
+        yield chunks[start:end]
+        at = end + 2

@@ -57,6 +57,8 @@ class RelayedRequest(InFlight):
         self.stream: RelayedStream | None = None
         #: of the worker that began the response
         self.first_facts: ServerFacts | None = None
+        #: the groups that were sent the request
+        self.sent_to: set[int] = set()
         #: runs the last attempt
         self.task: asyncio.Task[Any] | None = None
         #: how many events the client has received, which is about its number of tokens

@@ -5,26 +5,23 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import Any, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 import msgspec
 
-from sglang_kevlar.core import clock
+from sglang_kevlar.core.faults import Fault
+from sglang_kevlar.router.external import faults
 from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.http import BAD_GATEWAY, JSON_HEADER, ServerConnection, message_of, parsed
-from sglang_kevlar.router.external.pd_pairs import BusyError, PrefillRefusedError, PrefillRequest, Prompt
+from sglang_kevlar.router.external.faults import ResendError
+from sglang_kevlar.router.external.http import JSON_HEADER, ServerConnection, message_of, parsed
+from sglang_kevlar.router.external.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
 from sglang_kevlar.router.external.server_info import ServerFacts
-from sglang_kevlar.router.external.worker_channel import (
-    BUSY_RETRY_INTERVAL_S,
-    BUSY_TIMEOUT_S,
-    CONTROL_TIMEOUT_S,
-    QUEUE_FULL_STATUSES,
-    WorkerChannel,
-)
+from sglang_kevlar.router.external.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
-from sglang_kevlar.router.relay.worker_events import WholeEvents, refusal_in
+from sglang_kevlar.router.relay.worker_events import FaultGate, WholeEvents
+from sglang_kevlar.router.resume import routes
 from sglang_kevlar.router.resume.stream import WorkerRefusedError
 
 Exchange: TypeAlias = AbstractAsyncContextManager[tuple[int, ServerConnection]]
@@ -33,6 +30,8 @@ Exchange: TypeAlias = AbstractAsyncContextManager[tuple[int, ServerConnection]]
 _GENERATION_PATHS = ("/generate", "/v1/completions", "/v1/chat/completions")
 #: routes that run no model, so that a decode worker serves them without a prefill worker
 _NO_PREFILL_PATHS = ("/v1/tokenize", "/tokenize", "/v1/detokenize", "/detokenize", "/v1/messages/count_tokens")
+#: The Responses API sends these before the request is queued.
+_OPENING_EVENTS = (b"event: response.created\n", b"event: response.in_progress\n")
 
 
 class WorkerClient:
@@ -65,6 +64,8 @@ class WorkerClient:
         #: client.
         self._has_output = False
         self.event_end = b"\n\n"
+        #: Whether the worker may still have an earlier try. SGLang would then refuse the client's ``rid``.
+        self.has_earlier_try = False
         #: the prefill of the last request; empty unless this is a decode worker
         self.prefill = Prompt()
 
@@ -87,65 +88,106 @@ class WorkerClient:
             if not self._reads:
                 self.set_reading(False)
 
-    def check_first_events(self, events: bytes) -> None:
-        """Raises BusyError or ConnectionError if a stream begins with a failure that another try may not have."""
-        if (refusal := refusal_in(events)) is None:
-            return
-        if refusal[0] in QUEUE_FULL_STATUSES:
-            raise BusyError(refusal[1])
-        if refusal[0] == 500 and self._channel.pairs is not None:
-            raise ConnectionError(refusal[1])  # the KV transfer failed
+    async def give_events(
+        self,
+        connection: ServerConnection,
+        path: str,
+        take: Callable[[bytes], bool | None],
+        has_output: Callable[[], bool],
+        on_gate: Callable[[FaultGate], None] = lambda _: None,
+    ) -> bool:
+        """Pass a stream's whole events to ``take``, until that returns True. Returns whether it did.
+
+        An event that reports a fault is passed on only if the core decides so. Raises ResendError, FaultError, OSError.
+        """
+        channel = self._channel
+        #: runs while the stream is read on, because the client may have to get the rest of it
+        deciding: asyncio.Task[bool] | None = None
+
+        async def decide(fault: Fault) -> bool:
+            is_over = True
+            try:
+                if await channel.recover(self._rid, fault):
+                    raise ResendError
+                is_over = bool(gate.release())
+                return is_over
+            finally:
+                if is_over:
+                    connection.close()
+
+        def on_fault(fault: Fault) -> None:
+            nonlocal deciding
+            deciding = asyncio.get_running_loop().create_task(decide(fault))
+
+        gate = FaultGate(path, channel.pairs is not None, take, on_fault, has_output)
+        on_gate(gate)
+        try:
+            with channel.partial_events.buffer() as partial:
+                events = WholeEvents(self.event_end, gate.feed, partial, channel.partial_events)
+                ended = await connection.give(events.feed)
+            return bool(ended or (gate.flush() if deciding is None else await deciding))
+        except OSError:
+            if deciding is None or not await deciding:
+                raise
+            return True
+        finally:
+            if deciding is not None:
+                deciding.cancel()
+            gate.close()
+
+    async def check_status(self, status: int, content: Any) -> None:
+        """Returns if the client should get this response. Raises ResendError."""
+        fault = faults.of_status(status, message_of(content, status), False, self._channel.pairs is not None)
+        if fault is not None and await self._channel.recover(self._rid, fault):
+            raise ResendError
 
     # ---- the client's own request --------------------------------------------------------------------------------
 
-    def forward(self, body: bytes, is_idempotent: bool, has_output: Callable[[], bool]) -> Exchange:
+    def forward(self, body: bytes, is_idempotent: bool, outputs: Callable[[], int]) -> Exchange:
         """Send the client's request with this ``body``. See `_exchange`."""
         http, headers = self._http, self._http.header_lines(self._channel.http.key is not None)
-        return self._exchange(http.method, http.path, http.target, headers, body, is_idempotent, has_output)
+        return self._exchange(http.method, http.path, http.target, headers, body, is_idempotent, outputs)
 
     # ---- the requests of a resume --------------------------------------------------------------------------------
 
     async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
         headers = self._own_headers()
         status, content = await self._channel.http.ask(path, body=body, seconds=CONTROL_TIMEOUT_S, headers=headers)
-        _raise_for_status(status, content)
+        if status != 200:
+            await self._refused(status, content)
         return content
 
     async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
-        """The client has part of the response, so this waits for capacity if the worker's queue is full."""
-        deadline = clock.monotonic() + BUSY_TIMEOUT_S
-        while True:
-            try:
-                return await self._stream_once(path, msgspec.json.encode(body), take)
-            except BusyError as full:
-                if clock.monotonic() > deadline:
-                    raise WorkerRefusedError(503, f"its queue has been full for {BUSY_TIMEOUT_S:g} s: {full}") from None
-            await asyncio.sleep(BUSY_RETRY_INTERVAL_S)
-
-    async def _stream_once(self, path: str, body: bytes, take: Callable[[bytes], bool | None]) -> None:
-        has_output = False
+        outputs = 0
 
         def take_if_current(events: bytes) -> bool | None:
-            nonlocal has_output
+            nonlocal outputs
             if not self._is_current():
                 raise ConnectionAbortedError("the attempt is fenced")
-            if not has_output:
-                self.check_first_events(events)
-                has_output = True
-                self.on_first_output()
-            self._channel.tokens += 1
+            if outputs or not events.startswith(_OPENING_EVENTS) or events.count(b"\nevent: ") > 1:
+                if not outputs:
+                    self.on_first_output()
+                outputs += 1
+                self._channel.tokens += 1
             return take(events) or None
 
-        headers = JSON_HEADER + self._own_headers()
-        exchange = self._exchange(b"POST", path, path.encode(), headers, body, True, lambda: has_output)
-        async with exchange as (status, connection):
-            if status != 200:
-                content = parsed(await connection.read())
-                if status in QUEUE_FULL_STATUSES:
-                    raise BusyError(message_of(content, status))
-                _raise_for_status(status, content)
-            if await connection.give(WholeEvents(self.event_end, take_if_current).feed):
-                connection.close()  # which aborts the request
+        headers, encoded = JSON_HEADER + self._own_headers(), msgspec.json.encode(body)
+        while True:
+            exchange = self._exchange(b"POST", path, path.encode(), headers, encoded, True, lambda: outputs)
+            try:
+                async with exchange as (status, connection):
+                    if status != 200:
+                        await self._refused(status, parsed(await connection.read()))
+                    if await self.give_events(connection, path, take_if_current, lambda: outputs > 0):
+                        connection.close()  # which aborts the request
+                return
+            except ResendError:
+                if outputs:  # only a new resume knows what the client lacks now
+                    raise
+
+    async def _refused(self, status: int, content: Any) -> NoReturn:
+        await self.check_status(status, content)
+        raise WorkerRefusedError(status, message_of(content, status))
 
     def _own_headers(self) -> bytes:
         """The client's headers for a request whose body the router writes."""
@@ -162,33 +204,42 @@ class WorkerClient:
         headers: bytes,
         body: bytes,
         is_idempotent: bool,
-        has_output: Callable[[], bool],
+        outputs: Callable[[], int],
     ) -> AsyncIterator[tuple[int, ServerConnection]]:
         """Like `WorkerHttp.exchange`, with a DP rank and a prefill worker if this worker needs them.
 
-        Until ``has_output``, a failed prefill interrupts the block. Raises OSError, and the errors of `PdPairs.prompt`.
+        ``outputs``: how many events with output have arrived. Until the first one, a failed prefill interrupts the
+        block. Raises OSError, and the errors of `PdPairs.prompt`.
         """
         channel, prompt = self._channel, self._prompt
         channel.prompt_tokens[self._rid] = prompt.tokens
+        channel.tokens_to_encode += prompt.tokens
         rank = channel.choose_rank(prompt.tokens, lambda: prompt.blocks) if path in _GENERATION_PATHS else None
         pairs = channel.pairs if method == b"POST" and path not in _NO_PREFILL_PATHS else None
-        fields = None if rank is None and pairs is None else parsed(body)
+        given, has_rid = self._http.fields, "rid" in self._http.fields and is_idempotent
+        drops_rid = has_rid and self.has_earlier_try
+        fields = None if rank is None and pairs is None and not drops_rid else parsed(body)
         async with AsyncExitStack() as stack:
             if isinstance(fields, dict):
+                if drops_rid:
+                    fields.pop("rid", None)
                 if rank is not None and fields.get(channel.server.dp_rank_field) is None:
                     fields[channel.server.dp_rank_field] = rank
                 if pairs is not None:
                     if (why := pd_requests.why_refused(fields)) is not None:
                         raise PrefillRefusedError(400, why)
                     prefill = PrefillRequest(path, fields, prompt.tokens, prompt.blocks, self._own_headers())
-                    paired = pairs.prompt(channel.lifecycle, prefill, lambda: not has_output())
+                    paired = pairs.prompt(channel.lifecycle, prefill, lambda: not outputs())
                     self.prefill = await stack.enter_async_context(paired)
                     fields = {**fields, **self.prefill.meeting}
                 body = msgspec.json.encode(fields)
-            exchange = channel.http.exchange(method, target, headers, body, self._on_sending, is_idempotent)
+            if routes.is_resumable(path):
+                rank = (fields if isinstance(fields, dict) else given).get(channel.server.dp_rank_field)
+                stack.enter_context(channel.watching(self._rid, outputs, _streams_each_token(self._http), rank))
+            # If an idle connection breaks, the client sends the request again, with an id that the worker may have.
+            reuses_connection = is_idempotent and not has_rid
+            exchange = channel.http.exchange(method, target, headers, body, self._on_sending, reuses_connection)
             status, connection = await stack.enter_async_context(exchange)
-            if status in BAD_GATEWAY:
-                raise ConnectionError(f"a proxy returned status {status}")
             self._connections.add(connection)
             if self._has_output and not self._reads:
                 connection.set_reading(False)
@@ -199,8 +250,15 @@ class WorkerClient:
                 connection.set_reading(True)  # it may carry another request next
 
 
-def _raise_for_status(status: int, content: Any) -> None:
-    if status in BAD_GATEWAY:
-        raise ConnectionError(f"a proxy returned status {status}")
-    if status != 200:
-        raise WorkerRefusedError(status, message_of(content, status))
+def _streams_each_token(request: HttpRequest) -> bool:
+    """False if the worker may generate for long without an event."""
+    fields = request.fields
+    sampling = fields.get("sampling_params")
+    return (
+        request.is_streamed
+        and (sampling is None or (isinstance(sampling, dict) and sampling.get("stream_interval") in (None, 1)))
+        and not fields.get("tools")  # a tool-call parser may hold back a whole call, or a whole message
+        and not fields.get("ignore_eos")  # special tokens have no text, and so no event in a chat
+        and fields.get("stream_reasoning") is not False
+        and not (fields.get("thinking") or fields.get("reasoning") or fields.get("background"))  # may be hidden
+    )

@@ -43,6 +43,8 @@ class GenerateStream(TokenStream):
         self._is_cumulative = facts.repeats
         self._is_indexed = generate_request.is_indexed(request, facts)
         self._newest = NewestEvents(settings.budget)
+        is_python_1_0 = not facts.version.startswith("0.") and facts.info.get("frontend") == "python"
+        self.sends_faults_with_done = is_python_1_0 and not self._is_indexed
 
     @staticmethod
     def is_reliable(request: Mapping[str, Any], facts: ServerFacts, settings: ResumeSettings) -> bool:

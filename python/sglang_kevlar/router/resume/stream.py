@@ -95,6 +95,8 @@ class RelayedStream(ABC):
 
     #: how each event ends
     event_end = b"\n\n"
+    #: whether the worker writes an event that reports a fault together with ``[DONE]``
+    sends_faults_with_done = False
 
     def __init__(
         self, path: str, body: bytes, request: dict[str, Any], facts: ServerFacts, settings: ResumeSettings

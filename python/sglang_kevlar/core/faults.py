@@ -1,0 +1,168 @@
+"""Decides what becomes of a request that an external worker has failed while that worker stays in service.
+
+Both router modes ask this module, so they differ only in how they resume. Each request has one budget for all its
+attempts: failovers and resends count together for --max-redirects, and `_RULES` limits each kind of fault besides.
+`router.external.faults` says which fault a status, an error event or a broken connection is.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+
+#: How long a request waits at a worker whose queue is full.
+QUEUE_FULL_TIMEOUT_S = 60.0
+
+
+class FaultKind(Enum):
+    #: The worker has not run the request.
+    QUEUE_FULL = auto()
+    #: The worker has aborted the request without an error. The router reports this only if a pause was the cause.
+    ABORT = auto()
+    #: The request refers to a stored response, which only one worker has.
+    NOT_STORED = auto()
+    INTERNAL_ERROR = auto()
+    #: The connection, or the KV transfer from a prefill worker, broke.
+    CONNECTION = auto()
+    #: A proxy stopped waiting for the response, which may take as long on any worker.
+    GATEWAY_TIMEOUT = auto()
+    PREFILL_CRASH = auto()
+    #: The request gets no output, and nothing explains that.
+    SILENCE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    kind: FaultKind
+    #: the HTTP status for the client, if the request ends here
+    status: int
+    message: str
+    #: whether the fault counts for the worker's --error-budget once another worker has served the request
+    blames_worker: bool = False
+
+
+class Step(Enum):
+    #: end the attempt, and begin one on `Decision.group`
+    MIGRATE = auto()
+    #: send the request to the same worker again, within the attempt
+    RESEND = auto()
+    #: the same, after a delay
+    WAIT = auto()
+    #: give the client what the worker has sent
+    PASS_ON = auto()
+    #: the attempt is over, with `Decision.failure` if that is set
+    END = auto()
+
+
+class Decision(NamedTuple):
+    step: Step
+    group: int | None = None
+    failure: Failure | None = None
+    #: whether the next try counts for --max-redirects
+    is_counted: bool = False
+
+
+class Situation(NamedTuple):
+    """A request at the moment of a fault."""
+
+    group: int
+    #: the other groups to which the request can migrate, the least busy first
+    others: Sequence[int] = ()
+    #: how much output the client has, in any unit
+    delivered: int = 0
+    #: how many more failovers and resends --max-redirects allows
+    attempts_left: int = 0
+    #: why the request cannot be sent again; None if it can
+    why_final: str | None = None
+    #: whether the request waits if all queues are full, where it would otherwise get the worker's refusal
+    waits_for_capacity: bool = True
+
+
+class _Rule(NamedTuple):
+    #: how often a request is sent again after this kind of fault
+    resends: int
+    #: whether new output renews those resends, as a long stream through a proxy that cuts connections needs
+    is_renewed: bool
+
+
+_RULES = {
+    FaultKind.INTERNAL_ERROR: _Rule(1, False),
+    FaultKind.CONNECTION: _Rule(3, True),
+    FaultKind.GATEWAY_TIMEOUT: _Rule(1, False),
+    FaultKind.PREFILL_CRASH: _Rule(2, True),
+    FaultKind.SILENCE: _Rule(2, True),
+}
+
+
+class AttemptBudget:
+    """The faults that one request has met, on all its workers."""
+
+    def __init__(self) -> None:
+        self._faults: Counter[FaultKind] = Counter()
+        #: `Situation.delivered` at the last fault
+        self._delivered = 0
+        #: the groups that have failed or refused the request since its last output
+        self._tried: set[int] = set()
+        #: monotonic time; None unless the request has waited for capacity since its last output
+        self._waits_since: float | None = None
+        #: whether the client gets a worker's error, so that nothing else may retry the request
+        self.has_passed_on = False
+
+    def decide(self, fault: Fault, at: Situation, now: float) -> Decision:
+        has_progressed, self._delivered = at.delivered > self._delivered, at.delivered
+        if has_progressed:
+            self._tried.clear()
+            self._waits_since = None
+            self._faults = Counter({kind: n for kind, n in self._faults.items() if not _RULES[kind].is_renewed})
+        self._tried.add(at.group)
+        other = next((group for group in at.others if group not in self._tried), None)
+        if fault.kind in _RULES:
+            decision = self._after_failure(fault, at, other, has_progressed)
+        elif other is not None:
+            decision = Decision(Step.MIGRATE, other)
+        elif fault.kind is FaultKind.QUEUE_FULL and at.waits_for_capacity and at.why_final is None:
+            decision = self._wait(fault, now)
+        else:
+            decision = Decision(Step.PASS_ON)
+        self.has_passed_on |= decision.step is Step.PASS_ON
+        return decision
+
+    def _wait(self, fault: Fault, now: float) -> Decision:
+        if self._waits_since is None:
+            self._waits_since = now
+        if now - self._waits_since <= QUEUE_FULL_TIMEOUT_S:
+            return Decision(Step.WAIT)
+        why = f"its worker's queue has been full for {QUEUE_FULL_TIMEOUT_S:g} s: {fault.message}"
+        return Decision(Step.END, failure=Failure(503, why, "queue_full", RETRY_AFTER_S))
+
+    def _after_failure(self, fault: Fault, at: Situation, other: int | None, has_progressed: bool) -> Decision:
+        kind, rule = fault.kind, _RULES[fault.kind]
+        self._faults[kind] += 1
+        may_resend = at.why_final is None and at.attempts_left > 0 and self._faults[kind] <= rule.resends
+        if kind is FaultKind.INTERNAL_ERROR:  # only another worker can show that the request is not the cause
+            may_migrate = may_resend and other is not None
+            return Decision(Step.MIGRATE, other, is_counted=True) if may_migrate else Decision(Step.PASS_ON)
+        if not may_resend:
+            return Decision(Step.END, failure=self._failure(fault, at.why_final))
+        if kind is FaultKind.SILENCE:  # the attempt still waits for its response, so it has to end
+            return Decision(Step.MIGRATE, at.group if other is None else other, is_counted=True)
+        # A worker whose stream was cut has the request's KV cached.
+        if other is None or kind is FaultKind.PREFILL_CRASH or (kind is FaultKind.CONNECTION and has_progressed):
+            return Decision(Step.RESEND, is_counted=True)
+        return Decision(Step.MIGRATE, other, is_counted=True)
+
+    def _failure(self, fault: Fault, why_final: str | None) -> Failure:
+        count = self._faults[fault.kind]
+        if why_final is not None:
+            return Failure(fault.status, f"{fault.message}, and {why_final}", "not_continuable")
+        if fault.kind is FaultKind.PREFILL_CRASH and count > _RULES[fault.kind].resends:
+            return Failure(503, f"{count} prefill workers crashed on this prompt", "poison")
+        if fault.kind in (FaultKind.CONNECTION, FaultKind.PREFILL_CRASH):
+            return Failure(502, f"{fault.message}; no attempt is left", "redirect_limit", RETRY_AFTER_S)
+        # Without Retry-After, because an SDK would repeat all these long attempts.
+        return Failure(fault.status, f"{fault.message}; no attempt is left", "timeout")

@@ -1,0 +1,75 @@
+"""Says which `core.faults.Fault` a worker's status, error or broken connection is, for both router modes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from sglang_kevlar.core.faults import Fault, FaultKind
+from sglang_kevlar.core.finish_reasons import is_out_of_memory
+
+#: An operator's limit on a request's duration (SGLANG_REQRUNNING_TIMEOUT), which another worker must not extend.
+RUNNING_TIMEOUT = "Request running timeout reached"
+
+ABORT = Fault(FaultKind.ABORT, 503, "the worker aborted it")
+
+
+class FaultError(Exception):
+    """A try has ended with ``fault``, and has no response that the client could get instead."""
+
+    def __init__(self, fault: Fault) -> None:
+        super().__init__(fault.message)
+        self.fault = fault
+
+
+class ResendError(Exception):
+    """The core has decided to send the request to the same worker again."""
+
+
+def queue_full(message: str) -> Fault:
+    return Fault(FaultKind.QUEUE_FULL, 503, message)
+
+
+def broken(message: str) -> Fault:
+    return Fault(FaultKind.CONNECTION, 502, message)
+
+
+def malformed(message: str) -> Fault:
+    return Fault(FaultKind.INTERNAL_ERROR, 500, message, blames_worker=True)
+
+
+def of_error(error: OSError | FaultError, url: str) -> Fault:
+    if isinstance(error, FaultError):
+        return error.fault
+    return broken(f"the connection to {url} broke ({type(error).__name__}: {error})")
+
+
+def of_status(status: int, message: str, has_output: bool = False, is_decode_worker: bool = False) -> Fault | None:
+    """The fault behind the status of a response or an error event; None if any worker would respond like that.
+
+    ``has_output``: whether the worker had generated anything for this try.
+    """
+    # SGLang sends neither 502 nor 504.
+    if status == 502:
+        return Fault(FaultKind.CONNECTION, 502, "a proxy returned status 502", blames_worker=True)
+    if status == 504:
+        return Fault(FaultKind.GATEWAY_TIMEOUT, 504, "a proxy returned status 504")
+    if status in (429, 503):
+        if message.startswith(RUNNING_TIMEOUT):
+            return None
+        # A request that was running has been preempted, or retracted for good.
+        return Fault(FaultKind.INTERNAL_ERROR if has_output else FaultKind.QUEUE_FULL, status, message)
+    if status < 500 or status == 501:
+        return None
+    if is_decode_worker and not has_output:
+        return broken(f"the KV transfer failed ({message})")
+    return Fault(FaultKind.INTERNAL_ERROR, status, message, blames_worker=not is_out_of_memory(message))
+
+
+def of_finish_reason(reason: Mapping[str, Any], has_output: bool, is_decode_worker: bool) -> Fault | None:
+    """`of_status` for a ``finish_reason`` of ``/generate``."""
+    if reason.get("type") != "abort":
+        return None
+    if not isinstance(status := reason.get("status_code"), int):
+        return ABORT
+    return of_status(status, str(reason.get("message") or f"status {status}"), has_output, is_decode_worker)

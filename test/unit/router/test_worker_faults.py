@@ -1,0 +1,293 @@
+"""One table of worker faults, run against both router modes. The workers are mocks with SGLang's timing and errors.
+
+All intervals are a twentieth of the real ones. `test/e2e/test_real_worker_faults.py` has the faults of real workers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld
+from kevlar_testing.fakes.mock_worker import StandIn, answer
+from kevlar_testing.fakes.relay_world import Router, eventually, router
+from sglang_kevlar.router.external import source, worker_channel
+from sglang_kevlar.router.relay import attempt
+
+pytestmark = pytest.mark.io
+
+FLAGS = {"policy": "round_robin", "hang_timeout": 0.5, "hang_per_ktoken": 0.0, "lease": 0.3, "restart_backoff": 30.0}
+#: ``FINISH_ABORT`` in SGLang's managers/schedule_batch.py, and ``_abort_on_queued_limit`` in managers/scheduler.py
+INTERNAL = {"type": "abort", "status_code": 500, "message": "NaN detected"}
+OUT_OF_MEMORY = {**INTERNAL, "message": "Out of memory even after retracting all other requests in the decode batch."}
+RETRACTED = {"type": "abort", "status_code": 503, "message": "Retracted under decode memory pressure."}
+QUEUE_FULL = {"type": "abort", "status_code": 503, "message": "The request queue is full."}
+TIMED_OUT = {"type": "abort", "status_code": 503, "message": "Request running timeout reached."}
+INVALID = {"type": "abort", "status_code": 400, "message": "Failed to compile regex grammar"}
+ABORTED = {"type": "abort", "status_code": None, "message": "Aborted"}
+streamed_or_not = pytest.mark.parametrize(
+    "stream", [pytest.param(True, id="streamed"), pytest.param(False, id="whole", marks=pytest.mark.slow)]
+)
+
+
+class Result(NamedTuple):
+    is_right: bool
+    #: of the error, or of the abort; 200 if there is none
+    status: int | None
+    message: str = ""
+
+
+class Fleet:
+    """Mock workers behind a router in one of the two modes."""
+
+    def __init__(self, workers: list[StandIn], front: ExternalWorkerWorld | Router) -> None:
+        self.workers, self._front = workers, front
+        self._numbers = itertools.count(1)
+        self.failover = front.core.failover if isinstance(front, Router) else front.actor
+
+    @property
+    def failovers(self) -> list[str]:
+        return [each["kind"] for each in self.failover._events.history()]
+
+    @property
+    def serving(self) -> list[int]:
+        return sorted(self.failover.groups.router.groups)
+
+    @property
+    def tries(self) -> list[int]:
+        return [len(worker.asked) for worker in self.workers]
+
+    def ask(self, stream: bool = True, tokens: int = 60, rid: str | None = None) -> asyncio.Future[Result]:
+        prompt = [next(self._numbers), 7]
+        ask = self._relayed if isinstance(self._front, Router) else self._parsed
+        return asyncio.ensure_future(asyncio.wait_for(ask(prompt, tokens, stream, rid), 20))
+
+    async def begin(self, stream: bool = True, **more: Any) -> asyncio.Future[Result]:
+        """`ask`, until the request has some tokens."""
+        known = {job for worker in self.workers for job in worker.jobs}
+        result = self.ask(stream, **more)
+        await eventually(lambda: any(job.tokens[5:] for each in self.workers for job in {*each.jobs} - known))
+        return result
+
+    async def _parsed(self, prompt: list[int], tokens: int, stream: bool, rid: str | None) -> Result:
+        self._front.client_rid = rid
+        whole = {} if stream else {"stream": False, "return_hidden_states": True}
+        client = self._front.ask(f"r{prompt[0]}", prompt, tokens, **whole)
+        await client.ended.wait()
+        return _result(client.tokens == answer(prompt, tokens), client.reason)
+
+    async def _relayed(self, prompt: list[int], tokens: int, stream: bool, rid: str | None) -> Result:
+        body = {"input_ids": prompt, "sampling_params": {"max_new_tokens": tokens, "temperature": 0}, "stream": stream}
+        response = await self._front.ask("/generate", body | ({"rid": rid} if rid else {}))
+        if response.status != 200:
+            return Result(False, response.status, response.body.decode())
+        last = json.loads(response.body.removesuffix(b"data: [DONE]\n\n").split(b"data: ")[-1])
+        if "error" in last:
+            return Result(False, last["error"]["code"], last["error"]["message"])
+        return _result(last["output_ids"] == answer(prompt, tokens), last["meta_info"]["finish_reason"])
+
+
+def _result(is_right: bool, reason: dict[str, Any]) -> Result:
+    return Result(is_right, reason.get("status_code", 200), reason.get("message", ""))
+
+
+RIGHT = Result(True, 200)
+
+
+@pytest.fixture(params=["relay", "token"])
+def fleet(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(source, "FAST_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(attempt, "PRESUMED_PREFILL_S", 0.1)
+    monkeypatch.setattr(worker_channel, "READINESS_TIMEOUT_S", 0.1)
+
+    @asynccontextmanager
+    async def start(count: int = 2, info: dict[str, Any] | None = None, **flags: Any) -> AsyncIterator[Fleet]:
+        async with AsyncExitStack() as stack:
+            workers = [await StandIn(info=info or {}).start() for _ in range(count)]
+            for worker in workers:
+                stack.push_async_callback(worker.die)
+            if request.param == "relay":
+                front = await stack.enter_async_context(router(*workers, **FLAGS | flags))
+            else:
+                front = ExternalWorkerWorld(workers, tmp_path, **FLAGS | flags)
+                front.groups.start()
+                for close in (front.groups.close, front.actor.close, asyncio.create_task(front.actor.run()).cancel):
+                    stack.callback(close)
+                await front.serving(count)
+            yield Fleet(workers, front)
+
+    start.mode = request.param
+    return start
+
+
+def set_on(name: str, value: Any) -> Callable[[StandIn], None]:
+    return lambda worker: setattr(worker, name, value)
+
+
+def lose_requests(worker: StandIn) -> None:
+    for job in worker.jobs:
+        job.state = "lost"
+
+
+#: what happens to the worker of a running request, and the failovers that follow
+WHILE_RUNNING = {
+    "detokenizer-stops": (set_on("detokenizer_stopped", True), ["hang"]),
+    "scheduler-hangs": (set_on("hangs", True), ["hang"]),
+    "internal-error": (lambda worker: worker.abort_all(INTERNAL), []),
+    "out-of-memory": (lambda worker: worker.abort_all(OUT_OF_MEMORY), []),
+    "retracted-for-good": (lambda worker: worker.abort_all(RETRACTED), []),
+    "pause-aborts": (StandIn.pause_by_abort, []),
+    "connection-reset": (StandIn.break_answers, []),
+    "request-lost": (lose_requests, []),
+}
+
+
+@streamed_or_not
+@pytest.mark.parametrize("fault", WHILE_RUNNING)
+async def test_running_request_survives_the_fault_of_its_worker(fleet, fault: str, stream: bool) -> None:
+    happen, failovers = WHILE_RUNNING[fault]
+    async with fleet(hang_timeout=0.25) as ours:
+        result = await ours.begin(stream, rid="mine")
+        happen(ours.workers[0])
+        assert await result == RIGHT and sum(ours.tries) == 2 and ours.failovers == failovers
+
+
+ON_ARRIVAL = {
+    "internal-error": set_on("aborts_with", INTERNAL),
+    "queue-full": set_on("aborts_with", QUEUE_FULL),
+    "bad-gateway": set_on("proxy_status", 502),
+    "gateway-timeout": set_on("proxy_status", 504),
+}
+
+
+@streamed_or_not
+@pytest.mark.parametrize("fault", ON_ARRIVAL)
+async def test_new_request_goes_to_another_worker_after_one_try(fleet, fault: str, stream: bool) -> None:
+    async with fleet() as ours:
+        ON_ARRIVAL[fault](ours.workers[0])
+        assert await ours.ask(stream, 5) == RIGHT and ours.tries == [1, 1]
+
+
+@streamed_or_not
+@pytest.mark.parametrize(
+    ("fault", "flags", "status", "tries"),
+    [
+        pytest.param(set_on("aborts_with", INVALID), {}, 400, 1, id="invalid"),
+        pytest.param(set_on("aborts_with", TIMED_OUT), {}, 503, 1, id="running-timeout"),
+        pytest.param(set_on("aborts_with", ABORTED), {}, None, 1, id="aborted-on-purpose"),
+        pytest.param(set_on("aborts_with", INTERNAL), {}, 500, 2, id="internal-error"),
+        pytest.param(set_on("aborts_with", INTERNAL), {"max_redirects": 0}, 500, 1, id="no-retries"),
+        pytest.param(set_on("proxy_status", 504), {}, 504, 2, id="gateway-timeout"),
+        pytest.param(set_on("proxy_status", 502), {}, 502, 4, id="bad-gateway"),
+        pytest.param(set_on("proxy_status", 502), {"max_redirects": 1}, 502, 2, id="small-budget"),
+    ],
+)
+async def test_fault_on_every_worker_ends_the_request_within_its_budget(
+    fleet, stream: bool, fault, flags, status: int | None, tries: int
+) -> None:
+    async with fleet(3, error_budget=1, **flags) as ours:
+        for worker in ours.workers:
+            fault(worker)
+        assert (await ours.ask(stream)).status == status and sum(ours.tries) == tries
+        assert ours.serving == [0, 1, 2], "nothing shows that a worker is to blame"
+
+
+@streamed_or_not
+@pytest.mark.parametrize(("reason", "serving"), [(INTERNAL, [1]), (OUT_OF_MEMORY, [0, 1]), (QUEUE_FULL, [0, 1])])
+async def test_worker_is_taken_out_for_its_errors_but_not_for_its_load(fleet, stream, reason, serving) -> None:
+    async with fleet(error_budget=3) as ours:
+        ours.workers[0].aborts_with = reason
+        assert [await ours.ask(stream, 2) for _ in range(8)] == [RIGHT] * 8
+        assert ours.serving == serving and (ours.tries[0] == 3) is (serving == [1])
+
+
+async def test_failovers_and_resends_share_one_budget(fleet) -> None:
+    async with fleet(3, max_redirects=1) as ours:
+        ours.workers[0].proxy_status = 502
+        result = await ours.begin()
+        await next(worker for worker in ours.workers if worker.jobs).die()
+        assert "the limit" in (await result).message and sum(ours.tries) == 2
+
+
+@streamed_or_not
+async def test_resend_to_the_only_worker_avoids_the_id_that_the_worker_still_has(fleet, stream: bool) -> None:
+    async with fleet(1) as ours:
+        result = await ours.begin(stream, rid="mine")
+        ours.workers[0].break_answers()
+        assert await result == RIGHT and ours.workers[0].asked[0]["rid"] == "mine"
+
+
+@pytest.mark.parametrize("stream", [pytest.param(True, marks=pytest.mark.slow), False])
+async def test_poison_request_crashes_two_workers_that_linger(fleet, stream: bool) -> None:
+    async with fleet(5) as ours:
+        for worker in ours.workers:
+            worker.poison, worker.lingers_s = lambda body: True, 0.5
+        assert "one after the other" in (await ours.ask(stream)).message and sum(ours.tries) == 2
+
+
+@pytest.mark.slow
+async def test_unstreamed_request_that_crashes_workers_after_its_prefill_is_refused(fleet) -> None:
+    async with fleet(5) as ours:
+
+        def alive() -> list[StandIn]:
+            return [worker for worker in ours.workers if worker.is_alive]
+
+        result = ours.ask(stream=False, tokens=10_000)
+        while not result.done():
+            await eventually(lambda: result.done() or any(job.tokens[100:] for w in alive() for job in w.jobs))
+            for worker in [worker for worker in alive() if worker.jobs]:
+                await worker.die()
+        assert "one after the other" in result.result().message and sum(ours.tries) <= 3
+
+
+@pytest.mark.slow
+async def test_only_the_lost_request_of_a_busy_worker_migrates(fleet) -> None:
+    async with fleet() as ours:
+        lost, _, kept = [await ours.begin(tokens=tokens) for tokens in (150, 10, 400)]
+        ours.workers[0].jobs[0].state = "lost"
+        assert [await lost, await kept] == [RIGHT] * 2 and ours.tries == [2, 2] and not ours.failovers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dp_aware", [False, True])
+async def test_only_the_streams_of_a_dead_dp_rank_migrate(fleet, dp_aware: bool) -> None:
+    async with fleet(info={"attn_dp_size": 2}, dp_aware=dp_aware) as ours:
+        dead, _, kept = [await ours.begin(tokens=tokens) for tokens in (150, 10, 400)]
+        first, second = ours.workers[0].jobs
+        assert first.rank != second.rank
+        ours.workers[0].dead_ranks.add(first.rank)
+        assert [await dead, await kept] == [RIGHT] * 2 and ours.tries == [2, 2] and not ours.failovers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("why", ["retracted", "paused", "unstreamed"])
+async def test_request_that_waits_for_a_reason_stays(fleet, why: str, monkeypatch) -> None:
+    monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.1)
+    async with fleet(1) as ours:
+        (worker,) = ours.workers
+        results = [await ours.begin(why != "unstreamed", tokens=5000) for _ in range(2)]
+        if why == "retracted":
+            worker.jobs[0].state = "waiting"
+        worker.paused = why == "paused"
+        await asyncio.sleep(2 * FLAGS["hang_timeout"])
+        assert ours.tries == [2] and not ours.failovers and not any(result.done() for result in results)
+        for result in results:
+            result.cancel()
+
+
+async def test_long_text_that_blocks_the_worker_causes_no_failover(fleet) -> None:
+    if fleet.mode == "token":
+        pytest.skip("token mode sends token ids, and relays a text that it refuses")
+    async with fleet() as ours:
+        for worker in ours.workers:
+            worker.encode_s_per_character = 1.55e-6  # as measured with SmolLM2's tokenizer
+        response = await ours._front.ask("/generate", {"text": "word " * 100_000})
+        assert response.status == 400 and ours.tries == [1, 0] and not ours.failovers
