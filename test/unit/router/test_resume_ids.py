@@ -288,3 +288,10 @@ def test_field_of_a_wrong_type_raises_no_exception_on_the_first_attempt(path, va
             assert json.loads(stream.first_body).keys() >= request.keys()
             assert stream.forward(ERROR) == ERROR
             assert isinstance(routes.is_reliable(path, request, worker.facts, stream.settings), bool)
+
+
+def test_use_remaining_context_gets_no_default_limit_after_a_failover():
+    worker = ScriptedWorker("some text")
+    resumed(worker, GENERATE, generate({"use_remaining_context": True}), 3)
+    (body,) = worker.bodies
+    assert body["sampling_params"]["max_new_tokens"] is None and len(body["input_ids"]) == len(PROMPT) + 3

@@ -16,6 +16,7 @@ _DEFAULT_MAX_NEW_TOKENS = 128
 
 _PARAMETERS = token_stream.COMMON_PARAMETERS | {
     *("max_new_tokens", "min_new_tokens", SEED_FIELD, "spaces_between_special_tokens", "stream_interval", "beam_width"),
+    "use_remaining_context",
 }
 #: Fields whose data for the delivered tokens another worker cannot provide, or the router cannot join.
 _LOST_FIELDS = (
@@ -100,7 +101,9 @@ def split(request: Json, facts: ServerFacts) -> Iterator[tuple[Json, int]]:
     shared = {name: value for name, value in request.items() if name not in token_stream.ATTEMPT_FIELDS}
     for at in range(size or 1):
         body = dict(shared) if size is None else _of_prompt(shared, at)
-        body["sampling_params"] = {"max_new_tokens": _DEFAULT_MAX_NEW_TOKENS, **all_params[at % len(all_params)]}
+        params = all_params[at % len(all_params)]
+        default = None if params.get("use_remaining_context") else _DEFAULT_MAX_NEW_TOKENS
+        body["sampling_params"] = {"max_new_tokens": default, **params}
         if size is not None and samples == 1 and (rid := request.get("rid")):
             body["rid"] = rid[at] if isinstance(rid, list) else f"{rid}_{at}"
         yield from ((body, sample) for sample in range(samples))
