@@ -180,3 +180,15 @@ def test_same_served_name_identifies_a_model_in_another_directory():
     unnamed = facts_of({"model_path": "/b/m", "tokenizer_path": "/b/m", "served_model_name": "/b/m"})
     assert "(/a/m, /b/m)" in one.difference(unnamed)
     assert one.difference(facts_of({**infos[1], "tokenizer_path": "/c"})) == "tokenizer_path is the model's and not /c"
+
+
+def test_tokens_beyond_the_longest_prompt_are_generated_again() -> None:
+    server = ServerFacts("1.0.1", 1000, {}, info={"max_req_input_len": len(PROMPT) + 2})
+    made = part(request(), "abcde", server)
+    assert (made.offset, made.body["input_ids"], made.body["sampling_params"]["max_new_tokens"]) == (
+        2,
+        [*PROMPT, 97, 98],
+        98,
+    )
+    with pytest.raises(CannotResumeError, match="end of the context"):
+        part(request(), "abcde", server, no_replay_reason="a replay differed")

@@ -295,3 +295,9 @@ def test_use_remaining_context_gets_no_default_limit_after_a_failover():
     resumed(worker, GENERATE, generate({"use_remaining_context": True}), 3)
     (body,) = worker.bodies
     assert body["sampling_params"]["max_new_tokens"] is None and len(body["input_ids"]) == len(PROMPT) + 3
+
+
+def test_tokens_beyond_the_longest_prompt_are_replayed():
+    worker = ScriptedWorker("some text", max_req_input_len=len(PROMPT) + 4)
+    assert resumed(worker, GENERATE, generate(), 7).events[-1]["text"] == "some text"
+    assert [len(body["input_ids"]) for body in worker.bodies] == [len(PROMPT) + 4]

@@ -119,6 +119,12 @@ def _after_tokens(
     if message.mm_inputs is not None:
         prompt = with_media_placeholders(message)
         body.pop("text", None)
+    # A prompt must end six tokens before the context. Later tokens are generated again and compared.
+    longest = server.info.get("max_req_input_len")
+    if longest and 0 < (excess := len(message.input_ids or ()) + len(tokens) - longest) <= len(tokens):
+        if no_replay_reason:
+            raise CannotResumeError("it is too close to the end of the context")
+        tokens = tokens[:-excess]
     reasoning_state = None
     if message.require_reasoning:
         end = reasoning.end_of(params.custom_params, model.think_end)

@@ -78,6 +78,8 @@ class Continuation:
         offset = len(choice.tokens) - (choice.unconfirmed_tokens or 0)
         if (limit := choice.params.get(choice.max_tokens_field)) is not None:
             offset = min(offset, int(limit) - 1)  # only a worker's event says why the choice has finished
+        if choice.prompt_tokens is not None and (longest := self._worker.facts.info.get("max_req_input_len")):
+            offset = min(offset, longest - choice.prompt_tokens)  # a prompt must end six tokens before the context
         if self._is_reasoning:
             if may_replay or choice.traits.has_grammar:
                 offset -= _MARKER_TOKENS
