@@ -21,6 +21,10 @@ from sglang_kevlar.router.resume.via_chat import UntranslatableError
 MESSAGES, RESPONSES, OLLAMA = "/v1/messages", "/v1/responses", "/api/generate"
 
 
+#: A request with an unknown field has no equivalent chat.
+ONLY_REPLAYED = {"later_field": 1}
+
+
 class ScriptedWorker:
     """A scripted worker that also acts as the client."""
 
@@ -44,7 +48,7 @@ def settings() -> ResumeSettings:
 
 
 def opened(path: str, delivered: Sequence[bytes] = ()) -> RelayedStream:
-    stream = routes.open_stream(path, b"{}", {}, ScriptedWorker().facts, settings())
+    stream = routes.open_stream(path, b"{}", dict(ONLY_REPLAYED), ScriptedWorker().facts, settings())
     assert [stream.forward(event) for event in delivered] == list(delivered)
     return stream
 
@@ -233,3 +237,14 @@ def test_a_request_without_a_known_equivalent_is_not_translated(path: str, field
     assert translate(request, facts)["messages"] == request["messages"]
     with pytest.raises(UntranslatableError):
         translate(request | fields, facts)
+
+
+@pytest.mark.parametrize("path", [MESSAGES, RESPONSES])
+def test_a_request_with_only_known_fields_is_translated_without_the_workers_schema(path: str) -> None:
+    translate = (messages_as_chat if path == MESSAGES else responses_as_chat).chat_request
+    messages = [{"role": "user", "content": "Hi"}]
+    request = {"messages": messages} if path == MESSAGES else {"input": "Hi"}
+    facts = dataclasses.replace(ScriptedWorker().facts, fields={})
+    assert translate(request, facts)["messages"] == messages
+    with pytest.raises(UntranslatableError):
+        translate(request | {"later_field": 1}, facts)

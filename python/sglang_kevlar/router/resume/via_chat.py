@@ -35,7 +35,9 @@ class UntranslatableError(Exception):
 
 def check_fields(request: Mapping[str, Any], path: str, facts: ServerFacts, known: Collection[str]) -> None:
     """Raises UntranslatableError unless each field that the worker reads is ``known`` or empty."""
-    if path not in facts.fields or any(request.get(name) for name in facts.fields[path] if name not in known):
+    # A worker that hides its /openapi.json may read any field. The Rust server translates these APIs in its own way.
+    read = facts.fields.get(path, request)
+    if facts.info.get("frontend") == "rust" or any(request.get(name) for name in read if name not in known):
         raise UntranslatableError
 
 
