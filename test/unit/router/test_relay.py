@@ -211,6 +211,12 @@ async def test_a_stream_resumes_after_each_of_two_failures(then):
 
 
 @pytest.mark.io
+async def test_a_stream_that_was_requested_by_put_resumes():
+    async with worker(counting(3)) as a, worker(counting()) as b, router(a, b, **IN_ORDER) as ours:
+        assert tokens_of(await ours.ask("/generate", count_to(6), "PUT")) == [*range(1, 7)]
+
+
+@pytest.mark.io
 async def test_a_stream_waits_for_its_only_worker_to_restart():
     async with worker(counting(5)) as server, router(server) as ours:
         exchange = ours.begin("/generate", count_to(8))

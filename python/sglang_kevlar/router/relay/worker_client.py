@@ -215,7 +215,7 @@ class WorkerClient:
         channel.prompt_tokens[self._rid] = prompt.tokens
         channel.tokens_to_encode += prompt.tokens
         rank = channel.choose_rank(prompt.tokens, lambda: prompt.blocks) if path in _GENERATION_PATHS else None
-        pairs = channel.pairs if method == b"POST" and path not in _NO_PREFILL_PATHS else None
+        pairs = channel.pairs if method in (b"POST", b"PUT") and path not in _NO_PREFILL_PATHS else None
         given, has_rid = self._http.fields, "rid" in self._http.fields and is_idempotent
         drops_rid = has_rid and self.has_earlier_try
         fields = None if rank is None and pairs is None and not drops_rid else parsed(body)
