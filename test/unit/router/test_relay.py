@@ -369,6 +369,23 @@ async def test_without_a_load_report_a_silent_stream_resumes_but_a_long_unstream
 
 
 @pytest.mark.io
+async def test_responses_that_need_no_scheduler_do_not_hide_a_hang():
+    async def script(asked: ReceivedRequest, write: Write) -> None:
+        if asked.path != "/v1/responses":
+            return await respond_json(asked, write)
+        await write(CHUNKED + chunk(b'event: response.created\ndata: {"type": "response.created"}\n\n'))
+        await hang()
+
+    async with worker(script) as server, router(server) as ours:
+        (channel,) = ours.relay.serving()
+        await ours.ask("/v1/tokenize", {"prompt": "a"})
+        await ours.ask("/v1/models", method="GET")
+        opened = await ours.begin("/v1/responses", {"input": "a", "stream": True}).until(lambda each: each.events)
+        assert channel.tokens == 0
+        await opened.leave()
+
+
+@pytest.mark.io
 async def test_removed_worker_migrates_exactly_resumable_streams_and_finishes_the_others():
     finish = asyncio.Event()
 

@@ -27,7 +27,7 @@ from sglang_kevlar.router.relay.direct_path import DirectPath
 from sglang_kevlar.router.relay.http_request import response_headers
 from sglang_kevlar.router.relay.mode_report import ModeReport
 from sglang_kevlar.router.relay.request import RelayedRequest
-from sglang_kevlar.router.relay.worker_client import WorkerClient
+from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, FaultGate, fault_in_body
 from sglang_kevlar.router.resume import routes
 from sglang_kevlar.router.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
@@ -177,13 +177,15 @@ class RelayAttempt(ChannelTask):
         forward, write = stream.forward, self._write
 
         def take(events: bytes) -> None:
-            channel.tokens += 1
             if entry.attempt is not attempt:
                 return
             if events := forward(events):
                 if not response.has_started:
                     self._start(200, connection, events)
                 write(events)
+            # A worker opens a response, and refuses it, without its scheduler.
+            if (entry.had_token or stream.has_tokens) and not self._is_refusal:
+                channel.tokens += 1
 
         def complete_and_take(events: bytes) -> None:
             take(pd_requests.events_with_prompt_logprobs(events, prefilled))
@@ -211,8 +213,7 @@ class RelayAttempt(ChannelTask):
     async def _forward_opaque(self, status: int, connection: ServerConnection, streams: bool) -> None:
         """Forward a response that cannot be resumed. Unless it is a stream, it is held back until it is complete."""
         buffered = bytearray()
-        # A worker refuses a request, and describes itself, without its scheduler.
-        shows_progress = status == 200 and self._request.job.reason is not None
+        shows_progress = status == 200 and runs_model(self._request.job.http.method, self._request.job.http.path)
 
         def take(chunk: bytes) -> None:
             self._channel.tokens += shows_progress

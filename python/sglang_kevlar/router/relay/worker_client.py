@@ -29,7 +29,7 @@ Exchange: TypeAlias = AbstractAsyncContextManager[tuple[int, ServerConnection]]
 #: the routes whose requests can name a DP rank
 _GENERATION_PATHS = ("/generate", "/v1/completions", "/v1/chat/completions")
 #: routes that run no model, so that a decode worker serves them without a prefill worker
-_NO_PREFILL_PATHS = ("/v1/tokenize", "/tokenize", "/v1/detokenize", "/detokenize", "/v1/messages/count_tokens")
+_TOKENIZER_PATHS = ("/v1/tokenize", "/tokenize", "/v1/detokenize", "/detokenize", "/v1/messages/count_tokens")
 #: The Responses API sends these before the request is queued.
 _OPENING_EVENTS = (b"event: response.created\n", b"event: response.in_progress\n")
 
@@ -215,7 +215,7 @@ class WorkerClient:
         channel.prompt_tokens[self._rid] = prompt.tokens
         channel.tokens_to_encode += prompt.tokens
         rank = channel.choose_rank(prompt.tokens, lambda: prompt.blocks) if path in _GENERATION_PATHS else None
-        pairs = channel.pairs if method in (b"POST", b"PUT") and path not in _NO_PREFILL_PATHS else None
+        pairs = channel.pairs if runs_model(method, path) else None
         given, has_rid = self._http.fields, "rid" in self._http.fields and is_idempotent
         drops_rid = has_rid and self.has_earlier_try
         fields = None if rank is None and pairs is None and not drops_rid else parsed(body)
@@ -248,6 +248,10 @@ class WorkerClient:
             finally:
                 self._connections.remove(connection)
                 connection.set_reading(True)  # it may carry another request next
+
+
+def runs_model(method: bytes, path: str) -> bool:
+    return method in (b"POST", b"PUT") and path not in _TOKENIZER_PATHS
 
 
 def _streams_each_token(request: HttpRequest) -> bool:
