@@ -75,6 +75,13 @@ class Room:
 _ROOMS: dict[int, Room] = collections.defaultdict(Room)
 
 
+def _abort_connections(runner: web.AppRunner) -> None:
+    assert runner.server is not None
+    for connection in runner.server.connections:
+        if connection.transport is not None:
+            connection.transport.abort()
+
+
 class StandIn:
     """One server. It crashes like a killed process: all connections break, and the port closes."""
 
@@ -183,10 +190,7 @@ class StandIn:
         self.hangs = self.silent = self.paused = False
         for site in list(runner.sites):
             await site.stop()
-        assert runner.server is not None
-        for connection in runner.server.connections:
-            if connection.transport is not None:
-                connection.transport.abort()
+        _abort_connections(runner)
         await runner.cleanup()
         self._cached.clear()
         self._abandoned.clear()
@@ -251,6 +255,11 @@ class StandIn:
     async def _abort(self, request: web.Request) -> web.Response:
         self.aborted.append((await request.json())["rid"])
         return web.Response()
+
+    def break_connections(self) -> None:
+        """Break all connections, also the idle ones."""
+        assert self._runner is not None
+        _abort_connections(self._runner)
 
     def break_answers(self) -> None:
         """Break the connections of all responses, as a proxy may."""

@@ -28,6 +28,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
+from sglang_kevlar.router.external.addresses import wait_for_exit, wait_for_other_server
 from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.external.kv_events import follow, publishers_of
 from sglang_kevlar.router.external.pd_pairs import PdPairs
@@ -271,7 +272,12 @@ class ExternalWorkers(GroupSource):
         began = clock.monotonic()
         self.act(self.table.answers(g, facts.capacity, began, facts.worker_type))
         lifecycle = g.lifecycle
-        detectors = (_wait_for_exit(http, idle), self._poll_until_lost(g), _poll_readiness(state))
+        detectors = (
+            wait_for_exit(http, idle),
+            wait_for_other_server(http, facts),
+            self._poll_until_lost(g),
+            _poll_readiness(state),
+        )
         watches = [asyncio.ensure_future(watch) for watch in detectors]
         subscriptions = self._subscribe_to_kv_events(g, lifecycle)
         try:
@@ -448,17 +454,3 @@ async def _poll_readiness(worker: _EpochState) -> NoReturn:
                 worker.paused_since, worker.unready = None, ""
             elif worker.paused_since is None:
                 worker.unready = f"{worker.http.url} is shutting down, or fails its health check"
-
-
-async def _wait_for_exit(http: WorkerHttp, idle: ServerConnection) -> Loss:
-    """Returns when nothing listens at the worker's address any more. ``idle``: a connection that carries no request."""
-    try:
-        while True:
-            await idle.end()
-            idle.close()
-            idle = await http.connect()
-            await asyncio.sleep(PROBE_INTERVAL_S)  # a proxy may close idle connections immediately
-    except OSError as error:
-        return Loss("exit", f"{http.url} has exited: {error}", clock.monotonic())
-    finally:
-        idle.close()
