@@ -31,7 +31,7 @@ os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
 # they wait for a server, and never use it with TLS.
 httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache(httpx.create_ssl_context)
 
-PLUGINS = ("tiers", "async_tests", "alone", "shared_servers", "leftovers", "lockstep", "disturbances", "durations")
+PLUGINS = ("tiers", "async_tests", "alone", "lockstep", "shared_servers", "leftovers", "disturbances", "durations")
 PLUGINS += ("resumable_run",)
 
 

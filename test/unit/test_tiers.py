@@ -20,7 +20,7 @@ from kevlar_testing.plugins import durations
 
 ROOT = Path(__file__).parents[2]
 SAMPLES = Path(__file__).with_name("tier_samples")
-OURS = ("tiers", "async_tests", "alone", "shared_servers", "leftovers", "lockstep", "disturbances", "durations")
+OURS = ("tiers", "async_tests", "alone", "lockstep", "shared_servers", "leftovers", "disturbances", "durations")
 OURS += ("resumable_run",)
 PLUGINS = (*(f"kevlar_testing.plugins.{name}" for name in OURS), "_hypothesis_pytestplugin", "xdist.plugin")
 
