@@ -179,7 +179,7 @@ class Failover(ABC, Generic[RequestT]):
         except OSError as error:  # clients have taken all file descriptors of this process
             self.worker_groups.kill(ready.group, ready.epoch, f"the frontend cannot open a connection to it: {error}")
             return
-        channel.on_fault = partial(self._on_fault, channel)
+        channel.on_fault = self._on_fault
         self.spawn(self._attach(channel))
 
     async def _attach(self, channel: Channel) -> None:

@@ -74,7 +74,7 @@ class Situation(NamedTuple):
     #: the other groups to which the request can migrate, the least busy first
     others: Sequence[int] = ()
     #: how much output the client has, in any unit
-    delivered: int = 0
+    output: int = 0
     #: how many more failovers and resends --max-redirects allows
     attempts_left: int = 0
     #: why the request cannot be sent again; None if it can
@@ -104,8 +104,8 @@ class AttemptBudget:
 
     def __init__(self) -> None:
         self._faults: Counter[FaultKind] = Counter()
-        #: `Situation.delivered` at the last fault
-        self._delivered = 0
+        #: `Situation.output` at the last fault
+        self._output = 0
         #: the groups that have failed or refused the request since its last output
         self._tried: set[int] = set()
         #: monotonic time; None unless the request has waited for capacity since its last output
@@ -114,7 +114,7 @@ class AttemptBudget:
         self.has_passed_on = False
 
     def decide(self, fault: Fault, at: Situation, now: float) -> Decision:
-        has_progressed, self._delivered = at.delivered > self._delivered, at.delivered
+        has_progressed, self._output = at.output > self._output, at.output
         if has_progressed:
             self._tried.clear()
             self._waits_since = None

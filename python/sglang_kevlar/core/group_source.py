@@ -82,7 +82,7 @@ class Channel:
         #: finds the fast path of an attempt by its wire id, if the attempt has one
         self.token_sink: Callable[[str], TokenSink | None] = lambda _: None
         #: decides what follows a fault of the attempt with this wire id, and ends the attempt if that is the decision
-        self.on_fault: Callable[[str, Fault], Awaitable[Step]]
+        self.on_fault: Callable[[Channel, str, Fault], Awaitable[Step]]
 
     async def connected(self) -> bool:
         """Wait until the group can be sent to, for a limited time. Returns whether it can."""
