@@ -108,6 +108,7 @@ class StandIn:
         self.port, self._host = port, host
         self._step, self._per_token, self._repeats, self._key, self.poison = step, per_token, repeats, key, poison
         self._secure = secure
+        self.admin_key: str | None = None
         self._info = {"model_path": "m", "dtype": "float32", "version": "stand-in", "max_total_num_tokens": 1_000_000}
         self._info |= {"enable_deterministic_inference": True, **info}
         if worker_type:
@@ -203,7 +204,9 @@ class StandIn:
     async def _guard(self, request: web.Request, handler: Any) -> web.StreamResponse:
         while self.silent:
             await asyncio.sleep(0.05)
-        if self._key is not None and request.headers.get("Authorization") != f"Bearer {self._key}":
+        # ``decide_request_auth`` in utils/auth.py
+        key = self.admin_key if self.admin_key and request.path == "/abort_request" else self._key
+        if key is not None and request.headers.get("Authorization") != f"Bearer {key}":
             return web.json_response({"error": "Unauthorized"}, status=401)
         response: web.StreamResponse = await handler(request)
         return response

@@ -236,6 +236,20 @@ def test_request_goes_to_the_dp_rank_with_its_prefix(tmp_path) -> None:
     play(script, tmp_path, how={"info": {"dp_size": 2}}, dp_aware=True)
 
 
+@pytest.mark.parametrize("given", ["theirs", None])
+def test_abort_carries_the_workers_admin_key_or_warns_that_it_is_missing(tmp_path, caplog, given) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
+        servers[0].admin_key = "theirs"
+        await world.serving(1)
+        client = world.ask("r", [1, 2], 5000)
+        await world.until(lambda: client.tokens)
+        world.actor.abort(AbortReq(rid="r"))
+        await world.until(lambda: servers[0].aborted or "set --worker-admin-api-key" in caplog.text)
+        assert bool(servers[0].aborted) == bool(given)
+
+    play(script, tmp_path, count=1, worker_admin_api_key=given)
+
+
 def test_aborted_request_is_aborted_at_the_worker(tmp_path) -> None:
     async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)
@@ -411,7 +425,7 @@ async def test_embedding_is_retried_when_the_queue_is_full() -> None:
     async def ask(*_, **__) -> Any:
         return said.pop(0)
 
-    async def on_fault(_: str, fault: Fault) -> Step:
+    async def on_fault(_channel: object, _rid: str, fault: Fault) -> Step:
         return Step.WAIT if fault.kind is FaultKind.QUEUE_FULL else Step.PASS_ON
 
     one = object.__new__(channel.ExternalWorkerChannel)

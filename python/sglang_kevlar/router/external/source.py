@@ -29,6 +29,7 @@ from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
 from sglang_kevlar.router.external.addresses import wait_for_exit, wait_for_other_server
+from sglang_kevlar.router.external.admin_key import admin_key_of
 from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.external.kv_events import follow, publishers_of
 from sglang_kevlar.router.external.pd_pairs import PdPairs
@@ -193,7 +194,7 @@ class ExternalWorkers(GroupSource):
 
     async def _watch(self, g: ExternalWorker) -> None:
         while True:
-            http = WorkerHttp(g.url, g.named.key)
+            http = WorkerHttp(g.url, g.named.key, admin_key_of(g.named, self._args))
             try:
                 idle = await http.connect()
             except OSError as error:

@@ -7,6 +7,7 @@ sends it a `ChannelTask`. Token mode's subclass (`external.channel`) also takes 
 from __future__ import annotations
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -31,6 +32,8 @@ from sglang_kevlar.router.external.pd_pairs import PdPairs, PrefillRefusedError,
 from sglang_kevlar.router.external.prefill_throttle import DECODE_TIME_RATIO, PrefillThrottle
 from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.external.silence import RankLoad, RequestPoll
+
+logger = logging.getLogger(__name__)
 
 #: Interval between two tries at a worker whose queue is full.
 QUEUE_FULL_INTERVAL_S = 0.5
@@ -113,6 +116,7 @@ class WorkerChannel(QueuedChannel):
         self._watches: set[Watch] = set()
         #: Migrated requests that wait because the worker's queue is full.
         self._waiting_for_capacity: set[str] = set()
+        self._has_refused_abort = False
         self.partial_events = PartialEvents()
         #: Called once the worker has answered a poll that began after they were added.
         self.on_next_answer: list[Callable[[], None]] = []
@@ -231,7 +235,7 @@ class WorkerChannel(QueuedChannel):
         if (own := self._own_runs.get(rid)) is not None:
             step = own.decide(fault, Situation(self.group), clock.monotonic()).step
         else:
-            step = await self.on_fault(rid, fault)
+            step = await self.on_fault(self, rid, fault)
         if step is Step.END:
             if (task := self._runs.pop(rid, None)) is not None:
                 task.cancel()
@@ -283,7 +287,7 @@ class WorkerChannel(QueuedChannel):
 
         async def report(rid: str, seconds: float) -> None:
             why = f"{self.http.url} sent nothing for it for {seconds:.0f} s"
-            await self.on_fault(rid, Fault(FaultKind.SILENCE, 504, why, blames_worker=True))
+            await self.on_fault(self, rid, Fault(FaultKind.SILENCE, 504, why, blames_worker=True))
 
         for watch, seconds in silent.items():
             self._spawn(report(watch.rid, seconds))
@@ -325,7 +329,12 @@ class WorkerChannel(QueuedChannel):
 
         async def abort() -> None:
             with suppress(OSError):  # the worker also aborts a request whose connection closes
-                await self.http.ask("/abort_request", body={"rid": rid}, seconds=CONTROL_TIMEOUT_S)
+                status, _ = await self.http.ask("/abort_request", body={"rid": rid}, seconds=CONTROL_TIMEOUT_S)
+                if status in (401, 403) and not self._has_refused_abort:
+                    self._has_refused_abort = True
+                    logger.warning(
+                        "%s refuses aborts with status %d: set --worker-admin-api-key", self.http.url, status
+                    )
 
         self._spawn(abort())
 
