@@ -97,15 +97,19 @@ class Retries:
             pending.settled = True
             self._groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
 
+    def other_groups(self, request: InFlight, group: int) -> list[int]:
+        """The groups but ``group`` that could serve the request, the least busy first."""
+        serving = self._router.with_weights(self._dispatcher.weights_for(request.entry))
+        return sorted(serving.keys() - {group}, key=lambda other: (serving[other].tokens, other))
+
     def _situation(self, request: InFlight, group: int) -> Situation:
         dispatcher, entry = self._dispatcher, request.entry
-        serving = self._router.with_weights(dispatcher.weights_for(entry))
-        others = serving.keys() - {group} if not request.is_probe and dispatcher.may_migrate(request) else ()
+        may_migrate = not request.is_probe and dispatcher.may_migrate(request)
         why_final = entry.non_resumable_reason if entry.has_begun or entry.delivered else None
         has_run = entry.redirects > entry.uncounted_migrations or entry.resends or request.delivered_tokens
         return Situation(
             group,
-            sorted(others, key=lambda other: (serving[other].tokens, other)),
+            self.other_groups(request, group) if may_migrate else (),
             request.delivered_tokens,
             0 if request.is_probe else dispatcher.journal.attempts_left(entry),
             why_final,
@@ -120,11 +124,10 @@ class Retries:
             return False
         if request.budget is not None and request.budget.has_passed_on:
             return False
-        serving = self._router.with_weights(self._dispatcher.weights_for(entry))
-        others = [group for group in serving if group != attempt.group]
+        others = self.other_groups(request, attempt.group)
         if not others and not is_non_finite(reason):
             return False
-        target = min(others, key=lambda group: (serving[group].tokens, group), default=attempt.group)
+        target = others[0] if others else attempt.group
         how = ""
         if is_non_finite(reason):
             request.avoid_cached_kv()

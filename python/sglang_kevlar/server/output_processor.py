@@ -212,7 +212,7 @@ class OutputProcessor:
         """If the request's group lacks its LoRA adapter: the next group to try. Each group is tried once."""
         if not reason or reason.get("err_type") != MISSING_ADAPTER or not self._dispatcher.may_migrate(request):
             return None
-        others = self._retries.untried_groups(request, channel.group)
+        others = self._retries.other_groups(request, channel.group)
         return next((group for group in others if group not in request.tried_for_adapter), None)
 
     def _refuse(self, request: SglangRequest, reason: Any, kind: FailureKind) -> None:
