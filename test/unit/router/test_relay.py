@@ -442,8 +442,9 @@ async def test_workers_get_their_own_key_and_clients_cannot_choose_the_host():
             assert (await ours.ask("/generate", {}, authorization="Bearer mine")).status == 401
             await ours.ask("/generate", {}, authorization="Bearer shared")
         async with router(server, http=shared, worker_api_key="theirs") as ours:
-            for path in ("/generate", "@127.0.0.1:9/x", "//127.0.0.1:9/x", "/\\127.0.0.1:9"):
-                assert (await ours.ask(path, {}, host="127.0.0.1:9", authorization="Bearer shared")).status == 200
+            paths = ("/generate", "@127.0.0.1:9/x", "//127.0.0.1:9/x", "/\\127.0.0.1:9")
+            responses = [await ours.ask(path, {}, host="127.0.0.1:9", authorization="Bearer shared") for path in paths]
+            assert [response.status for response in responses] == [200, 400, 400, 400]
         keys = [asked.headers["authorization"] for asked in server.asked[:3]]
         assert keys == ["Bearer mine", "Bearer shared", "Bearer theirs"]
         assert {asked.headers["host"] for asked in server.asked} == {server.url.removeprefix("http://")}

@@ -196,7 +196,7 @@ def test_replayed_response_is_stored_only_if_it_matches_what_the_client_received
 ) -> None:
     worker = ScriptedWorker(response_events("b", 2), enable_response_store=has_store)
     resumed(RESPONSES, response_events("a", 2)[:cut], worker)
-    assert worker.bodies == [changes]
+    assert worker.bodies == [ONLY_REPLAYED | changes]
 
 
 @pytest.mark.parametrize("path", SCRIPTS)

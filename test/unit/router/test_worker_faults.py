@@ -124,7 +124,6 @@ def fleet(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
                 await front.serving(count)
             yield Fleet(workers, front)
 
-    start.mode = request.param
     return start
 
 
@@ -283,9 +282,8 @@ async def test_request_that_waits_for_a_reason_stays(fleet, why: str, monkeypatc
             result.cancel()
 
 
+@pytest.mark.parametrize("fleet", ["relay"], indirect=True)  # token mode sends ids, and relays a text that it refuses
 async def test_long_text_that_blocks_the_worker_causes_no_failover(fleet) -> None:
-    if fleet.mode == "token":
-        pytest.skip("token mode sends token ids, and relays a text that it refuses")
     async with fleet() as ours:
         for worker in ours.workers:
             worker.encode_s_per_character = 1.55e-6  # as measured with SmolLM2's tokenizer

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from kevlar_testing.fakes.frontend_fakes import plan
-from kevlar_testing.release_lines import IS_0_5
+from kevlar_testing.release_lines import only_on
 from sglang_kevlar.config.cli import engine_flags
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.engine import Engine
@@ -58,7 +58,7 @@ def test_cpu_tensors_are_serialized_by_value_so_that_every_group_can_read_them(m
         ({"data_parallel_rank": None}, None),
     ],
 )
-@pytest.mark.skipif(IS_0_5, reason="SGLang 0.5 has the argument")
+@only_on("v1_0", "SGLang 0.5 has the argument")
 async def test_generate_takes_the_data_parallel_rank_of_sglang_0_5(method: str, given: dict, rank: int | None) -> None:
     class RoutedError(Exception):
         pass
