@@ -26,7 +26,7 @@ from sglang_kevlar.observability.metrics import NoMetrics
 
 class ScriptedProbes(SglangProbes):
     def __init__(self, failover) -> None:
-        super().__init__(failover, lambda: True)
+        super().__init__(failover, lambda: True, release_discards_weights=True)
         self.count = 0
         #: what every probe returns for each token; None makes probes inconclusive
         self.logprob: float | None = -1.0
