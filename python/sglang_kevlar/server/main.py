@@ -124,6 +124,7 @@ def serve(
     )
     from sglang_kevlar.server.engine_launch import GroupsEngine
     from sglang_kevlar.server.fast_path import ClientConnections
+    from sglang_kevlar.server.garbage import CollectAfterFailover
     from sglang_kevlar.server.startup_banner import log_startup_banner
     from sglang_kevlar.upstream import contract
 
@@ -167,6 +168,7 @@ def serve(
     services = [each for each in optional if each is not None]
     app.router.lifespan_context = lifespan_with(app.router.lifespan_context, manager, services, plugins)
     collect_garbage(server_args.gc_threshold)
+    manager.failover.hooks.append(CollectAfterFailover())
 
     def ready() -> None:
         if paths.frontend == 0:

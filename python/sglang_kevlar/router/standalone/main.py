@@ -23,6 +23,7 @@ from sglang_kevlar.router.standalone.ports import open_ports
 from sglang_kevlar.router.standalone.router import StandaloneRouter
 from sglang_kevlar.runtime.launcher.output import passing
 from sglang_kevlar.runtime.launcher.signals import is_ignored
+from sglang_kevlar.server.garbage import CollectAfterFailover
 from sglang_kevlar.server.graceful_shutdown import RETRY_AFTER_S, GracefulShutdown
 
 logger = logging.getLogger(__name__)
@@ -85,6 +86,7 @@ async def _serve(settings: Settings, why_relayed: str) -> None:
         services += pod_watches(args, router.registry)
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLD)
+    router.failover.hooks.append(CollectAfterFailover())
     with _signals() as signals:
         running = asyncio.create_task(router.run())
         stopping = asyncio.create_task(_drain_on_signal(router, signals, args.drain_timeout))
