@@ -112,6 +112,27 @@ def test_an_adapter_that_the_worker_loads_at_run_time_is_served_with_failover(tr
     assert through.headers[MODE] == "token"
 
 
+def test_responses_equal_those_of_a_worker_whose_state_changes(tricky, models: Path) -> None:
+    worker, router = tricky
+    native = {"text": "Once", "sampling_params": {"max_new_tokens": 4}}
+    requests = [
+        differential.Request(path, body | {"stream": stream} | adapter)
+        for path, body in (("/generate", native), ("/v1/chat/completions", CHAT))
+        for stream in (False, True)
+        for adapter in ({}, {"lora_path": "passing"})
+    ]
+    changes = [
+        ("/load_lora_adapter", {"lora_name": "passing", "lora_path": str(models / "lora")}),
+        ("/update_weight_version", {"new_version": "second"}),
+        ("/unload_lora_adapter", {"lora_name": "passing"}),
+        ("/flush_cache?timeout=30", {}),
+    ]
+    for path, body in changes:
+        httpx.post(worker.url + path, json=body, headers=ADMIN, timeout=60).raise_for_status()
+        found = differential.compare(worker.url, router.url, requests)
+        assert not found, "\n".join([f"after {path}:", *found])
+
+
 def test_stored_responses_are_found_on_the_router_or_the_worker(tricky) -> None:
     worker, router = tricky
     body = {
