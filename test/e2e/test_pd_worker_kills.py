@@ -60,7 +60,7 @@ def cases() -> list[Case]:
 
 def busiest(router: Server, workers: list[SglangWorker]) -> SglangWorker | None:
     """The worker with the most requests; None if all are idle."""
-    running = {group["url"]: group["running"] for group in router.status()["groups"]}
+    running = {group["name"]: group["running"] for group in router.status()["groups"]}
     return max((one for one in workers if running[one.url]), key=lambda one: running[one.url], default=None)
 
 

@@ -64,6 +64,9 @@ class ClosedLoopClients:
             self._received[seed] = earlier + len(last), events
             try:
                 answer = case.run(self._url, timeout=300, events=events)
+            except httpx.ConnectError as error:  # the test may have failed, and never call `end`
+                self.problems.append(f"{case.name}: {error!r}")
+                return
             except httpx.HTTPError as error:
                 answer = Answer(error=repr(error))
             events.note()
