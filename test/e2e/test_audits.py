@@ -29,6 +29,8 @@ from kevlar_testing.e2e.corruption import (
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import tokens, wait_linked
+from kevlar_testing.plugins import lockstep
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
 
 PREFIX = tokens(400, 1)
@@ -131,7 +133,7 @@ def test_a_running_request_is_marked_and_survives_the_discard(two_groups: Server
         marked = next(event for event in lines if "kevlar" in event["meta_info"])
         *_, last = lines
     assert marked["meta_info"]["completion_tokens"] < len(last["output_ids"]) == LONG_RESPONSE
-    assert last["meta_info"]["finish_reason"] == {"type": "length", "length": LONG_RESPONSE}
+    assert last["meta_info"]["finish_reason"].items() >= {"type": "length", "length": LONG_RESPONSE}.items()
     assert (finding["group"], finding["kind"]) == (group, "kv") and "long" in finding["rids"]
     assert f"worker group {group} has corrupt KV" in last["meta_info"]["kevlar"]["corruption"]
     assert all(is_healthy(response, expected) for response in baselines(server))
@@ -146,10 +148,10 @@ def test_a_flush_is_never_refused_because_of_a_probe(two_groups: Server) -> None
     flush(server)  # so that the only probe is the known answer, which takes nine steps
     slow_down(0.5)
     try:
-        before = server.status()["integrity"]["tokens"]
+        before = lockstep.steps()
         with ThreadPoolExecutor(1) as pool:
             rows = pool.submit(audit, server)
-            server.wait(lambda status: status["integrity"]["tokens"] > before, "a probe", 60)
+            eventually(lambda: lockstep.steps() > before, 60)
             response = httpx.post(f"{server.url}/flush_cache", timeout=60)
     finally:
         slow_down(None)

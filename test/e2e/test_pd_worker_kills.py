@@ -90,8 +90,10 @@ def test_responses_survive_prefill_and_decode_worker_crashes(
         for turn in range(kills):
             router.wait(all_serve, "all servers")
             clients.wait_for_tokens(chance.randint(10, 300))
-            role = halves[("prefill", "decode")[turn % 2]]
-            victim = eventually(partial(busiest, router, role), 60)
+            if turn % 2:
+                victim = eventually(partial(busiest, router, halves["decode"]), 60)
+            else:  # the status counts a request at its decode worker only
+                victim = chance.choice(halves["prefill"])
             victim.kill()
             victim.process.wait(30)
             victim.start()
