@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+from collections import Counter
 from importlib import metadata
 
 from packaging.requirements import Requirement
@@ -64,3 +65,9 @@ def test_the_dev_extra_brings_every_pinned_test_tool():
     pins = [Requirement(line) for line in lines if not line.startswith("#")]
     pinned = {canonicalize_name(pin.name) for pin in pins if not pin.marker or pin.marker.evaluate()}
     assert pinned - {name for name, _ in seen} == set()
+
+
+def test_no_two_test_files_have_the_same_name():
+    """Pytest imports them by name, and fails only in a run that collects both."""
+    names = Counter(file.name for file in TESTS.rglob("test_*.py"))
+    assert [name for name, count in names.items() if count > 1] == []
