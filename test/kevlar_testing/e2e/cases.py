@@ -54,6 +54,8 @@ class Answer(wire.Answer):
         return [choice.finish for choice in self.choices]
 
     def take(self, path: str, event: dict[str, Any], stream: bool) -> None:
+        if "output_ids" in event:  # a server with --skip-tokenizer-init sends no text
+            event = {"text": "", **event}
         wire.read_event(self, event, path, stream)
         meta = event.get("meta_info", {})
         ours = meta.get("kevlar", {})
