@@ -60,7 +60,7 @@ class Retries:
         return False
 
     def on_fault(self, request: InFlight, fault: Fault) -> Step:
-        """Decide what follows a fault of the request's attempt. Unless the attempt goes on, this ends it."""
+        """Decide what follows a fault of the request's attempt. Ends the attempt unless it continues."""
         dispatcher, entry, attempt = self._dispatcher, request.entry, request.entry.attempt
         assert attempt is not None
         request.budget = request.budget or AttemptBudget()
