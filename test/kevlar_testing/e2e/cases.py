@@ -66,7 +66,8 @@ class Answer(wire.Answer):
 
     def difference(self, other: Answer) -> str | None:
         """None when ``other`` is the same response, token for token; log-probs within float tolerance."""
-        for name in ("status", "error", "done"):
+        # The error first: its text says more than the status that comes with it.
+        for name in ("error", "status", "done"):
             mine, theirs = getattr(self, name), getattr(other, name)
             if mine != theirs:
                 return f"{name}: {str(mine)[:300]} != {str(theirs)[:300]}"
