@@ -23,7 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from options import parse_with_quick
-from sglang_kevlar.router.external import penalties
+from sglang_kevlar.router.shared import penalties
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROMPTS = ("Write a long story about a sailor who finds an island.", "Explain how a computer works, in detail.")

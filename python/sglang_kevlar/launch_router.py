@@ -89,12 +89,12 @@ def run(argv: Sequence[str]) -> int:
 def _check(flags: Sequence[str], why_relayed: str) -> None:
     """Exit with a message if a flag is invalid. Print the workers whose release differs from the router's."""
     if why_relayed:
-        from sglang_kevlar.router.standalone import flags as standalone_flags
+        from sglang_kevlar.router.relay.standalone import flags as standalone_flags
 
         if (settings := standalone_flags.parse(flags)).ignored:
             print(settings.ignored_note)
         return
-    from sglang_kevlar.router.external import release
+    from sglang_kevlar.router.workers import release
 
     kevlar, upstream_flags = cli.split_args(flags)
     flag_errors.exit_on_mistake(upstream_flags, needs_model=False)
@@ -104,10 +104,10 @@ def _check(flags: Sequence[str], why_relayed: str) -> None:
 
 
 def _run_standalone(flags: Sequence[str], why_relayed: str) -> int:
-    from sglang_kevlar.router.standalone import flags as standalone_flags
+    from sglang_kevlar.router.relay.standalone import flags as standalone_flags
 
     settings = standalone_flags.parse(flags)
-    from sglang_kevlar.router.standalone import main  # after the flags, so that a mistake is reported at once
+    from sglang_kevlar.router.relay.standalone import main  # after the flags, so that a mistake is reported at once
 
     with output.copied(settings.kevlar.log_dir):
         try:

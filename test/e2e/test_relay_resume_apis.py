@@ -17,8 +17,8 @@ import pytest
 from kevlar_testing.e2e import cut_streams
 from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
 from kevlar_testing.fakes.typed_events import normalized, parse
-from sglang_kevlar.router.resume import chat_prompt, reasoning_probe
-from sglang_kevlar.router.resume.stream import ResumeSettings
+from sglang_kevlar.router.relay.resume import chat_prompt, reasoning_probe
+from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 
 worker = cut_streams.worker
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, worker  # noqa: F401
-from sglang_kevlar.router.resume import reasoning_probe, sse
-from sglang_kevlar.router.resume.stream import CannotResumeError, ResumeSettings
+from sglang_kevlar.router.relay.resume import reasoning_probe, sse
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings
 
 PATH = "/v1/chat/completions"
 #: token ids of the tiny Llama, which writes these markers only with a bias

@@ -18,7 +18,7 @@ from kevlar_testing.e2e import cut_streams
 from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.ports import free_port
-from sglang_kevlar.router.resume.stream import CannotResumeError
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError
 
 worker = cut_streams.worker
 

@@ -60,6 +60,12 @@ def test_no_package_imports_a_later_one():
     assert wrong_imports() == set()
 
 
+def test_the_routers_shared_packages_import_neither_mode():
+    order = ["router.shared", "router.workers", "router.relay", "router.token_mode"]
+    rank = {module: at for at, package in enumerate(order) for module in MODULES if module.startswith(package)}
+    assert not {(one, other) for one in rank for other in GRAPH[one] if rank.get(other, 0) > rank[one]}
+
+
 def test_no_import_is_part_of_a_cycle():
     graphlib.TopologicalSorter(GRAPH).prepare()  # raises CycleError, which lists the modules
 
@@ -71,7 +77,7 @@ def test_no_import_is_part_of_a_cycle():
         pytest.param(
             "sglang,torch",
             [
-                *("router.discovery", "router.external.table", "core.routing", "observability", "config.keys"),
+                *("router.workers", "router.shared", "router.relay", "core.routing", "observability", "config.keys"),
                 *("server.limits", "server.admin_key", "server.probe_paths", "server.request_ids"),
                 "server.error_formats",
             ],

@@ -19,7 +19,7 @@ from sglang_kevlar.engine import to_flags
 from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.observability import dashboard
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.router.discovery import routes as workers
+from sglang_kevlar.router.workers.discovery import routes as workers
 from sglang_kevlar.server import endpoints, probe_paths
 from sglang_kevlar.streams.resumable import endpoints as stream_endpoints
 from sglang_kevlar.weights import trainer_routes

@@ -537,7 +537,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             relay_mode=True,
         ),
     ] = None
-    # See `router.discovery.pod_watch`.
+    # See `router.workers.discovery.pod_watch`.
     service_discovery: Annotated[
         bool,
         Flag(
@@ -676,7 +676,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             relay_mode=True,
         ),
     ] = 96
-    # See `router.external.tls`.
+    # See `router.workers.tls`.
     ca_cert_paths: Annotated[
         tuple[str, ...],
         Flag(

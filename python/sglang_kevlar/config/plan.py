@@ -112,7 +112,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     frontends: int = 1
     #: Used only with external workers (``--worker-urls``).
     unread: Unparsed = Unparsed()
-    #: Settings that a router adopted from its first worker (`router.external.settings`).
+    #: Settings that a router adopted from its first worker (`router.workers.settings`).
     worker_settings: dict[str, object] = {}
     #: Whether the operator set limits on the router that its workers may not have.
     has_own_limits: bool = False

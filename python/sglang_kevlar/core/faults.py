@@ -2,7 +2,7 @@
 
 Both router modes ask this module, so they differ only in how they resume. Each request has one budget for all its
 attempts: failovers and resends count together for --max-redirects, and `_RULES` limits each kind of fault besides.
-`router.external.faults` says which fault a status, an error event or a broken connection is.
+`router.workers.faults` says which fault a status, an error event or a broken connection is.
 """
 
 from __future__ import annotations

@@ -248,7 +248,7 @@ class Journal:
     def mark_progress(self, entry: Entry) -> None:
         """The current attempt has its first token, which clears the request of earlier crashes.
 
-        A relayed request calls this itself: its output is recorded as bytes (`router.resume.transcript`).
+        A relayed request calls this itself: its output is recorded as bytes (`router.relay.resume.transcript`).
         """
         entry.started = entry.had_token = True
         entry.crashes_without_progress.clear()

@@ -72,7 +72,7 @@ _NOT_RESUMABLE: tuple[tuple[str, Callable[[GenerateRequest, ModelFacts], bool]],
 
 
 #: Request fields that ask for state which an external worker does not share with another one. Such requests cannot
-#: resume there either once their client has a token. `router.external.continuation` decides about all others.
+#: resume there either once their client has a token. `router.token_mode.resume.continuation` decides about all others.
 NOT_RESUMABLE_ON_EXTERNAL_WORKER = (
     "return_hidden_states",
     "return_routed_experts",

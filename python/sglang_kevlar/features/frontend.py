@@ -66,7 +66,7 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
 def request_hooks(paths: Paths) -> list[MakeHooks]:
     """The request hooks of all features, for a failover actor that runs without a tokenizer manager."""
     from sglang_kevlar.kv.server_plugin import kv_request_hooks
-    from sglang_kevlar.router.external.hooks import ExternalWorkerHooks
+    from sglang_kevlar.router.token_mode.resume.hooks import ExternalWorkerHooks
     from sglang_kevlar.streams.resumable.hooks import ResumableStreamHooks
 
     return [*kv_request_hooks(paths), ResumableStreamHooks, ExternalWorkerHooks]

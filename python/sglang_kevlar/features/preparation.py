@@ -56,7 +56,7 @@ def plugins() -> list[PreparationPlugin]:
 
         found.append(ClusterPreparation())
     if is_installed("router"):
-        from sglang_kevlar.router.startup.preparation import RouterPreparation
+        from sglang_kevlar.router.token_mode.startup.preparation import RouterPreparation
 
         found.append(RouterPreparation())
     return found

@@ -47,7 +47,7 @@ def launch_router(args: Any) -> None:
     if not (why := why_standalone("auto")):
         embedded.serve(argv, "", None)
         return
-    from sglang_kevlar.router.standalone import flags, main
+    from sglang_kevlar.router.relay.standalone import flags, main
 
     try:
         settings = flags.parse(argv)

@@ -14,21 +14,21 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_source import GroupSource
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.integrity.server_plugin import IntegrityPlugin
-from sglang_kevlar.router.discovery import routes
-from sglang_kevlar.router.discovery.failover_registry import FailoverWorkerRegistry
-from sglang_kevlar.router.discovery.pod_watch import pod_watches
-from sglang_kevlar.router.external import tls
-from sglang_kevlar.router.external.channel import TokenModeChannels
-from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.hooks import ExternalWorkerHooks
-from sglang_kevlar.router.external.known_answers import compare_workers
-from sglang_kevlar.router.external.messages import REFUSED_AT_ONCE
-from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.probe import FirstWorkerProbe, init_info
-from sglang_kevlar.router.frontend import client_request_of, model_of, source_of, take_over
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.token_mode import middleware
 from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
+from sglang_kevlar.router.token_mode.frontend import client_request_of, model_of, source_of, take_over
+from sglang_kevlar.router.token_mode.resume.channel import TokenModeChannels
+from sglang_kevlar.router.token_mode.resume.hooks import ExternalWorkerHooks
+from sglang_kevlar.router.token_mode.resume.messages import REFUSED_AT_ONCE
+from sglang_kevlar.router.token_mode.resume.model import Model
+from sglang_kevlar.router.workers import tls
+from sglang_kevlar.router.workers.client_request import ClientRequest
+from sglang_kevlar.router.workers.discovery import routes
+from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
+from sglang_kevlar.router.workers.discovery.pod_watch import pod_watches
+from sglang_kevlar.router.workers.known_answers import compare_workers
+from sglang_kevlar.router.workers.probe import FirstWorkerProbe, init_info
 from sglang_kevlar.server.failover import MakeHooks
 from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service, StartupWatch

@@ -19,10 +19,15 @@ import pytest
 
 from kevlar_testing.e2e.sglang_worker import USUAL, SglangWorker
 from kevlar_testing.ports import free_port
-from sglang_kevlar.router.external.server_info import facts_of
-from sglang_kevlar.router.resume import routes
-from sglang_kevlar.router.resume.stream import CannotResumeError, RelayedStream, ResumeSettings, WorkerRefusedError
-from sglang_kevlar.router.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.relay.resume import routes
+from sglang_kevlar.router.relay.resume.stream import (
+    CannotResumeError,
+    RelayedStream,
+    ResumeSettings,
+    WorkerRefusedError,
+)
+from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.workers.server_info import facts_of
 
 TIMEOUT_S = 120
 FLAGS = ("--served-model-name", "model", "--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")

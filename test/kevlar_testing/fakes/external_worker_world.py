@@ -20,13 +20,13 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.router.discovery import routes
-from sglang_kevlar.router.discovery.failover_registry import FailoverWorkerRegistry
-from sglang_kevlar.router.external.channel import TokenModeChannels
-from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.source import ExternalWorkers
-from sglang_kevlar.router.external.table import addresses_from_flags
+from sglang_kevlar.router.token_mode.resume.channel import TokenModeChannels
+from sglang_kevlar.router.token_mode.resume.model import Model
+from sglang_kevlar.router.workers.client_request import ClientRequest
+from sglang_kevlar.router.workers.discovery import routes
+from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
+from sglang_kevlar.router.workers.source import ExternalWorkers
+from sglang_kevlar.router.workers.table import addresses_from_flags
 from sglang_kevlar.server.failover import ResponseSink
 from sglang_kevlar.upstream.adapter import http_api
 

@@ -20,10 +20,10 @@ from kevlar_testing.fakes.scripted_http import (
 )
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.router.external.source import PROBE_RID_PREFIX
-from sglang_kevlar.router.standalone.app import application
-from sglang_kevlar.router.standalone.flags import HttpArgs, Settings
-from sglang_kevlar.router.standalone.router import StandaloneRouter
+from sglang_kevlar.router.relay.standalone.app import application
+from sglang_kevlar.router.relay.standalone.flags import HttpArgs, Settings
+from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
+from sglang_kevlar.router.workers.source import PROBE_RID_PREFIX
 
 MODE, REASON, UNPROTECTED = "x-kevlar-mode", "x-kevlar-relay-reason", "x-kevlar-unprotected"
 INFO = {"model_path": "m", "version": "1.0.1", "max_total_num_tokens": 1 << 20, "incremental_streaming_output": True}

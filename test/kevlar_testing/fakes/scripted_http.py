@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from sglang_kevlar.router.external.silence import MAX_POLL_GAP_S
+from sglang_kevlar.router.workers.silence import MAX_POLL_GAP_S
 
 #: The shortest safe --hang-timeout for mock workers. They share the router's process, so a pause of that process makes
 #: a healthy worker look silent, for up to `MAX_POLL_GAP_S`.

@@ -84,7 +84,7 @@ class Run:
 
 @dataclass
 class Reader:
-    """What the router's channel (`router.external.channel`) keeps of one attempt's response."""
+    """What the router's channel (`router.token_mode.resume.channel`) keeps of one attempt's response."""
 
     #: tokens read so far, including those that the attempt resumed from
     position: int

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 from sglang_kevlar import launch_router
-from sglang_kevlar.router.discovery import kubernetes_api
+from sglang_kevlar.router.workers.discovery import kubernetes_api
 
 kubernetes_api.ACCOUNT = Path(sys.argv[1])
 sys.exit(launch_router.run(sys.argv[2:]))

@@ -12,11 +12,11 @@ from sglang.srt.managers.io_struct import GenerateReqInput
 from kevlar_testing.fakes.frontend_fakes import SamplingParams, TokenizedGenerateReqInput
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import ResumeState
-from sglang_kevlar.router.external.body import asked
-from sglang_kevlar.router.external.continuation import next_segment
-from sglang_kevlar.router.external.errors import CannotResumeError
-from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.server_info import ServerFacts, facts_of
+from sglang_kevlar.router.shared.errors import CannotResumeError
+from sglang_kevlar.router.token_mode.resume.body import asked
+from sglang_kevlar.router.token_mode.resume.continuation import next_segment
+from sglang_kevlar.router.token_mode.resume.model import Model
+from sglang_kevlar.router.workers.server_info import ServerFacts, facts_of
 from sglang_kevlar.worker.messages import as_resumed
 
 EOS, THINK_END = 0, (90, 91)

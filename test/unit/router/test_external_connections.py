@@ -10,8 +10,8 @@ import pytest
 
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, chunk, head, scripted_http
-from sglang_kevlar.router.external import http
-from sglang_kevlar.router.external.http import ServerConnection, WorkerHttp
+from sglang_kevlar.router.workers import http
+from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
 
 EVENTS = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 

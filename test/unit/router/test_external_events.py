@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from sglang_kevlar.router.external.events import BadEventError, EventReader, Failed
+from sglang_kevlar.router.token_mode.resume.events import BadEventError, EventReader, Failed
 
 PIECES = ["He", "llo", ' "quoted"', "\n\n", "\\", '","output_ids":[', "é", "中文", "", "},", "😀", "</s>"]
 

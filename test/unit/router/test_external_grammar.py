@@ -10,7 +10,7 @@ import pytest
 import torch
 import xgrammar
 
-from sglang_kevlar.router.external.grammar import NotExpressibleError, Rules, remaining_grammar
+from sglang_kevlar.router.token_mode.resume.grammar import NotExpressibleError, Rules, remaining_grammar
 
 _LETTERS = [*map(chr, range(32, 127)), "\n", "é", "ü", "中", "<f=", "a>", '{"', '": ', "red", "</f>", "123", "th", "ab"]
 VOCABULARY = ["</s>", *_LETTERS]

@@ -18,10 +18,10 @@ from kevlar_testing.fakes.detokenized import detokenizer
 from kevlar_testing.fakes.frontend_fakes import SamplingParams, tokenized
 from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import ResumeState
-from sglang_kevlar.router.external.continuation import Segment
-from sglang_kevlar.router.external.events import Event, Meta
-from sglang_kevlar.router.external.model import Model
-from sglang_kevlar.router.external.response import Row, WorkerResponse
+from sglang_kevlar.router.token_mode.resume.continuation import Segment
+from sglang_kevlar.router.token_mode.resume.events import Event, Meta
+from sglang_kevlar.router.token_mode.resume.model import Model
+from sglang_kevlar.router.token_mode.resume.response import Row, WorkerResponse
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import as_resumed
 

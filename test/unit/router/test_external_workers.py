@@ -19,10 +19,11 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.faults import Fault, FaultKind, Step
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
-from sglang_kevlar.router.external import channel, source, table, tls
-from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.prefill_throttle import MAX_PREFILL_TOKENS, PrefillThrottle
-from sglang_kevlar.router.external.wire_ids import WireIds
+from sglang_kevlar.router.token_mode.resume import channel
+from sglang_kevlar.router.token_mode.resume.wire_ids import WireIds
+from sglang_kevlar.router.workers import source, table, tls
+from sglang_kevlar.router.workers.client_request import ClientRequest
+from sglang_kevlar.router.workers.prefill_throttle import MAX_PREFILL_TOKENS, PrefillThrottle
 
 #: A prompt that starts with this token crashes a worker.
 POISON = 199

@@ -28,7 +28,7 @@ from kevlar_testing.path_spellings import (
     status_of,
 )
 from sglang_kevlar.config.plan import Unparsed
-from sglang_kevlar.router.standalone.flags import HttpArgs
+from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.token_mode import middleware
 from sglang_kevlar.server import path_check
 from sglang_kevlar.streams.resumable.registry import ResumableStreams

@@ -17,7 +17,7 @@ from kevlar_testing.fakes.scripted_http import HANG_TIMEOUT_S
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.relay.service import Relay
-from sglang_kevlar.router.standalone.sglang_routes import find_endpoint
+from sglang_kevlar.router.relay.standalone.sglang_routes import find_endpoint
 
 PREFILL, DECODE = {"worker_type": "prefill"}, {"worker_type": "decode"}
 PAIR = [PREFILL, DECODE]

@@ -14,11 +14,11 @@ from kevlar_testing.fakes.cluster_stand_in import ClusterStandIn
 from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play
 from kevlar_testing.fakes.mock_worker import StandIn, answer
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.router.discovery import pod_watch
-from sglang_kevlar.router.discovery.kubernetes_api import Cluster
-from sglang_kevlar.router.discovery.pod_types import Pod, PodList
-from sglang_kevlar.router.discovery.pod_watch import PodWatch
-from sglang_kevlar.router.external.table import WorkerAddress
+from sglang_kevlar.router.workers.discovery import pod_watch
+from sglang_kevlar.router.workers.discovery.kubernetes_api import Cluster
+from sglang_kevlar.router.workers.discovery.pod_types import Pod, PodList
+from sglang_kevlar.router.workers.discovery.pod_watch import PodWatch
+from sglang_kevlar.router.workers.table import WorkerAddress
 
 HERE = "127.0.0.1"
 Script = Callable[[ExternalWorkerWorld, ClusterStandIn, list[StandIn]], Coroutine[Any, Any, None]]
@@ -149,7 +149,7 @@ def test_relisting_pods_does_not_remove_the_workers_of_another_selector(tmp_path
         await world.serving(3)
 
     play_in_cluster(script, tmp_path)
-    monkeypatch.setattr("sglang_kevlar.router.discovery.kubernetes_api.of_this_pod", lambda: None)
+    monkeypatch.setattr("sglang_kevlar.router.workers.discovery.kubernetes_api.of_this_pod", lambda: None)
     args = KevlarArgs(service_discovery=True, prefill_selector=("a=1", "b=2"), decode_selector=("a=2",))
     assert [each.labels for each in pod_watch.pod_watches(args, SimpleNamespace(key=None))] == ["a=1,b=2", "a=2"]
 

@@ -19,9 +19,9 @@ from sglang.srt.disaggregation.kv_events import (
 
 from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play
 from sglang_kevlar.core.prefix_index import BLOCK, PrefixIndex, block_hashes
-from sglang_kevlar.router.external import published_prefixes
-from sglang_kevlar.router.external.kv_events import publishers_of
-from sglang_kevlar.router.external.published_prefixes import EventBatch, PublishedPrefixes
+from sglang_kevlar.router.workers import published_prefixes
+from sglang_kevlar.router.workers.kv_events import publishers_of
+from sglang_kevlar.router.workers.published_prefixes import EventBatch, PublishedPrefixes
 
 PROMPT = [number % 200 for number in range(4 * BLOCK)]
 

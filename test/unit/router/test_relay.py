@@ -29,15 +29,15 @@ from kevlar_testing.fakes.relay_world import (
 )
 from kevlar_testing.fakes.scripted_http import CHUNKED, HANG_TIMEOUT_S, ReceivedRequest, Write, chunk, dead_url, head
 from sglang_kevlar.core import faults
-from sglang_kevlar.router.external import worker_channel
 from sglang_kevlar.router.relay import (
     attempt,
     client_response,
     prompt_estimate,
     route_table,
 )
-from sglang_kevlar.router.resume import transcript
-from sglang_kevlar.router.standalone.flags import HttpArgs
+from sglang_kevlar.router.relay.resume import transcript
+from sglang_kevlar.router.relay.standalone.flags import HttpArgs
+from sglang_kevlar.router.workers import worker_channel
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
 #: events in a form that our frontend never writes

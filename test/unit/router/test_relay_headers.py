@@ -9,8 +9,8 @@ import pytest
 from kevlar_testing.fakes import served_app
 from kevlar_testing.fakes.relay_world import respond_json, respond_with, router, worker
 from kevlar_testing.fakes.scripted_http import CHUNKED, chunk, scripted_http
-from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.http import WorkerHttp
+from sglang_kevlar.router.workers.client_request import ClientRequest
+from sglang_kevlar.router.workers.http import WorkerHttp
 
 pytestmark = pytest.mark.io
 OK = b"HTTP/1.1 200 OK\r\n"

@@ -8,8 +8,8 @@ import pytest
 
 from kevlar_testing.fakes.relay_world import count_to, counting, eventually, respond_json, router, tokens_of, worker
 from sglang_kevlar.router.relay import attempt
-from sglang_kevlar.router.resume import reasoning_probe
-from sglang_kevlar.router.resume.stream import ReasoningMarkers, ResumeSettings, Worker
+from sglang_kevlar.router.relay.resume import reasoning_probe
+from sglang_kevlar.router.relay.resume.stream import ReasoningMarkers, ResumeSettings, Worker
 
 MARKERS = ReasoningMarkers("<think>", "</think>")
 

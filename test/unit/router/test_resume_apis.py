@@ -11,12 +11,12 @@ import pytest
 
 from kevlar_testing.event_loops import run_virtual
 from kevlar_testing.fakes.typed_events import normalized, parse
-from sglang_kevlar.router.external.server_info import facts_of
-from sglang_kevlar.router.resume import messages_as_chat, responses_as_chat, routes, sse
-from sglang_kevlar.router.resume.replay import ReplayDivergedError
-from sglang_kevlar.router.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
-from sglang_kevlar.router.resume.transcript import TranscriptBudget
-from sglang_kevlar.router.resume.via_chat import UntranslatableError
+from sglang_kevlar.router.relay.resume import messages_as_chat, responses_as_chat, routes, sse
+from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
+from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.relay.resume.via_chat import UntranslatableError
+from sglang_kevlar.router.workers.server_info import facts_of
 
 MESSAGES, RESPONSES, OLLAMA = "/v1/messages", "/v1/responses", "/api/generate"
 

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from kevlar_testing.event_loops import run_virtual
-from sglang_kevlar.router.external.server_info import ServerFacts
-from sglang_kevlar.router.resume import chat_hold, reasoning_probe, routes, sse
-from sglang_kevlar.router.resume.chat import UNSEEDED_TRIES, ChatStream
-from sglang_kevlar.router.resume.chat_history import CONTENT, REASONING, Piece
-from sglang_kevlar.router.resume.chat_prompt import CHAT_PATH, marked_texts
-from sglang_kevlar.router.resume.stream import CannotResumeError, ReasoningMarkers, ResumeSettings
-from sglang_kevlar.router.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.relay.resume import chat_hold, reasoning_probe, routes, sse
+from sglang_kevlar.router.relay.resume.chat import UNSEEDED_TRIES, ChatStream
+from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, Piece
+from sglang_kevlar.router.relay.resume.chat_prompt import CHAT_PATH, marked_texts
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ReasoningMarkers, ResumeSettings
+from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.workers.server_info import ServerFacts
 
 Json = dict[str, Any]
 

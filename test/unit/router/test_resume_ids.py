@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from kevlar_testing.event_loops import run_virtual
-from sglang_kevlar.router.external.server_info import facts_of
-from sglang_kevlar.router.resume import routes, sse, token_stream
-from sglang_kevlar.router.resume.stream import CannotResumeError, ResumeSettings, WorkerRefusedError
-from sglang_kevlar.router.resume.transcript import TranscriptBudget, TranscriptLostError
+from sglang_kevlar.router.relay.resume import routes, sse, token_stream
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings, WorkerRefusedError
+from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget, TranscriptLostError
+from sglang_kevlar.router.workers.server_info import facts_of
 
 GENERATE, COMPLETIONS = "/generate", "/v1/completions"
 PROMPT, EOS = "p:", 0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.router.external.server_info import facts_of
-from sglang_kevlar.router.resume import sampling, usage
+from sglang_kevlar.router.relay.resume import sampling, usage
+from sglang_kevlar.router.workers.server_info import facts_of
 
 NEW = facts_of({"model_path": "m", "version": "1.0.1"})
 OLD = facts_of({"model_path": "m", "version": "0.5.23"})

@@ -11,8 +11,8 @@ import pytest
 from kevlar_testing.fakes import served_app
 from kevlar_testing.fakes.relay_world import eventually, respond_json, router, worker
 from sglang_cpu import cgroups
-from sglang_kevlar.router.external.http import parsed
-from sglang_kevlar.router.standalone.flags import HttpArgs
+from sglang_kevlar.router.relay.standalone.flags import HttpArgs
+from sglang_kevlar.router.workers.http import parsed
 from sglang_kevlar.server import body_limit
 
 pytestmark = pytest.mark.io

@@ -9,9 +9,9 @@ import pytest
 from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play, right
 from kevlar_testing.fakes.frontend_fakes import AbortReq
 from sglang_kevlar.core.prefix_index import BLOCK
-from sglang_kevlar.router.external import source
-from sglang_kevlar.router.external.wire_ids import HOLD_S, WireIds
-from sglang_kevlar.router.external.worker_meta import WorkerMeta
+from sglang_kevlar.router.shared.worker_meta import WorkerMeta
+from sglang_kevlar.router.token_mode.resume.wire_ids import HOLD_S, WireIds
+from sglang_kevlar.router.workers import source
 
 
 def test_defaults_are_sent_explicitly_to_override_preferred_sampling_params(tmp_path) -> None:

@@ -21,16 +21,16 @@ from kevlar_testing.ports import free_port
 from sglang_kevlar.__main__ import main as sglang_kevlar_command
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs, LaunchPlan, Unparsed
-from sglang_kevlar.router.external import probe
-from sglang_kevlar.router.external.http import WorkerHttp
-from sglang_kevlar.router.external.probe import (
+from sglang_kevlar.router.token_mode.startup.preparation import RouterPreparation
+from sglang_kevlar.router.workers import probe
+from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.probe import (
     FirstWorkerProbe,
     NotReadyError,
     ServerInfo,
     UnusableWorkerError,
     server_info,
 )
-from sglang_kevlar.router.startup.preparation import RouterPreparation
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
@@ -170,7 +170,7 @@ def chosen(info: ServerInfo, *argv: str) -> Any:
     torchvision_shim.install()
     from sglang.srt.server_args import ServerArgs
 
-    from sglang_kevlar.router.startup.worker_flags import choose
+    from sglang_kevlar.router.token_mode.startup.worker_flags import choose
 
     return choose(info, argv, ServerArgs)
 
@@ -212,7 +212,7 @@ def test_all_requests_are_relayed_to_a_worker_with_skip_tokenizer_init() -> None
 
 
 def test_workers_with_different_parsers_warn_and_with_different_models_fail() -> None:
-    from sglang_kevlar.router.startup.worker_flags import differences
+    from sglang_kevlar.router.token_mode.startup.worker_flags import differences
 
     other = {**INFO, "model_path": "/models/model", "tool_call_parser": "qwen"}
     (warning,) = differences({"http://a": INFO, "http://b": other})

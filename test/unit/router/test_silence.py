@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.router.external.silence import RankLoad, RequestPoll, Verdict, WorkerPoll, WorkerSilence
+from sglang_kevlar.router.workers.silence import RankLoad, RequestPoll, Verdict, WorkerPoll, WorkerSilence
 
 STREAM, QUEUED, WHOLE = RequestPoll(5, True), RequestPoll(0, True), RequestPoll(0, False)
 AN_HOUR = 3600

@@ -35,8 +35,8 @@ from sglang_kevlar import launch_router
 from sglang_kevlar.client import AsyncResumingTransport
 from sglang_kevlar.config import flag_table, given_flags
 from sglang_kevlar.router.launch import ALWAYS
-from sglang_kevlar.router.standalone import flags
-from sglang_kevlar.router.standalone.ports import open_ports
+from sglang_kevlar.router.relay.standalone import flags
+from sglang_kevlar.router.relay.standalone.ports import open_ports
 from sglang_kevlar.runtime.launcher import signals
 
 RELAY = ("--router-mode", "relay", "--port", "0")
@@ -326,8 +326,8 @@ def test_flags_without_effect_are_accepted_and_reported(check, capsys: pytest.Ca
 
 def test_every_flag_that_relay_mode_reads_is_declared_for_relay_mode() -> None:
     package = Path(launch_router.__file__).parent
-    files = [file for part in ("standalone", "relay", "discovery") for file in package.glob(f"router/{part}/*.py")]
-    files += [*package.glob("router/external/*.py"), package / "server/limits.py"]
+    files = [file for part in ("relay", "workers") for file in package.glob(f"router/{part}/**/*.py")]
+    files.append(package / "server/limits.py")
     read = {name for file in files for name in re.findall(r"(?:\b_?args|\bkevlar)\.(\w+)", file.read_text())}
     assert "relay_memory" in read
     assert {name for name, flag in flag_table.FLAGS.items() if name in read and not flag.relay_mode} == set()

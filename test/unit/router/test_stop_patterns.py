@@ -2,9 +2,9 @@
 
 import pytest
 
-from sglang_kevlar.router.external import stop_patterns
-from sglang_kevlar.router.external.errors import CannotResumeError
-from sglang_kevlar.router.resume.sampling import Stops
+from sglang_kevlar.router.relay.resume.sampling import Stops
+from sglang_kevlar.router.shared import stop_patterns
+from sglang_kevlar.router.shared.errors import CannotResumeError
 
 
 def test_stop_regex_that_backtracks_exponentially_fails_the_resume():

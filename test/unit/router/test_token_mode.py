@@ -35,12 +35,12 @@ from sglang.srt.runtime_context import get_serving  # isort: skip
 from sglang.srt.utils import auth  # isort: skip
 
 from sglang_kevlar.config.plan import Unparsed
-from sglang_kevlar.router.external.server_info import fields_of
-from sglang_kevlar.router.external.table import WorkerAddress
 from sglang_kevlar.router.relay import route_table
-from sglang_kevlar.router.standalone import keys, sglang_routes
-from sglang_kevlar.router.standalone.flags import HttpArgs
+from sglang_kevlar.router.relay.standalone import keys, sglang_routes
+from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.token_mode import middleware, mode_rules, reload, tokenizer_probe
+from sglang_kevlar.router.workers.server_info import fields_of
+from sglang_kevlar.router.workers.table import WorkerAddress
 from sglang_kevlar.server import error_formats
 from sglang_kevlar.server.calls import ActiveCalls
 from sglang_kevlar.streams.resumable.registry import ResumableStreams

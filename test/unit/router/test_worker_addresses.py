@@ -10,7 +10,7 @@ import pytest
 
 from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import eventually, router
-from sglang_kevlar.router.external import addresses
+from sglang_kevlar.router.workers import addresses
 
 pytestmark = pytest.mark.io
 

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from kevlar_testing.fakes.relay_world import INFO, respond_json, respond_with, router, worker
-from sglang_kevlar.router.external.http import WorkerHttp
-from sglang_kevlar.router.standalone.flags import HttpArgs
+from sglang_kevlar.router.relay.standalone.flags import HttpArgs
+from sglang_kevlar.router.workers.http import WorkerHttp
 
 pytestmark = pytest.mark.io
 KEYS = HttpArgs(api_key="client", admin_api_key="admin")

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from sglang_kevlar.core.faults import Fault, FaultKind
-from sglang_kevlar.router.external import partial_events
-from sglang_kevlar.router.external.faults import FaultError
-from sglang_kevlar.router.external.partial_events import PartialEvents
 from sglang_kevlar.router.relay.worker_events import FaultGate, WholeEvents, fault_in_body
+from sglang_kevlar.router.workers import partial_events
+from sglang_kevlar.router.workers.faults import FaultError
+from sglang_kevlar.router.workers.partial_events import PartialEvents
 
 CHAT, MESSAGES, RESPONSES = "/v1/chat/completions", "/v1/messages", "/v1/responses"
 FULL = "The request queue is full."

@@ -18,8 +18,8 @@ import pytest
 from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld
 from kevlar_testing.fakes.mock_worker import StandIn, answer
 from kevlar_testing.fakes.relay_world import Router, eventually, router
-from sglang_kevlar.router.external import source, worker_channel
 from sglang_kevlar.router.relay import attempt
+from sglang_kevlar.router.workers import source, worker_channel
 
 pytestmark = pytest.mark.io
 

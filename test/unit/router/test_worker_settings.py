@@ -13,9 +13,9 @@ from sglang.srt.server_args import ServerArgs
 
 from kevlar_testing.fakes.mock_worker import StandIn
 from sglang_kevlar.config.plan import KevlarArgs, Unparsed
-from sglang_kevlar.router.external import release, settings
-from sglang_kevlar.router.external.server_info import facts_of
-from sglang_kevlar.router.startup.worker_flags import choose
+from sglang_kevlar.router.token_mode.startup.worker_flags import choose
+from sglang_kevlar.router.workers import release, settings
+from sglang_kevlar.router.workers.server_info import facts_of
 
 #: Settings that SGLang's endpoints read, but that belong to the router itself or that the worker applies.
 NOT_FOR_PARSING = """

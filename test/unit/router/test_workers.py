@@ -16,11 +16,11 @@ from kevlar_testing.fakes.mock_worker import StandIn, answer
 from kevlar_testing.fakes.scripted_http import dead_url
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import KevlarArgs, Paths, Unparsed
-from sglang_kevlar.router.discovery import routes
-from sglang_kevlar.router.external import table
-from sglang_kevlar.router.external.table import WorkerAddress
-from sglang_kevlar.router.frontend import source_of, take_over
-from sglang_kevlar.router.startup.waiting import first_server
+from sglang_kevlar.router.token_mode.frontend import source_of, take_over
+from sglang_kevlar.router.token_mode.startup.waiting import first_server
+from sglang_kevlar.router.workers import table
+from sglang_kevlar.router.workers.discovery import routes
+from sglang_kevlar.router.workers.table import WorkerAddress
 
 
 def test_removed_worker_is_drained_immediately(tmp_path) -> None:

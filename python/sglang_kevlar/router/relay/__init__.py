@@ -2,5 +2,5 @@
 
 Nothing here imports SGLang. `middleware` takes a request, and `service` enters it into the journal as a
 `request.RelayedRequest`, so that routing, admission, drains and poison detection are the core's. Each `attempt` runs on
-one worker, and writes to the `client_response`. After a crash, `router.resume` continues a stream that has begun.
+one worker, and writes to the `client_response`. After a crash, `resume` continues a stream that has begun.
 """

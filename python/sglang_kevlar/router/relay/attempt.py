@@ -17,21 +17,21 @@ from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S, StallDetector
-from sglang_kevlar.router.external import faults
-from sglang_kevlar.router.external.faults import FaultError, ResendError
-from sglang_kevlar.router.external.http import ServerConnection, parsed
-from sglang_kevlar.router.external.pd_pairs import PrefillRefusedError
-from sglang_kevlar.router.external.worker_channel import ChannelTask, WorkerChannel
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.direct_path import DirectPath
 from sglang_kevlar.router.relay.http_request import response_headers
 from sglang_kevlar.router.relay.mode_report import ModeReport
 from sglang_kevlar.router.relay.request import RelayedRequest
+from sglang_kevlar.router.relay.resume import routes
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
+from sglang_kevlar.router.relay.resume.transcript import TranscriptLostError
 from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, FaultGate, fault_in_body
-from sglang_kevlar.router.resume import routes
-from sglang_kevlar.router.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
-from sglang_kevlar.router.resume.transcript import TranscriptLostError
+from sglang_kevlar.router.workers import faults
+from sglang_kevlar.router.workers.faults import FaultError, ResendError
+from sglang_kevlar.router.workers.http import ServerConnection, parsed
+from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError
+from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
 from sglang_kevlar.server.midstream_errors import is_stream
 
 logger = logging.getLogger(__name__)

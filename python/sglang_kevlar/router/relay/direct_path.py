@@ -13,9 +13,9 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
-from sglang_kevlar.router.external.worker_channel import WorkerChannel
 from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.worker_events import FaultGate
+from sglang_kevlar.router.workers.worker_channel import WorkerChannel
 
 #: The end of a JSON event, and of its chunk.
 _ALIGNED_END = b"}\n\n\r\n"

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit, urlunsplit
 
 from starlette.types import Scope
 
-from sglang_kevlar.router.external.client_request import HOP_BY_HOP_HEADERS, end_to_end
+from sglang_kevlar.router.workers.client_request import HOP_BY_HOP_HEADERS, end_to_end
 
 Headers = Sequence[tuple[bytes, bytes]]
 

@@ -9,12 +9,12 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.observability.metrics import RelayReason
-from sglang_kevlar.router.external.http import parsed
 from sglang_kevlar.router.relay import crash_guards, paths, worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
 from sglang_kevlar.router.relay.service import Relay
+from sglang_kevlar.router.workers.http import parsed
 from sglang_kevlar.server.body_limit import BodyBudget, again, declared_length, memory_for_bodies
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.routing_hints import chosen_group, routing_key

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.router.external.http import parsed
-from sglang_kevlar.router.resume import sse
+from sglang_kevlar.router.relay.resume import sse
+from sglang_kevlar.router.workers.http import parsed
 
 _PROMPT_LOGPROBS = ("input_token_logprobs", "input_top_logprobs", "input_token_ids_logprobs")
 

@@ -14,11 +14,11 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.observability.metrics import RelayReason
-from sglang_kevlar.router.external.server_info import ServerFacts
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
-from sglang_kevlar.router.resume.stream import RelayedStream
+from sglang_kevlar.router.relay.resume.stream import RelayedStream
+from sglang_kevlar.router.workers.server_info import ServerFacts
 
 
 @dataclass(frozen=True, slots=True)

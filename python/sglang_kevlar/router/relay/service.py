@@ -20,20 +20,20 @@ from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stall_reports import StallReports
-from sglang_kevlar.router.external.admin_key import admin_key_of
-from sglang_kevlar.router.external.http import WorkerHttp
-from sglang_kevlar.router.external.table import ExternalWorker
-from sglang_kevlar.router.external.worker_channel import ChannelTask, WorkerChannel
 from sglang_kevlar.router.relay import prompt_estimate
 from sglang_kevlar.router.relay.attempt import RelayAttempt, RelayContext
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.mode_report import ModeReport
 from sglang_kevlar.router.relay.request import RelayedRequest, RelayJob
+from sglang_kevlar.router.relay.resume import reasoning_probe
+from sglang_kevlar.router.relay.resume.stream import ResumeSettings
+from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.relay.worker_client import WorkerClient
-from sglang_kevlar.router.resume import reasoning_probe
-from sglang_kevlar.router.resume.stream import ResumeSettings
-from sglang_kevlar.router.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.workers.admin_key import admin_key_of
+from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.table import ExternalWorker
+from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
 from sglang_kevlar.server import fast_path, request_ids
 from sglang_kevlar.server.midstream_errors import RelayedResponses, StartedResponse
 from sglang_kevlar.server.routing_hints import routing_key

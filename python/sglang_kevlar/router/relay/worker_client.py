@@ -10,19 +10,19 @@ from typing import Any, NoReturn, TypeAlias
 import msgspec
 
 from sglang_kevlar.core.faults import Fault
-from sglang_kevlar.router.external import faults
-from sglang_kevlar.router.external.client_request import ClientRequest
-from sglang_kevlar.router.external.faults import ResendError
-from sglang_kevlar.router.external.http import JSON_HEADER, ServerConnection, message_of, parsed
-from sglang_kevlar.router.external.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
-from sglang_kevlar.router.external.server_info import ServerFacts
-from sglang_kevlar.router.external.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
+from sglang_kevlar.router.relay.resume import routes
+from sglang_kevlar.router.relay.resume.stream import WorkerRefusedError
 from sglang_kevlar.router.relay.worker_events import FaultGate, WholeEvents
-from sglang_kevlar.router.resume import routes
-from sglang_kevlar.router.resume.stream import WorkerRefusedError
+from sglang_kevlar.router.workers import faults
+from sglang_kevlar.router.workers.client_request import ClientRequest
+from sglang_kevlar.router.workers.faults import ResendError
+from sglang_kevlar.router.workers.http import JSON_HEADER, ServerConnection, message_of, parsed
+from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
+from sglang_kevlar.router.workers.server_info import ServerFacts
+from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
 
 Exchange: TypeAlias = AbstractAsyncContextManager[tuple[int, ServerConnection]]
 

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 from sglang_kevlar.core.faults import Fault
-from sglang_kevlar.router.external import faults
-from sglang_kevlar.router.external.http import message_of, parsed
-from sglang_kevlar.router.external.partial_events import PartialEvents
+from sglang_kevlar.router.workers import faults
+from sglang_kevlar.router.workers.http import message_of, parsed
+from sglang_kevlar.router.workers.partial_events import PartialEvents
 
 #: how a stream that SGLang refuses with status 200 begins
 ERROR_EVENT = b'data: {"error"'

@@ -1,5 +1,5 @@
 """A router with SGLang: decides for each request whether SGLang's own code parses it (token mode) or it is relayed.
 
 `compatibility` compares the router with its workers, `mode_rules` decides from the result, and `middleware` applies the
-decision. `router.external` has the channel that resumes a parsed request on another worker.
+decision. `resume` has the channel that resumes a parsed request on another worker.
 """

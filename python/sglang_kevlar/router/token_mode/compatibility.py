@@ -15,13 +15,13 @@ from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
-from sglang_kevlar.router.external import release, settings
-from sglang_kevlar.router.external.probe import ServerInfo
-from sglang_kevlar.router.external.server_info import ServerFacts, facts_of
-from sglang_kevlar.router.external.table import ExternalWorker, WorkerAddress
 from sglang_kevlar.router.relay.mode_report import Mode, ModeReport
 from sglang_kevlar.router.token_mode import tokenizer_probe
 from sglang_kevlar.router.token_mode.mode_rules import ModeRules
+from sglang_kevlar.router.workers import release, settings
+from sglang_kevlar.router.workers.probe import ServerInfo
+from sglang_kevlar.router.workers.server_info import ServerFacts, facts_of
+from sglang_kevlar.router.workers.table import ExternalWorker, WorkerAddress
 
 logger = logging.getLogger(__name__)
 

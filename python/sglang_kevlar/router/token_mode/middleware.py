@@ -13,15 +13,15 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.core.failure import RefusedError
-from sglang_kevlar.router.external.http import parsed
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.middleware import RelayMiddleware, aborts_all
 from sglang_kevlar.router.relay.route_table import Endpoint, FindEndpoint
 from sglang_kevlar.router.relay.service import Relay
-from sglang_kevlar.router.standalone import sglang_routes
+from sglang_kevlar.router.relay.standalone import sglang_routes
 from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
 from sglang_kevlar.router.token_mode.first_try import FirstTry
 from sglang_kevlar.router.token_mode.mode_rules import ModeRules, field_reason, is_better_relayed, may_have_field
+from sglang_kevlar.router.workers.http import parsed
 from sglang_kevlar.server.body_limit import again
 from sglang_kevlar.server.middleware import in_openai_form
 from sglang_kevlar.server.routing_hints import chosen_group

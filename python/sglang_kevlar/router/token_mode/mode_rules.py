@@ -8,11 +8,11 @@ from typing import Any
 
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.observability.metrics import RelayReason
-from sglang_kevlar.router.external.server_info import Fields, ServerFacts
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
-from sglang_kevlar.router.resume import routes
-from sglang_kevlar.router.resume.stream import ResumeSettings
+from sglang_kevlar.router.relay.resume import routes
+from sglang_kevlar.router.relay.resume.stream import ResumeSettings
+from sglang_kevlar.router.workers.server_info import Fields, ServerFacts
 from sglang_kevlar.upstream.adapter import http_api
 
 CHAT_ENDPOINTS = (

@@ -14,7 +14,7 @@ from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.parser.template_manager import TemplateManager
 from sglang.srt.runtime_context import get_context, get_serving
 
-from sglang_kevlar.router.external.channel import TokenModeChannels
+from sglang_kevlar.router.token_mode.resume.channel import TokenModeChannels
 from sglang_kevlar.server.calls import ActiveCalls
 from sglang_kevlar.upstream.adapter import flags_api
 

@@ -16,9 +16,9 @@ import msgspec
 from starlette.responses import Response
 
 from sglang_kevlar.config.plan import Unparsed
-from sglang_kevlar.router.external.http import WorkerHttp, parsed
-from sglang_kevlar.router.external.server_info import Fields, fields_of
-from sglang_kevlar.router.external.table import WorkerAddress
+from sglang_kevlar.router.workers.http import WorkerHttp, parsed
+from sglang_kevlar.router.workers.server_info import Fields, fields_of
+from sglang_kevlar.router.workers.table import WorkerAddress
 
 PATH = "/v1/tokenize"
 #: total timeout for all probes of one worker

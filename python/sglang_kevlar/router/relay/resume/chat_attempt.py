@@ -1,0 +1,255 @@
+"""Turns the events of a request that resumes a chat into the events that the client still lacks."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from sglang_kevlar.router.relay.resume import chat_request, sse
+from sglang_kevlar.router.relay.resume.chat_history import (
+    CONTENT,
+    REASONING,
+    DeliveredChoice,
+    Piece,
+    has_unknown_fields,
+    logprobs_of,
+    pieces_of,
+)
+from sglang_kevlar.router.relay.resume.chat_prompt import ChatPrefix
+from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError, ReplayFilter
+from sglang_kevlar.router.relay.resume.sampling import Stops
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError
+from sglang_kevlar.router.relay.resume.usage import wants_continuous_usage, with_counts
+
+Event = dict[str, Any]
+
+
+class StillReasoningError(CannotResumeError):
+    def __init__(self) -> None:
+        super().__init__("the worker's reasoning parser takes the continued content for reasoning")
+
+
+class ResumedChoice:
+    """One choice, of which the first ``kept`` pieces are in the prompt. The later pieces must be generated again."""
+
+    def __init__(self, delivered: DeliveredChoice, kept: int) -> None:
+        self.history = delivered
+        #: the choice of the event with the finish reason, once the worker has sent it
+        self.finish: Event | None = None
+        self._in_calls = False
+        texts: defaultdict[tuple[str, int | None], list[str]] = defaultdict(list)
+        for piece in delivered.pieces[kept:]:
+            if not self._is_separator(piece):
+                texts[piece.kind, piece.call].append(piece.text)
+        self._filters = {key: ReplayFilter("".join(parts)) for key, parts in texts.items()}
+        self._in_calls = False
+        self._logprob_tokens = deque(delivered.logprob_tokens_after(kept))
+
+    @property
+    def has_caught_up(self) -> bool:
+        return all(one.has_caught_up for one in self._filters.values())
+
+    def _is_separator(self, piece: Piece) -> bool:
+        """Whether a tool call parser sends the whitespace between calls depends on how tokens fall into events."""
+        self._in_calls |= piece.call is not None
+        return self._in_calls and piece.kind == CONTENT and piece.text.isspace()
+
+    def _new_text(self, piece: Piece) -> str:
+        if self._is_separator(piece):
+            return piece.text if self.has_caught_up and not self.history.is_finished else ""
+        known = self._filters.get((piece.kind, piece.call))
+        text = known.new_part(piece.text) if known else piece.text
+        if text and (self.history.is_finished or not self.has_caught_up):
+            raise ReplayDivergedError
+        return text
+
+    def _new_call(self, call: Event) -> Event | None:
+        new = {piece.kind: self._new_text(piece) for piece in pieces_of({"tool_calls": [call]})}
+        if not any(new.values()):
+            return None
+        if ("name", call.get("index") or 0) not in self._filters:
+            return call
+        if new.get("name"):
+            raise ReplayDivergedError
+        # The client has the call's id and name.
+        return call | {"id": None, "function": {"name": None, "arguments": new["arguments"]}}
+
+    def _new_logprobs(self, entries: list[Event], is_new: bool) -> list[Event]:
+        """``is_new``: whether the event is beyond the delivered text."""
+        known, skipped = self._logprob_tokens, 0
+        while skipped < len(entries) and known and entries[skipped]["token"] == known[0]:
+            known.popleft()
+            skipped += 1
+        if not is_new or skipped == len(entries):
+            return []
+        known.clear()
+        return entries[skipped:]
+
+    def new_part(self, choice: Event) -> Event | None:
+        """What the client lacks of an event's choice, except for the finish reason. Raises ReplayDivergedError."""
+        delta = dict(choice.get("delta") or {})
+        had_text = any(pieces_of(delta))
+        for kind in (REASONING, CONTENT):
+            if delta.get(kind):
+                delta[kind] = self._new_text(Piece(kind, delta[kind])) or None
+        if delta.get("tool_calls"):
+            delta["tool_calls"] = list(filter(None, map(self._new_call, delta["tool_calls"]))) or None
+        if self.history.has_started and delta.get("role"):
+            delta["role"] = None
+        has_text = any(pieces_of(delta))
+        is_new = has_text or (self.has_caught_up and (not had_text or not self._logprob_tokens))
+        logprobs = self._new_logprobs(logprobs_of(choice), is_new and not self.history.is_finished)
+        choice = choice | {"index": self.history.index}
+        if choice.get("finish_reason") is not None:
+            self._finish(choice)
+            choice = choice | {"finish_reason": None} | ({"matched_stop": None} if "matched_stop" in choice else {})
+        elif not had_text and has_unknown_fields(choice):
+            if self.history.has_unknown_fields:
+                raise CannotResumeError("its events have fields that this router cannot compare")
+            has_text = True
+        if not (has_text or logprobs or delta.get("role")):
+            return None
+        return choice | {"delta": delta, "logprobs": choice["logprobs"] | {"content": logprobs} if logprobs else None}
+
+    def _finish(self, choice: Event) -> None:
+        if not self.has_caught_up and choice["finish_reason"] != "abort":
+            raise ReplayDivergedError
+        # After a tool call the Rust server may send a second finish reason.
+        self.finish = self.finish or choice | {"delta": {REASONING: None}, "logprobs": None}
+
+
+class ChatAttempt:
+    """One request to a worker, for one choice or, in a replay, for all of them."""
+
+    def __init__(
+        self,
+        request: Mapping[str, Any],
+        prefix: ChatPrefix,
+        choices: Sequence[ResumedChoice],
+        write: Callable[[Event], None],
+    ) -> None:
+        """``request`` is the client's. ``choices`` are in the order of their indexes in the worker's response."""
+        self.prefix = prefix
+        self.choices = choices
+        #: the latest usage, as the whole response would count it
+        self.usage: Event | None = None
+        #: the events after the finish reasons, other than usage
+        self.extra_events: list[Event] = []
+        self.has_written = False
+        self.is_complete = False
+        self._write = write
+        self._has_value_grammar = chat_request.has_value_grammar(request)
+        self._has_grammar = chat_request.has_grammar(request)
+        self._wants_continuous_usage = wants_continuous_usage(request)
+        self._is_checked = not prefix.tokens
+        self._stops = Stops(request)
+        #: the text around the end of the prompt, while a stop string or pattern may still span that end
+        self._stop_window = prefix.text[-Stops.REGEX_WINDOW_CHARACTERS :] if self._stops else ""
+
+    def take(self, events: bytes) -> bool:
+        """See `Worker.stream`. Raises CannotResumeError."""
+        for event in sse.decode(events):
+            if event is None:
+                self.is_complete = all(choice.finish for choice in self.choices)
+            elif "error" in event:
+                raise CannotResumeError("the worker that resumed it sent an error event")
+            elif self._take_event(event):
+                self.is_complete = True
+                return True
+        return False
+
+    def _take_event(self, event: Event) -> bool:
+        """Returns whether the response ends here, at a stop that the worker cannot see."""
+        if usage := event.get("usage"):
+            self.usage = whole_usage(usage, self.prefix)
+            event["usage"] = self.usage
+            if not self._wants_continuous_usage:
+                del event["usage"]
+        if not event.get("choices") and not usage:
+            self.extra_events.append(event)
+        for choice in event.get("choices") or ():
+            resumed = self.choices[choice["index"]]
+            head = resumed.history.head
+            if resumed.finish and has_unknown_fields(choice):  # such as hidden states
+                self.extra_events.append(event | head)
+                continue
+            if not self._is_checked and (piece := next(pieces_of(choice.get("delta") or {}), None)):
+                self._check_state(piece, usage)
+            if choice.get("usage"):
+                choice["usage"] = whole_usage(choice["usage"], self.prefix)
+            has_stopped = self._stop(choice)
+            if new := resumed.new_part(choice):
+                self.has_written = True
+                self._write(event | head | {"choices": [new]})
+            if has_stopped:
+                return True
+        return False
+
+    def _check_state(self, first: Piece, usage: Event | None) -> None:
+        """Check that the worker's parser and grammar are in the state in which the delivered text has left them."""
+        self._is_checked = True
+        if first.kind == REASONING and self.prefix.last_kind == CONTENT:
+            raise StillReasoningError
+        # A worker counts reasoning tokens exactly while its grammar waits for the end marker. The Rust server has no
+        # continuous usage for requests with tools.
+        waits = bool(usage.get("reasoning_tokens")) if usage else None
+        if self.prefix.reasoning_tokens is not None:
+            is_misplaced = self._has_grammar and waits is not False
+        else:
+            is_misplaced = self._has_value_grammar and not waits
+        if is_misplaced:
+            raise CannotResumeError("the worker would not apply its grammar at the right position")
+
+    def _stop(self, choice: Event) -> bool:
+        """End ``choice`` at a stop string or pattern that begins in the prompt. Returns whether there is one."""
+        if not self._stop_window:
+            return False
+        for kind in (REASONING, CONTENT):
+            before = self._stop_window
+            self._stop_window += choice["delta"].get(kind) or ""
+            if (matched := self._stops.match(self._stop_window, len(before))) is not None:
+                choice["delta"][kind] = self._stops.trim(self._stop_window, matched)[len(before) :]
+                choice.update(finish_reason="stop", matched_stop=matched)
+                return True
+        if len(self._stop_window) > 2 * Stops.REGEX_WINDOW_CHARACTERS:
+            self._stop_window = ""
+        return False
+
+
+def whole_usage(usage: Event, prefix: ChatPrefix) -> Event:
+    """``usage`` with the tokens of ``prefix`` moved from the prompt to the completion."""
+    if not prefix.tokens:
+        return usage
+    reasoning = prefix.reasoning_tokens
+    if reasoning is None:
+        # SGLang 0.5 counts one reasoning token in an empty response.
+        reasoning = min(_reasoning_tokens(usage), usage["completion_tokens"])
+        reasoning += prefix.completion_tokens if reasoning or prefix.last_kind == REASONING else 0
+    prompt = usage["prompt_tokens"] - prefix.tokens
+    completion = usage["completion_tokens"] + prefix.completion_tokens
+    whole = _with_reasoning_counts(usage, prompt, completion, min(reasoning, completion))
+    if (details := usage.get("prompt_tokens_details") or {}).get("cached_tokens"):
+        whole["prompt_tokens_details"] = details | {"cached_tokens": min(details["cached_tokens"], prompt)}
+    return whole
+
+
+def total_usage(usages: Sequence[Event]) -> Event:
+    """The usage of a response whose choices were requested one by one."""
+    completion = sum(usage["completion_tokens"] for usage in usages)
+    return _with_reasoning_counts(
+        usages[0], usages[0]["prompt_tokens"], completion, sum(map(_reasoning_tokens, usages))
+    )
+
+
+def _reasoning_tokens(usage: Event) -> int:
+    return usage.get("reasoning_tokens") or (usage.get("completion_tokens_details") or {}).get("reasoning_tokens") or 0
+
+
+def _with_reasoning_counts(usage: Event, prompt: int, completion: int, reasoning: int) -> Event:
+    usage = with_counts(usage, prompt, completion)
+    if "reasoning_tokens" in usage:
+        usage["reasoning_tokens"] = reasoning
+    if details := usage.get("completion_tokens_details"):
+        usage["completion_tokens_details"] = details | {"reasoning_tokens": reasoning}
+    return usage

@@ -1,0 +1,164 @@
+"""Resumes streams of Ollama's API (``/api/chat``, ``/api/generate``), whose events are lines of JSON.
+
+SGLang's Python server omits the text of the last step from these streams, and a step may have any number of tokens. So
+a replay on the same route can end before it has caught up. Where possible, the rest comes from ``/generate`` instead.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from sglang_kevlar.router.relay.resume import chat_prompt, sampling, sse
+from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event, TypedEventStream, known_format
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Client, Worker, WorkerRefusedError
+
+_LINES = msgspec.json.Decoder(Event)
+#: The request fields of the known releases. SGLang ignores many of them.
+_KNOWN_FIELDS = frozenset(
+    [
+        "model",
+        "messages",
+        "prompt",
+        "suffix",
+        "system",
+        "template",
+        "context",
+        "stream",
+        "raw",
+        "format",
+        "options",
+        "keep_alive",
+        "images",
+        "think",
+    ]
+)
+#: the options that SGLang passes on as sampling parameters of the same name
+_SAMPLING_OPTIONS = ("temperature", "top_p", "top_k", "stop", "presence_penalty", "frequency_penalty")
+_DEFAULT_NUM_PREDICT = 2048
+
+
+class DeliveredLines(Delivered):
+    def __init__(self) -> None:
+        super().__init__()
+        self.pieces: list[str] = []
+        self.last: Event = {}
+
+    def add(self, event: Event) -> None:
+        self.last = event
+        self.pieces.append(_text(event))
+        self._filter.add_delivered(_shape(event), _text(event))
+
+    def new_part(self, event: Event) -> Event | None:
+        if "error" in event:
+            self._check_error_is_new()
+            return event
+        new = self._filter.new_text(_shape(event), _text(event))
+        return _with_text(event, new) if new or event["done"] else None
+
+    def next_event(self, text: str, **fields: Any) -> Event:
+        now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        return _with_text(self.last, text) | {"created_at": now, **fields}
+
+
+def _text(event: Event) -> str:
+    text: str = event["message"]["content"] if "message" in event else event["response"]
+    return text
+
+
+def _with_text(event: Event, text: str) -> Event:
+    return event | ({"message": event["message"] | {"content": text}} if "message" in event else {"response": text})
+
+
+def _shape(event: Event) -> Event:
+    return _with_text(event, "") | {"created_at": None, "model": None}
+
+
+def _sampling_params(request: Mapping[str, Any]) -> dict[str, Any]:
+    options = request.get("options") or {}
+    params = {name: options[name] for name in _SAMPLING_OPTIONS if name in options}
+    return params | {"max_new_tokens": options.get("num_predict", _DEFAULT_NUM_PREDICT)}
+
+
+class OllamaStream(TypedEventStream):
+    event_end = b"\n"
+    output_event = re.compile(rb"\n")
+    last_event = re.compile(rb'(?m)"done": ?true|^\{"error"')
+
+    @staticmethod
+    def decode(events: bytes) -> Iterator[Event]:
+        try:
+            return iter(_LINES.decode_lines(events))
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise CannotResumeError("a worker sent an event that is not a JSON object") from error
+
+    @staticmethod
+    def encode(event: Event) -> bytes:
+        return msgspec.json.encode(event) + b"\n"
+
+    async def resume(self, worker: Worker, client: Client) -> None:
+        delivered = DeliveredLines()
+        await self.read_transcript(delivered)
+        if (prompt := await self._prompt_ids(worker)) is None:
+            await self.replay(worker, client, delivered)
+            return
+        params, text = _sampling_params(self.request), "".join(delivered.pieces)
+        # A worker would miss a stop string that begins in its prompt.
+        continues = bool(text) and not self.settings.exact_only and not sampling.Stops(params).partial_length(text)
+        if continues:
+            tokens = await chat_prompt.tokens_by_piece(worker, list(filter(None, delivered.pieces)))
+            sampling.carry_penalties(params, prompt, tokens, worker.facts)
+            sampling.reduce_token_limits(params, len(tokens))
+            prompt += tokens
+            client.mark_approximate(chat_prompt.WHY_APPROXIMATE)
+        body = {"input_ids": prompt, "sampling_params": params, "stream": True}
+        await self._generate(worker, client, delivered, body, continues)
+
+    async def _prompt_ids(self, worker: Worker) -> list[int] | None:
+        """The prompt as this route makes it; None if ``/generate`` may not give the same response."""
+        fields = worker.facts.fields.get(self.path)
+        # With incremental output, the route cuts each piece of text by the length of the previous piece.
+        if not fields or not worker.facts.repeats or not fields & self.request.keys() <= _KNOWN_FIELDS:
+            return None
+        if self.path == "/api/chat":
+            messages = [{"role": each["role"], "content": each["content"]} for each in self.request["messages"]]
+            source: dict[str, Any] = {"messages": messages}
+        else:
+            source = {"prompt": "\n\n".join(filter(None, (self.request.get("system"), self.request["prompt"])))}
+        try:
+            tokens: list[int] = (await worker.ask("/v1/tokenize", source))["tokens"]
+            counted = await worker.ask(self.path, self.request | {"stream": False, "options": {"num_predict": 0}})
+        except WorkerRefusedError:
+            return None
+        return tokens if counted.get("prompt_eval_count") == len(tokens) else None
+
+    async def _generate(
+        self, worker: Worker, client: Client, delivered: DeliveredLines, body: Mapping[str, Any], continues: bool
+    ) -> None:
+        """``continues``: whether the prompt in ``body`` ends with the delivered text, which is otherwise replayed."""
+        mark = {"kevlar": {"approximate": chat_prompt.WHY_APPROXIMATE}} if continues else {}
+        seen = 0
+
+        def write(event: Event) -> None:
+            if (new := event if continues else delivered.new_part(event)) is not None:
+                self.write(client, new)
+
+        def take(events: bytes) -> None:
+            nonlocal seen
+            with known_format():
+                for event in filter(None, sse.decode(events)):
+                    finish = {"type": "abort"} if "error" in event else event["meta_info"]["finish_reason"]
+                    if finish and finish["type"] == "abort":
+                        raise CannotResumeError("the worker that resumed it reported an error")
+                    if text := event["text"][seen:]:
+                        seen += len(text)
+                        write(delivered.next_event(text))
+                    if finish:
+                        write(delivered.next_event("", done=True, done_reason="stop", **mark))
+
+        await worker.stream("/generate", body, take)
+        self.check_is_complete()

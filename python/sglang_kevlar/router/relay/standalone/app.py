@@ -1,0 +1,73 @@
+"""The HTTP application of a router without SGLang.
+
+FastAPI serves only the router's own routes. A relayed request passes a few plain ASGI layers, in the same order as in a
+router with SGLang.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from fastapi import FastAPI, Response
+from starlette.middleware.cors import CORSMiddleware
+from starlette.types import ASGIApp
+
+from sglang_kevlar.observability.dashboard import PageFiles
+from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics
+from sglang_kevlar.router.relay.middleware import RelayMiddleware
+from sglang_kevlar.router.relay.standalone import sglang_routes
+from sglang_kevlar.router.relay.standalone.flags import Settings
+from sglang_kevlar.router.relay.standalone.idempotency import RESUMABLE_HEADER, NoResumableStreams
+from sglang_kevlar.router.relay.standalone.keys import KeyCheck
+from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
+from sglang_kevlar.router.workers.discovery import routes
+from sglang_kevlar.server import admin_routes, probe_paths
+from sglang_kevlar.server.admin_port import AdminGate
+from sglang_kevlar.server.error_formats import EXPOSED_HEADERS
+from sglang_kevlar.server.fast_path import ClientConnections
+from sglang_kevlar.server.limits import Limits
+from sglang_kevlar.server.request_ids import RequestIds
+
+
+def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics) -> ASGIApp:
+    """The layers are listed from the innermost to the outermost."""
+    args, http = settings.kevlar, settings.http
+    app: ASGIApp = _own_routes(router, metrics)
+    app = NoResumableStreams(RelayMiddleware(app, args, router.relay, sglang_routes.find_endpoint))
+    if http.api_key or http.admin_api_key:
+        app = KeyCheck(app, http.api_key, http.admin_api_key)
+    if args.max_concurrent_requests > 0 or args.request_timeout_secs:
+        admin_paths = frozenset({routes.PATH, *filter(sglang_routes.is_admin_path, sglang_routes.BY_PATH)})
+        app = Limits(app, args, admin_paths, metrics)
+    app = CORSMiddleware(
+        app,
+        allow_origins=args.cors_allowed_origins or ["*"],
+        allow_credentials=True,
+        allow_methods=["*"],
+        allow_headers=["*"],
+        expose_headers=[*EXPOSED_HEADERS, RESUMABLE_HEADER.decode()],
+    )
+    app = RequestIds(app, args.request_id_headers)
+    app = ClientConnections(app, args.stream_keep_alive)
+    app = probe_paths.ProbePaths(PageFiles(app), probe_paths.ROUTER_ALIASES)
+    return AdminGate(app) if args.admin_port else app
+
+
+def _own_routes(router: StandaloneRouter, metrics: NoMetrics) -> FastAPI:
+    app = FastAPI(openapi_url=None)
+    admin_routes.install(app, router, lambda: not router.is_draining, _add_admin_route)
+    routes.install(app, router.registry, _add_admin_route)
+    router.integrity.add_routes(app, _add_admin_route)
+    if isinstance(metrics, PrometheusMetrics):
+
+        async def exposition() -> Response:
+            return Response(metrics.exposition(), media_type="text/plain; version=0.0.4")
+
+        for path in ("/metrics", "/metrics/"):
+            app.add_api_route(path, exposition, methods=["GET"])
+    return app
+
+
+def _add_admin_route(app: Any, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
+    app.add_api_route(path, endpoint, **options)  # `keys` knows the admin routes by their paths

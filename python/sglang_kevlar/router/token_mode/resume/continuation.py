@@ -1,0 +1,201 @@
+"""Builds the next request to an external worker, so that a response resumes where it stopped.
+
+A response may consist of several segments: one on each worker that it runs on, and sometimes more on the same worker. A
+segment either resumes after the existing tokens, or replays the request from its start and reproduces them.
+docs/reference/router-failover.md lists what happens to each request type.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
+
+from sglang_kevlar.core.resumability import NOT_RESUMABLE_ON_EXTERNAL_WORKER
+from sglang_kevlar.router.shared import penalties
+from sglang_kevlar.router.shared.errors import CannotResumeError
+from sglang_kevlar.router.token_mode.resume import grammar, reasoning
+from sglang_kevlar.router.token_mode.resume.body import sampling, with_media_placeholders
+from sglang_kevlar.router.token_mode.resume.model import Model
+from sglang_kevlar.router.workers.server_info import ServerFacts
+
+#: The sampling parameters that hold a grammar.
+GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
+#: A token with this ``logit_bias`` is sampled only if no other token is allowed. Minus infinity would crash the worker
+#: in that case.
+_LAST_RESORT_BIAS = -1e4
+
+
+@dataclass(frozen=True)
+class Segment:
+    """One request to a worker, which generates a segment of a response."""
+
+    body: Mapping[str, Any]
+    #: The offset in the response at which the segment starts. Existing tokens after that offset are generated again.
+    offset: int = 0
+    #: How many of the tokens before that offset are reasoning.
+    reasoning_tokens: int = 0
+    #: A clause that says why the response may differ from a failure-free run; empty if it is exact.
+    approximate: str = ""
+    #: Whether the response is complete when this segment reaches its length limit.
+    last: bool = True
+
+
+def resumes_exactly(message: Any) -> bool:
+    """Whether an external worker would resume this request exactly."""
+    if not isinstance(message, TokenizedGenerateReqInput):
+        return True
+    lost = any(getattr(message, name) for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER)
+    return not lost and (message.sampling_params.top_k == 1 or not _non_additive_parameter(message))
+
+
+def next_segment(
+    message: TokenizedGenerateReqInput,
+    asked: Mapping[str, Any],
+    tokens: Sequence[int],
+    model: Model,
+    server: ServerFacts,
+    no_replay_reason: str = "",
+) -> Segment:
+    """The next segment of a response that already has ``tokens``. Raises CannotResumeError.
+
+    ``asked``: the body without tokens and sampling parameters (`body.asked`). ``no_replay_reason``: if not empty, why
+    the request must not be replayed from its start.
+    """
+    if tokens and (message.sampling_params.beam_width or 1) > 1:
+        raise CannotResumeError("beam search keeps unsent candidates in the worker")
+    if tokens and (lost := next((name for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER if getattr(message, name)), None)):
+        raise CannotResumeError(f"{lost}: the data for the delivered tokens was lost with the worker")
+    params = message.sampling_params
+    deterministic = not no_replay_reason and (
+        params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None)
+    )
+    if not tokens or (deterministic and _non_additive_parameter(message)):
+        return _from_the_start(message, asked, model, server)
+    try:
+        return _after_tokens(message, asked, tokens, model, server, no_replay_reason)
+    except grammar.NotExpressibleError as why:
+        if not deterministic:
+            raise CannotResumeError(str(why)) from why
+        return _from_the_start(message, asked, model, server)
+
+
+def _non_additive_parameter(message: TokenizedGenerateReqInput) -> str:
+    """The name of a parameter whose effect is not additive over tokens, or an empty string.
+
+    Such a parameter counts a token once however often it occurs, or in a custom way. So the effects of the tokens
+    before and after a failover cannot be summed.
+    """
+    params = message.sampling_params
+    if params.presence_penalty:
+        return "presence_penalty"
+    if params.repetition_penalty != 1.0:
+        return "repetition_penalty"
+    return "custom_logit_processor" if message.custom_logit_processor else ""
+
+
+def _from_the_start(
+    message: TokenizedGenerateReqInput, asked: Mapping[str, Any], model: Model, server: ServerFacts
+) -> Segment:
+    given = sampling(message.sampling_params)
+    last = _apply_min_new_tokens(message, given, 0, model, server)
+    # A multimodal prompt is already in ``asked``, as the client sent it.
+    prompt = {} if message.mm_inputs is not None else {"input_ids": list(message.input_ids or ())}
+    return Segment({**asked, **prompt, "sampling_params": given}, last=last)
+
+
+def _after_tokens(
+    message: TokenizedGenerateReqInput,
+    asked: Mapping[str, Any],
+    tokens: Sequence[int],
+    model: Model,
+    server: ServerFacts,
+    no_replay_reason: str,
+) -> Segment:
+    params, prompt = message.sampling_params, list(message.input_ids or ())
+    given, body = sampling(params), dict(asked)
+    body.pop("logprob_start_len", None)  # the client already has the input logprobs
+    if message.mm_inputs is not None:
+        prompt = with_media_placeholders(message)
+        body.pop("text", None)
+    # A prompt must end six tokens before the context. Later tokens are generated again and compared.
+    longest = server.info.get("max_req_input_len")
+    if longest and 0 < (excess := len(message.input_ids or ()) + len(tokens) - longest) <= len(tokens):
+        if no_replay_reason:
+            raise CannotResumeError("it is too close to the end of the context")
+        tokens = tokens[:-excess]
+    reasoning_state = None
+    if message.require_reasoning:
+        end = reasoning.end_of(params.custom_params, model.think_end)
+        reasoning_state = reasoning.reasoning_state_of(tokens, end)
+        if reasoning_state.ended:
+            del body["require_reasoning"]
+        elif not no_replay_reason:
+            # The worker recognizes the end of reasoning only if it generates all tokens of the end marker itself.
+            tokens = tokens[: len(tokens) - reasoning.partial_end_length(tokens, end)]
+        if not reasoning_state.ended and params.custom_params:
+            given["custom_params"] = reasoning.with_reduced_budget(params.custom_params, reasoning_state.tokens)
+    _shorten_grammar(message, tokens, reasoning_state, given, model, server)
+    if params.max_new_tokens is not None:
+        given["max_new_tokens"] = params.max_new_tokens - len(tokens)
+    counts = penalties.counted(prompt, tokens, server.counts_late)
+    if params.frequency_penalty:
+        penalties.add_bias(given, ((token, -params.frequency_penalty * n) for token, n in counts.items()))
+    approximate, refresh_after = "", None
+    if parameter := _non_additive_parameter(message):
+        refresh_after = penalties.near(given, params, counts, server.caches)
+        approximate = f"{parameter}: {no_replay_reason or 'tokens from before the failover count only approximately'}"
+    last = _apply_min_new_tokens(message, given, len(tokens), model, server)
+    if refresh_after is not None and (given["max_new_tokens"] is None or refresh_after < given["max_new_tokens"]):
+        given["max_new_tokens"], last = refresh_after, False
+    body |= {"input_ids": [*prompt, *tokens], "sampling_params": given}
+    return Segment(body, len(tokens), 0 if reasoning_state is None else reasoning_state.tokens, approximate, last)
+
+
+def _shorten_grammar(
+    message: TokenizedGenerateReqInput,
+    tokens: Sequence[int],
+    reasoning_state: reasoning.ReasoningState | None,
+    given: dict[str, Any],
+    model: Model,
+    server: ServerFacts,
+) -> None:
+    """Replace the grammar in ``given`` with what remains of it after ``tokens``. Raises NotExpressibleError."""
+    params = message.sampling_params
+    if not any(name in given for name in GRAMMARS):
+        return
+    if reasoning_state is not None and not reasoning.is_in_grammar(params.custom_params):
+        if not reasoning_state.ended:
+            return  # the grammar applies only after reasoning
+        tokens = tokens[reasoning_state.tokens :]
+    if not server.reads_ebnf or params.ebnf_full_assistant:
+        raise grammar.NotExpressibleError("the worker cannot read the remaining grammar")
+    rest = grammar.remaining_grammar(params, model.decode(tokens), dict(server.json_flags))
+    for name in GRAMMARS:
+        given.pop(name, None)
+    given["ebnf"] = rest
+
+
+def _apply_min_new_tokens(
+    message: TokenizedGenerateReqInput, given: dict[str, Any], generated: int, model: Model, server: ServerFacts
+) -> bool:
+    """Set the remaining ``min_new_tokens``. Returns whether this segment runs to the end of the response.
+
+    A grammar may complete before ``min_new_tokens``, and then allows only a stop token. An unmodified SGLang server
+    masks that token too, and crashes with all its requests. So stop tokens are only biased down, to be sampled when
+    nothing else is allowed, and a second segment follows after ``min_new_tokens``. A worker that cannot read the
+    remaining grammar must generate the response in one segment, so it gets ``min_new_tokens`` unchanged.
+    """
+    params = message.sampling_params
+    remaining = max(0, params.min_new_tokens - generated)
+    given.pop("min_new_tokens", None)
+    if remaining and not (server.reads_ebnf and any(name in given for name in GRAMMARS)):
+        given["min_new_tokens"] = remaining
+    elif remaining:
+        penalties.add_bias(given, ((end, _LAST_RESORT_BIAS) for end in (*model.ends, *(params.stop_token_ids or ()))))
+        if given["max_new_tokens"] is None or remaining < given["max_new_tokens"]:
+            given["max_new_tokens"] = remaining
+            return False
+    return True

@@ -1,0 +1,36 @@
+"""Connects external workers to the failover core: a placement hint, and the messages of `messages`."""
+
+from __future__ import annotations
+
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.router.shared.worker_meta import WorkerMeta
+from sglang_kevlar.router.token_mode.resume.continuation import resumes_exactly
+from sglang_kevlar.router.token_mode.resume.messages import ApproximateOutput, WorkerFieldsOutput
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.in_flight import SglangRequest
+
+
+class ExternalWorkerHooks(RequestHooks):
+    def __init__(self, failover: SglangFailover) -> None:
+        self._failover = failover
+
+    def needs_exact_group(self, request: InFlight) -> bool:
+        assert isinstance(request, SglangRequest)
+        return not resumes_exactly(request.message)
+
+    def on_message(self, channel: Channel, message: object) -> bool:
+        if not isinstance(message, ApproximateOutput | WorkerFieldsOutput):
+            return False
+        failover = self._failover
+        if (request := failover.dispatcher.find(message.rid, channel)) is None:
+            return True
+        if isinstance(message, ApproximateOutput):
+            failover.events.approximate(request.entry.rid, message.why, first=not request.entry.approximate)
+            failover.journal.mark_approximate(request.entry, message.why)
+        else:
+            if not isinstance(request.worker_meta, WorkerMeta):
+                request.worker_meta = WorkerMeta()
+            request.worker_meta.update(message.fields)
+        return True

@@ -1,0 +1,74 @@
+"""The router's share of the preparation of a launch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+import msgspec
+
+from sglang_kevlar.config import given_flags
+from sglang_kevlar.config.address_flags import usable_key
+from sglang_kevlar.config.checks import LaunchRefusedError
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
+from sglang_kevlar.router.token_mode.startup import plan as frontend_plan
+from sglang_kevlar.router.workers import probe, tls
+from sglang_kevlar.router.workers.discovery.kubernetes_api import why_not_in_cluster
+from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, Parse, PreparationPlugin, ResolvedLaunch
+
+
+class RouterPreparation(PreparationPlugin):
+    """Checks how external workers are reached. A launch that only routes takes its settings from the first worker."""
+
+    def __init__(self) -> None:
+        #: None unless the launch only routes
+        self._launch: tuple[KevlarArgs, LaunchRequest] | None = None
+        #: None unless a launch that only routes has --worker-urls
+        self._probe: probe.FirstWorkerProbe | None = None
+        #: set by `choose_argv` for a launch that only routes
+        self._frontend: frontend_plan.Frontend | None = None
+
+    def check_flags(self, kevlar: KevlarArgs, request: LaunchRequest) -> None:
+        key = kevlar.worker_api_key or given_flags.value(request.argv, "--api-key")
+        if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
+            raise LaunchRefusedError(f"--api-key, which is sent to the workers, {problem}")
+        tls.use(kevlar)
+        if problem := tls.problem(kevlar):
+            raise LaunchRefusedError(problem)
+        if kevlar.service_discovery and (problem := why_not_in_cluster()):
+            raise LaunchRefusedError(problem)
+        if kevlar.only_routes:
+            probe.write_log()
+            self._launch = kevlar, request
+            if kevlar.worker_urls:
+                ask = partial(probe.server_info, model_id=kevlar.model_id)
+                self._probe = probe.FirstWorkerProbe(kevlar.worker_urls, key, ask)
+
+    def choose_argv(self, argv: list[str], parse: Parse) -> list[str]:
+        if self._launch is None:
+            return argv
+        kevlar, request = self._launch
+        first = self._probe.wait if self._probe else lambda: _wait_for_registration(kevlar, request, parse)
+        self._frontend = frontend_plan.decide(first, argv, parse)
+        return self._frontend.argv
+
+    def extend_plan(self, plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
+        if self._frontend is None:
+            return plan
+        return msgspec.structs.replace(
+            plan,
+            unread=self._frontend.unread,
+            init_info=self._frontend.init_info,
+            worker_settings=self._frontend.settings,
+            has_own_limits=self._frontend.has_own_limits,
+        )
+
+
+def _wait_for_registration(kevlar: KevlarArgs, request: LaunchRequest, parse: Parse) -> Mapping[str, probe.ServerInfo]:
+    """Wait for the first worker of a router that was started without any."""
+    from sglang_kevlar.router.token_mode.startup import waiting  # imports SGLang
+
+    server_args = frontend_plan.as_router(request.argv, parse)
+    if server_args.enable_http2:
+        raise LaunchRefusedError("--enable-http2: needs a server that is there at the start (--worker-urls)")
+    return waiting.first_server(kevlar, request.paths, request.sockets, server_args)

@@ -1,0 +1,348 @@
+"""A minimal HTTP client for one external worker.
+
+Each token arrives as its own chunk. So a chunk goes to its consumer in the loop iteration in which it arrives, without
+waking a task or waiting in a queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ssl
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+import httptools
+import msgspec
+
+from sglang_kevlar.router.workers import tls
+from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_itself
+
+#: Size limit of a response that is not streamed.
+MAX_RESPONSE_BYTES = 256 << 20
+#: Limit of what arrives without any body: headers, with those of interim responses, or trailers.
+MAX_HEAD_BYTES = 256 << 10
+#: Timeout for establishing a connection.
+CONNECT_TIMEOUT_S = 5.0
+#: Limit of idle keep-alive connections. The worker closes each after a few seconds.
+MAX_IDLE_CONNECTIONS = 1000
+#: SGLang sends neither status. A proxy does when the worker behind it is gone.
+BAD_GATEWAY = (502, 504)
+JSON_HEADER = b"Content-Type: application/json\r\n"
+#: The admin routes that a router calls on its workers.
+_ADMIN_PATHS = (b"/flush_cache", b"/abort_request")
+
+T = TypeVar("T")
+
+
+class NotHttpError(ConnectionError):
+    """The peer does not speak HTTP."""
+
+
+class ServerConnection(asyncio.Protocol):
+    """A keep-alive connection that carries one request at a time."""
+
+    def __init__(self) -> None:
+        self._transport: Any
+        self._parser = httptools.HttpResponseParser(self)
+        self._began: asyncio.Future[int]
+        self._ended: asyncio.Future[Any]
+        self._consumer: Callable[[bytes], object] | None = None
+        #: Is offered each read of a response's body. If it takes one, which must be whole chunks, the parser skips it.
+        self.bypass: Callable[[bytes], bool] | None = None
+        #: The response's headers, with their names in lower case.
+        self.headers: list[tuple[bytes, bytes]] = []
+        #: Chunks that arrived before `give` set a consumer.
+        self._buffered: list[bytes] = []
+        #: Bytes received since the request, the end of the headers or the last chunk. The parser may hold them.
+        self._pending_bytes = 0
+        #: Whether the whole response has arrived.
+        self.is_complete = False
+        #: Whether the response declares no length, and so ends when the connection closes.
+        self._has_no_length = True
+        #: Whether the connection can carry another request.
+        self.is_reusable = False
+        self.is_lost = False
+        #: Called when the connection is lost, and when a response completes, even if its consumer has stopped reading.
+        self.on_change: Callable[[ServerConnection], None] = lambda _: None
+
+    # ---- one request ---------------------------------------------------------------------------------------------
+
+    async def ask(self, request: bytes) -> int:
+        """Send a request. Returns the response's status. Raises ConnectionError."""
+        loop = asyncio.get_running_loop()
+        self._began, self._ended = loop.create_future(), loop.create_future()
+        self._consumer, self._buffered, self.headers = None, [], []
+        self.is_complete = self.is_reusable = False
+        self._has_no_length, self._pending_bytes = True, 0
+        if self.is_lost:
+            raise ConnectionResetError("the worker closed the connection")
+        self._parser = httptools.HttpResponseParser(self)
+        self._transport.write(request)
+        return await self._began
+
+    async def give(self, take: Callable[[bytes], T | None]) -> T | None:
+        """Pass each chunk of the response to ``take`` until that returns a value or raises.
+
+        Returns that value, or None if the response ends first. Raises ConnectionError.
+        """
+        self._consumer = take
+        buffered, self._buffered = self._buffered, []
+        for chunk in buffered:
+            self.on_body(chunk)
+        if self.is_complete and not self._ended.done():
+            self._ended.set_result(None)
+        try:
+            result: T | None = await self._ended
+            return result
+        finally:
+            self._consumer = _ignore
+
+    async def read(self) -> bytes:
+        """The whole response body. Raises ConnectionError."""
+        whole = bytearray()
+
+        def take(chunk: bytes) -> None:
+            whole.extend(chunk)
+            if len(whole) > MAX_RESPONSE_BYTES:
+                raise ConnectionError(f"the response is longer than {MAX_RESPONSE_BYTES >> 20} MiB")
+
+        await self.give(take)
+        return bytes(whole)
+
+    async def end(self) -> None:
+        """Wait until the worker closes this idle connection."""
+        ended = asyncio.Event()
+        self.on_change = lambda _: ended.set()
+        if not self.is_lost:
+            await ended.wait()
+
+    def set_reading(self, reads: bool) -> None:
+        """Pause or continue reading. While reading is paused, TCP's flow control holds the worker's output back."""
+        if not self._transport.is_closing():
+            self._transport.resume_reading() if reads else self._transport.pause_reading()
+
+    def close(self) -> None:
+        self._transport.abort()
+
+    # ---- callbacks of asyncio and httptools ------------------------------------------------------------------------
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        if self.bypass is not None and self.bypass(data):
+            return
+        self._pending_bytes += len(data)
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserError as error:
+            self._fail(NotHttpError(f"the response is not HTTP: {error}"))
+            self._transport.abort()
+        if self._pending_bytes > MAX_HEAD_BYTES:
+            self._fail(ConnectionError(f"the response's headers are longer than {MAX_HEAD_BYTES >> 10} KiB"))
+            self._transport.abort()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.is_lost, self.is_reusable = True, False
+        del self._parser  # break a reference cycle, since the parser refers to this object
+        if error is None and self._has_no_length and hasattr(self, "_began") and self._began.done():
+            self.on_message_complete()
+            return
+        self._fail(error or ConnectionResetError("the worker closed the connection"))
+        self.on_change(self)
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if self._began.done():  # a trailer
+            return
+        self.headers.append((name := name.lower(), value))
+        if name in (b"content-length", b"transfer-encoding"):
+            self._has_no_length = False
+
+    def on_headers_complete(self) -> None:
+        if not self._began.done() and (status := self._parser.get_status_code()) >= 200:
+            self._pending_bytes = 0
+            self._began.set_result(status)
+
+    def on_body(self, chunk: bytes) -> None:
+        self._pending_bytes = 0
+        if self._consumer is None:
+            self._buffered.append(chunk)
+        elif not self._ended.done():
+            try:
+                result = self._consumer(chunk)
+            except Exception as error:
+                self._ended.set_exception(error)
+            else:
+                if result is not None:
+                    self._ended.set_result(result)
+
+    def on_message_complete(self) -> None:
+        if not self._began.done():  # an interim response, such as 103 Early Hints
+            self.headers, self._has_no_length = [], True
+            return
+        self.is_complete = True
+        self.is_reusable = not self.is_lost and self._parser.should_keep_alive()  # the parser knows this only now
+        if self._consumer is not None and not self._ended.done():
+            self._ended.set_result(None)
+        self.on_change(self)
+
+    def _fail(self, error: Exception) -> None:
+        for future in (self._began, self._ended) if hasattr(self, "_began") else ():
+            if not future.done():
+                future.set_exception(error)
+                future.exception()  # mark it as retrieved: only one of the two may be awaited
+
+
+def _ignore(_: bytes) -> None:
+    pass
+
+
+class WorkerHttp:
+    """The connection pool for one worker. Redirects are not followed, so the worker cannot send us elsewhere."""
+
+    def __init__(self, url: str, key: str | None, admin_key: str | None = None) -> None:
+        """``key``: sent with each request. ``admin_key``: sent instead to the worker's admin routes."""
+        self.url, self.key = url, key
+        parts = urlsplit(url)
+        self._secure = parts.scheme == "https"
+        self._host, self._port = parts.hostname or "", parts.port or (443 if self._secure else 80)
+        self._head, self._admin_head = _head(parts.netloc, key), _head(parts.netloc, admin_key or key)
+        #: Path prefix: a proxy may serve several workers, each under its own path.
+        self._path = parts.path.encode()
+        self._idle: list[ServerConnection] = []
+        self._is_closed = False
+
+    async def ask(
+        self, *paths: str, body: Any = None, seconds: float | None = None, headers: bytes = b""
+    ) -> tuple[int, Any]:
+        """Send a request. Returns the status and the parsed JSON, which is None for other content. Raises OSError.
+
+        Without a ``body`` this is a GET. After a 404 the next of ``paths`` is tried.
+        """
+        status, content = 0, b""
+        async with asyncio.timeout(seconds):
+            for path in paths:
+                async with self.stream(path, body, headers) as (status, connection):
+                    content = await connection.read()
+                if status != 404:
+                    break
+        return status, parsed(content)
+
+    def stream(
+        self, path: str, body: Any = None, headers: bytes = b""
+    ) -> AbstractAsyncContextManager[tuple[int, ServerConnection]]:
+        """`exchange` for a JSON ``body``. Without one this is a GET."""
+        method, data = (b"GET", b"") if body is None else (b"POST", msgspec.json.encode(body))
+        return self.exchange(method, path.encode(), JSON_HEADER + headers, data)
+
+    @asynccontextmanager
+    async def exchange(
+        self,
+        method: bytes,
+        target: bytes,
+        headers: bytes,
+        body: bytes,
+        on_sending: Callable[[], None] = lambda: None,
+        is_idempotent: bool = True,
+    ) -> AsyncIterator[tuple[int, ServerConnection]]:
+        """Send a request, and yield the status and the connection that carries the response. Raises OSError.
+
+        ``target``: path and query. ``headers``: additional header lines. ``on_sending``: called when there is a
+        connection, so that the worker may get the request. ``is_idempotent``: the request may be sent twice. If the
+        block raises, the connection is closed, which makes the worker abort the request.
+        """
+        own_headers = self._admin_head if target.partition(b"?")[0] in _ADMIN_PATHS else self._head
+        head = b"%b %b%b HTTP/1.1\r\n%b%b" % (method, self._path, target, own_headers, headers)
+        request = b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
+        connection, status = await self._send(request, on_sending, is_idempotent)
+        del request  # a copy of the body, which would otherwise last as long as the response
+        try:
+            yield status, connection
+        except BaseException:
+            connection.close()
+            raise
+        self._release(connection)
+
+    async def _send(
+        self, request: bytes, on_sending: Callable[[], None], is_idempotent: bool
+    ) -> tuple[ServerConnection, int]:
+        if self._idle and is_idempotent:
+            connection = self._idle.pop()
+            connection.on_change = lambda _: None
+            on_sending()
+            try:
+                return connection, await _status(connection, request)
+            except ConnectionError:
+                pass  # The worker may just have closed the idle connection. Retry once on a new one.
+        connection = await self.connect()
+        on_sending()
+        return connection, await _status(connection, request)
+
+    async def connect(self) -> ServerConnection:
+        """Open a new connection. Raises OSError if nothing listens."""
+        context, name = (tls.context(), self._host) if self._secure else (None, None)
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            transport, connection = await asyncio.get_running_loop().create_connection(
+                ServerConnection, self._host, self._port, ssl=context, server_hostname=name
+            )
+        if leads_to_itself(transport.get_extra_info("socket").fileno()):
+            connection.close()
+            raise ConnectionRefusedError(errno.ECONNREFUSED, NOT_LISTENING)
+        return connection
+
+    async def speaks_tls(self) -> bool:
+        """Whether the worker accepts a TLS handshake, even though its URL has ``http://``."""
+        context = ssl._create_unverified_context()
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                _, writer = await asyncio.open_connection(self._host, self._port, ssl=context)
+        except OSError:
+            return False
+        writer.close()
+        return True
+
+    def _release(self, connection: ServerConnection) -> None:
+        """Return the connection to the pool as soon as its response is complete."""
+        if connection.is_reusable and len(self._idle) < MAX_IDLE_CONNECTIONS and not self._is_closed:
+            self._idle.append(connection)
+            connection.on_change = self._idle.remove
+        elif connection.is_complete or connection.is_lost:
+            connection.close()
+        else:
+            connection.on_change = self._release
+
+    def close(self) -> None:
+        self._is_closed = True
+        for connection in list(self._idle):
+            connection.close()
+
+
+def _head(host: str, key: str | None) -> bytes:
+    authorization = "" if key is None else f"Authorization: Bearer {key}\r\n"
+    return f"Host: {host}\r\n{authorization}".encode()
+
+
+async def _status(connection: ServerConnection, request: bytes) -> int:
+    try:
+        return await connection.ask(request)
+    except BaseException:
+        connection.close()
+        raise
+
+
+def parsed(data: bytes) -> Any:
+    try:
+        return msgspec.json.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def message_of(response: Any, status: int) -> str:
+    """The message of an error response. SGLang's endpoints put it in different fields."""
+    error = response.get("error", response) if isinstance(response, dict) else response
+    if isinstance(error, dict):
+        error = error.get("message") or error.get("detail") or error
+    return str(error)[:2000] if error else f"status {status}"

@@ -1,0 +1,43 @@
+"""Asks external workers for the known answer (--audit-workers). `integrity.comparison` judges the answers."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.integrity.comparison import REQUEST, ExternalAnswer, WorkerComparison, scores_in
+from sglang_kevlar.integrity.probe import InconclusiveError
+from sglang_kevlar.integrity.service import IntegrityService
+from sglang_kevlar.router.workers.http import message_of
+from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
+
+#: Workers that differ in one of these settings compute different logprobs.
+_NUMERICS = ("model_path", "quantization", "dtype", "kv_cache_dtype")
+
+
+def compare_workers(service: IntegrityService, groups: ConnectedGroups) -> None:
+    def workers() -> dict[int, Callable[[], Awaitable[ExternalAnswer]]]:
+        # A prefill or decode worker does not generate alone.
+        return {
+            group: partial(_ask, channel)
+            for group, channel in groups.channels.items()
+            if isinstance(channel, WorkerChannel) and not channel.server.worker_type
+        }
+
+    service.audits.append(WorkerComparison(workers, service.report))
+
+
+async def _ask(channel: WorkerChannel) -> ExternalAnswer:
+    try:
+        status, response = await channel.http.ask("/generate", body=REQUEST, seconds=CONTROL_TIMEOUT_S)
+        # An update from disk changes the path, and perhaps not the version.
+        _, model = await channel.http.ask("/model_info", "/get_model_info", seconds=CONTROL_TIMEOUT_S)
+    except OSError as error:
+        raise InconclusiveError(f"the worker does not respond: {str(error) or type(error).__name__}") from None
+    if status != 200:
+        raise InconclusiveError(f"the worker refuses the probe: {message_of(response, status)[:200]}")
+    scores = scores_in(response)
+    settings = {**channel.server.info, **(model if isinstance(model, dict) else {})}
+    version = response["meta_info"].get("weight_version")
+    return ExternalAnswer(scores, (str(version), *(str(settings.get(name)) for name in _NUMERICS)))

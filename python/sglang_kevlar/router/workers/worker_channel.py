@@ -1,0 +1,350 @@
+"""The channel to one epoch of an external worker, as both router modes use it. Each request runs as one asyncio task.
+
+The channel tracks what the worker has to do, for hang detection, poison requests and PD disaggregation. Relay mode
+sends it a `ChannelTask`. Token mode's subclass (`token_mode.resume.channel`) also takes SGLang's messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
+from sglang_kevlar.core.faults import QUEUE_FULL_TIMEOUT_S, AttemptBudget, Fault, FaultKind, Situation, Step
+from sglang_kevlar.core.finish_reasons import Reason
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_source import Place, QueuedChannel
+from sglang_kevlar.core.interfaces import Abort
+from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
+from sglang_kevlar.router.workers import faults
+from sglang_kevlar.router.workers.http import WorkerHttp, message_of
+from sglang_kevlar.router.workers.partial_events import PartialEvents
+from sglang_kevlar.router.workers.pd_pairs import PdPairs, PrefillRefusedError, prefill_crash
+from sglang_kevlar.router.workers.prefill_throttle import DECODE_TIME_RATIO, PrefillThrottle
+from sglang_kevlar.router.workers.server_info import ServerFacts
+from sglang_kevlar.router.workers.silence import RankLoad, RequestPoll
+
+logger = logging.getLogger(__name__)
+
+#: Interval between two tries at a worker whose queue is full.
+QUEUE_FULL_INTERVAL_S = 0.5
+#: Timeout of the question whether a worker is paused. The end of a response may wait for it.
+READINESS_TIMEOUT_S = 1.0
+#: How many prompts a worker is assumed to prefill at once.
+MAX_CONCURRENT_PREFILLS = 8
+#: Timeout of a control request.
+CONTROL_TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True)
+class WorkerEpoch:
+    """What `source.ExternalWorkers` knows of a worker that has become ready."""
+
+    lifecycle: GroupLifecycle
+    place: Place
+    facts: ServerFacts
+    http: WorkerHttp
+    #: After a connection broke: waits until the worker responds (True) or its epoch ends (False).
+    is_alive: Callable[[], Awaitable[bool]]
+    #: Provides prefill workers; None unless this is a decode worker.
+    pairs: PdPairs | None = None
+    #: Chooses each request's DP rank; None leaves that to the worker.
+    ranks: DpRankChoice | None = None
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class Watch:
+    """One try of a request that generates. See `silence.RequestPoll` for the fields."""
+
+    rid: str
+    outputs: Callable[[], int]
+    is_streamed: bool
+    rank: int | None
+
+
+class ChannelTask(ABC):
+    """An attempt that talks to the worker by itself. An abort or the fence cancels it."""
+
+    #: the attempt's wire id
+    rid: str
+    #: False for the router's own work. No abort cancels it; the core aborts all requests of a worker that joins.
+    is_request = True
+
+    @abstractmethod
+    async def run(self, channel: WorkerChannel) -> None: ...
+
+
+@dataclass
+class AbortTask:
+    """The `core.interfaces.Abort` of a router without SGLang."""
+
+    rid: str | None = None
+    abort_all: bool = False
+    finished_reason: Reason = None
+    abort_message: str | None = None
+
+
+class WorkerChannel(QueuedChannel):
+    remote = True
+    reports_progress = False
+
+    def __init__(self, epoch: WorkerEpoch) -> None:
+        super().__init__(epoch.lifecycle, epoch.place)
+        self.server, self.http, self.pairs = epoch.facts, epoch.http, epoch.pairs
+        self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
+        self._runs: dict[str, asyncio.Task[None]] = {}
+        #: The keys in `_runs` that are no client's request, see `ChannelTask.is_request`.
+        self._own_runs: dict[str, AttemptBudget] = {}
+        self._background_tasks: set[asyncio.Task[None]] = set()
+        #: Tokens to prefill for each request that has produced no output yet.
+        self.prompt_tokens: dict[str, int] = {}
+        #: Requests that the worker has accepted and that have no output yet, with the callback that reports each as
+        #: started. None once it was called.
+        self._accepted: dict[str, Callable[[], object] | None] = {}
+        self._throttle = PrefillThrottle()
+        #: Migrated requests in prefill on this worker: token count and monotonic start time.
+        self._prefilling: dict[str, tuple[int, float]] = {}
+        self._watches: set[Watch] = set()
+        #: Migrated requests that wait because the worker's queue is full.
+        self._waiting_for_capacity: set[str] = set()
+        self._has_refused_abort = False
+        self.partial_events = PartialEvents()
+        #: Called once the worker has answered a poll that began after they were added.
+        self.on_next_answer: list[Callable[[], None]] = []
+        #: Estimated tokens of all prompts so far that the worker had to tokenize.
+        self.tokens_to_encode = 0
+        #: Requests whose output is not being read, because their clients are slow.
+        self.paused: set[str] = set()
+        #: Tokens received from the worker so far. In relay mode it only grows whenever output arrives.
+        self.tokens = 0
+        #: The last load report of each of the worker's schedulers, as the worker sent it and parsed.
+        self.load_report: list[Any] = []
+        self.loads: list[RankLoad] = []
+
+    def assigns_shadow(self) -> bool:
+        return False
+
+    @property
+    def running(self) -> int:
+        return len(self._runs)
+
+    @property
+    def prompts(self) -> Collection[int]:
+        """Tokens to prefill for each request that has produced no output yet."""
+        return self.prompt_tokens.values()
+
+    def set_loads(self, report: Any) -> None:
+        """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
+        self.loads, self.load_report = msgspec.convert(report, list[RankLoad], strict=False), report
+
+    def choose_rank(self, prompt_tokens: int, blocks: Callable[[], Sequence[int]]) -> int | None:
+        """The DP rank for a request, or None if the worker decides. ``blocks`` returns the prompt's block hashes."""
+        if self._ranks is None:
+            return None
+        self._ranks.observe(DpRankLoad(r.dp_rank, r.timestamp, r.requests, r.num_total_tokens) for r in self.loads)
+        return self._ranks.choose(prompt_tokens, blocks=blocks())
+
+    # ---- requests ------------------------------------------------------------------------------------------------
+
+    def send(self, message: Any) -> None:
+        if self.closed:
+            return
+        if isinstance(message, ChannelTask):
+            if not message.is_request:
+                self._own_runs[message.rid] = AttemptBudget()
+            self._start(message.rid, message.run(self))
+        elif isinstance(message, AbortTask):
+            self._cancel(message)
+
+    def _start(self, rid: str, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._runs[rid] = asyncio.get_running_loop().create_task(coroutine)
+        task.add_done_callback(lambda _: self._forget(rid))
+
+    def _cancel(self, abort: Abort) -> list[str]:
+        """Cancel the requests that an abort names. Returns their ids."""
+        if abort.rid in self._runs and not abort.abort_all:
+            rids = [abort.rid]
+        else:  # the worker's other clients keep their requests, even when all of ours are aborted
+            rids = [rid for rid in self._runs if abort.abort_all or rid.startswith(abort.rid or "\0")]
+        rids = [rid for rid in rids if rid not in self._own_runs]
+        for rid in rids:
+            self._runs.pop(rid).cancel()
+        return rids
+
+    def _forget(self, rid: str) -> None:
+        self._runs.pop(rid, None)
+        self._own_runs.pop(rid, None)
+        self.prompt_tokens.pop(rid, None)
+        self._accepted.pop(rid, None)
+        self.paused.discard(rid)
+        self._end_prefill(rid)
+
+    async def admit_migrated(self, rid: str, tokens: int) -> None:
+        """Wait until the worker may prefill a migrated request, see `prefill_throttle`."""
+        await self._throttle.begin(tokens)
+        self._prefilling[rid] = tokens, clock.monotonic()
+
+    def accepted(self, rid: str, on_started: Callable[[], object]) -> None:
+        """The worker has the request. ``on_started`` is called once the worker may be prefilling it."""
+        self._accepted.setdefault(rid, on_started)
+        self._report_started()
+
+    def prefilled(self, rid: str) -> None:
+        """The request's prefill is done."""
+        self._accepted.pop(rid, None)
+        self._report_started()
+        self._end_prefill(rid, pause=True)
+
+    def _report_started(self) -> None:
+        """Report the requests that the worker may be prefilling, so that a crash can be attributed to one of them.
+
+        The worker reports nothing before a request's first token, but it starts requests in order, and only a few at a
+        time.
+        """
+        for rid, on_started in list(islice(self._accepted.items(), MAX_CONCURRENT_PREFILLS)):
+            if on_started is not None:
+                self._accepted[rid] = None
+                on_started()
+
+    def _end_prefill(self, rid: str, pause: bool = False) -> None:
+        """Release the prefill throttle. ``pause``: let the streams that this prefill stalled decode before the next."""
+        tokens, since = self._prefilling.pop(rid, (0, 0.0))
+        if tokens:
+            self._throttle.end(tokens, DECODE_TIME_RATIO * (clock.monotonic() - since) if pause else 0.0)
+
+    # ---- faults --------------------------------------------------------------------------------------------------
+
+    async def recover(self, rid: str, fault: Fault) -> bool:
+        """Let the core decide about a fault. Returns True to send the request here again, False to pass the fault on.
+
+        If the request migrates or fails instead, its task is cancelled.
+        """
+        if fault.kind is FaultKind.ABORT and not await self._is_paused():
+            return False  # someone wanted this abort
+        if fault.kind not in (FaultKind.ABORT, FaultKind.QUEUE_FULL):
+            await self.is_alive()  # a crash is the fence's business, which also finds poison requests
+        if (own := self._own_runs.get(rid)) is not None:
+            step = own.decide(fault, Situation(self.group), clock.monotonic()).step
+        else:
+            step = await self.on_fault(self, rid, fault)
+        if step is Step.END:
+            if (task := self._runs.pop(rid, None)) is not None:
+                task.cancel()
+            raise asyncio.CancelledError
+        if step is Step.WAIT:
+            await self._wait_for_capacity(rid)
+        return step is not Step.PASS_ON
+
+    async def _is_paused(self) -> bool:
+        """SGLang's ``/pause_generation`` makes the worker unready before it aborts the requests.
+
+        A worker that is shutting down is unready too, but fails its health check at once.
+        """
+        is_unready = False
+        with suppress(OSError):
+            if is_unready := (await self.http.ask("/ready", seconds=READINESS_TIMEOUT_S))[0] == 503:
+                return (await self.http.ask("/health_generate", seconds=READINESS_TIMEOUT_S))[0] == 200
+        return is_unready
+
+    async def _wait_for_capacity(self, rid: str) -> None:
+        """Wait before a retry. Migrated requests are retried before new ones."""
+        until = clock.monotonic() + QUEUE_FULL_TIMEOUT_S
+        if is_migrated := rid.endswith(MIGRATED_SUFFIX):
+            self._waiting_for_capacity.add(rid)
+        try:
+            await asyncio.sleep(QUEUE_FULL_INTERVAL_S)
+            while self._waiting_for_capacity and not is_migrated and clock.monotonic() < until:
+                await asyncio.sleep(QUEUE_FULL_INTERVAL_S)
+        finally:
+            self._waiting_for_capacity.discard(rid)
+
+    @contextmanager
+    def watching(self, rid: str, outputs: Callable[[], int], is_streamed: bool, rank: Any) -> Iterator[None]:
+        """Watch one try for silence. ``rank``: the request's field for the DP rank, which may have any type."""
+        is_streamed = is_streamed and self.server.info.get("stream_interval", 1) == 1
+        watch = Watch(rid, outputs, is_streamed, rank if isinstance(rank, int) else None)
+        self._watches.add(watch)
+        try:
+            yield
+        finally:
+            self._watches.remove(watch)
+
+    def watched(self) -> dict[Hashable, RequestPoll]:
+        watches = (watch for watch in self._watches if watch.rid not in self.paused)
+        return {watch: RequestPoll(watch.outputs(), watch.is_streamed, watch.rank) for watch in watches}
+
+    def report_silent(self, silent: Mapping[Any, float]) -> None:
+        """``silent``: `silence.Verdict.silent`."""
+
+        async def report(rid: str, seconds: float) -> None:
+            why = f"{self.http.url} sent nothing for it for {seconds:.0f} s"
+            await self.on_fault(self, rid, Fault(FaultKind.SILENCE, 504, why, blames_worker=True))
+
+        for watch, seconds in silent.items():
+            self._spawn(report(watch.rid, seconds))
+
+    # ---- PD disaggregation, and aborts ---------------------------------------------------------------------------
+
+    async def compute(self, path: str, body: Mapping[str, Any], prompt_tokens: int, headers: bytes = b"") -> Any:
+        """Prefill a request that another worker decodes. Returns this worker's response.
+
+        Raises FaultError, PrefillRefusedError.
+        """
+        key, task = f"prefill {body['bootstrap_room']}", asyncio.current_task()
+        assert task is not None
+        self._runs[key], self.prompt_tokens[key] = task, prompt_tokens
+        try:
+            status, content = await self.http.ask(path, body=body, headers=headers)
+        except asyncio.CancelledError:
+            if isinstance(body["rid"], str):
+                self.abort_at_worker(body["rid"])
+            raise
+        except OSError as error:
+            if not await self.is_alive():
+                raise prefill_crash(self.http.url) from error
+            raise faults.FaultError(faults.of_error(error, self.http.url)) from error
+        finally:
+            self._forget(key)
+        self.tokens += 1
+        if status == 200:
+            return content
+        message = message_of(content, status)
+        if (fault := faults.of_status(status, message)) is None:
+            raise PrefillRefusedError(status, message)
+        # The decode worker is not to blame, and may get another prefill worker.
+        why = f"prefill worker {self.http.url} failed ({message})"
+        raise faults.FaultError(fault if fault.kind is FaultKind.QUEUE_FULL else faults.broken(why))
+
+    def abort_at_worker(self, rid: str) -> None:
+        """``rid``: the id under which the worker knows the request."""
+
+        async def abort() -> None:
+            with suppress(OSError):  # the worker also aborts a request whose connection closes
+                status, _ = await self.http.ask("/abort_request", body={"rid": rid}, seconds=CONTROL_TIMEOUT_S)
+                if status in (401, 403) and not self._has_refused_abort:
+                    self._has_refused_abort = True
+                    logger.warning(
+                        "%s refuses aborts with status %d: set --worker-admin-api-key", self.http.url, status
+                    )
+
+        self._spawn(abort())
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
+
+    def close(self) -> None:
+        super().close()
+        for task in self._runs.values():
+            task.cancel()
+        self._runs.clear()
