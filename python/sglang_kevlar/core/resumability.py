@@ -1,14 +1,15 @@
-"""What happens to a request when its group is lost: the one list of what can be resumed.
+"""What happens to a request when its group is lost: what can be resumed, by its model and `request_fields`.
 
-`Journal.recovery_mode` applies it to a running request, and docs/reference/limits.md tells users.
+`Journal.recovery_mode` applies that to a running request, and docs/reference/limits.md tells users.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Protocol
+from typing import Any
+
+from sglang_kevlar.core import request_fields
 
 
 class RecoveryMode(StrEnum):
@@ -32,55 +33,12 @@ class ModelFacts:
     has_encoder: bool = False
 
 
-class SamplingParams(Protocol):
-    beam_width: int | None
-
-
-class GenerateRequest(Protocol):
-    """The fields of SGLang's message that matter here."""
-
-    session_params: object
-    input_embeds: object
-    positional_embed_overrides: object
-    return_hidden_states: object
-    sampling_params: SamplingParams
-    mm_inputs: object
-
-
-#: Requests that no other group can resume once their client has a token, and why.
-_NOT_RESUMABLE: tuple[tuple[str, Callable[[GenerateRequest, ModelFacts], bool]], ...] = (
-    ("it belongs to a session, whose state was in the lost group", lambda r, _: r.session_params is not None),
-    (
-        "input embeddings cannot be combined with generated tokens in one prefill",
-        lambda r, _: r.input_embeds is not None,
-    ),
-    ("embedding overrides are not carried over", lambda r, _: r.positional_embed_overrides is not None),
-    (
-        "beam search keeps unsent hypotheses in the scheduler",
-        lambda r, _: (r.sampling_params.beam_width or 1) > 1,
-    ),
-    (
-        "hidden states of the delivered tokens were in the lost group",
-        lambda r, _: r.return_hidden_states is True,
-    ),
-    ("a diffusion model cannot resume after delivered tokens", lambda _, model: model.is_diffusion),
-    (
-        "its encoder's state was in the lost group",
-        lambda r, model: model.has_encoder and r.mm_inputs is not None,
-    ),
-)
-
-
-#: Request fields that ask for state which an external worker does not share with another one. Such requests cannot
-#: resume there either once their client has a token. `router.token_mode.resume.continuation` decides about all others.
-NOT_RESUMABLE_ON_EXTERNAL_WORKER = (
-    "return_hidden_states",
-    "return_routed_experts",
-    "return_indexer_topk",
-    "return_sampling_mask",
-)
-
-
-def non_resumable_reason(request: GenerateRequest, model: ModelFacts = ModelFacts()) -> str | None:
-    """Why no other group could resume this generation request, as a clause; None if one could."""
-    return next((why for why, applies in _NOT_RESUMABLE if applies(request, model)), None)
+def non_resumable_reason(request: Any, model: ModelFacts = ModelFacts()) -> str | None:
+    """Why no other group could resume this tokenized generation request, as a clause; None if one could."""
+    if reason := request_fields.server_error(request_fields.lookup_in(request)):
+        return reason
+    if model.is_diffusion:
+        return "a diffusion model cannot resume after delivered tokens"
+    if model.has_encoder and request.mm_inputs is not None:
+        return "its encoder's state was in the lost group"
+    return None

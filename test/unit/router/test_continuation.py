@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from array import array
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from sglang.srt.managers.io_struct import GenerateReqInput
 
 from kevlar_testing.fakes.frontend_fakes import SamplingParams, TokenizedGenerateReqInput
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.router.shared.errors import CannotResumeError
@@ -83,6 +85,17 @@ def test_field_unknown_to_the_worker_is_not_dropped() -> None:
     old = ServerFacts("0.5.10", 1000, {}, fields={"/generate": frozenset({"rid"})})
     with pytest.raises(CannotSendError, match=r"extra_key: SGLang 0\.5\.10 does not support it"):
         asked(request(extra_key="a"), None, old)
+
+
+@pytest.mark.parametrize("is_default", [False, True])
+def test_watermarked_response_is_replayed_or_marked_approximate(is_default) -> None:
+    if "watermark" not in SamplingParams.__struct_fields__:
+        pytest.skip(f"{NOT_APPLICABLE}: this release has no watermarks")
+    fields = {} if is_default else {"watermark": {"enabled": True}}
+    message = request({"temperature": 0.8, "sampling_seed": 3, **fields})
+    info = {"watermark_default_enabled": is_default}
+    assert part(message, "abcabcabc", replace(SERVER, info=info)).offset == 0
+    assert part(message, "abcabcabc", replace(UNSEEDED_SERVER, info=info)).approximate.startswith("watermark: ")
 
 
 def test_greedy_response_resumes_after_its_tokens() -> None:

@@ -7,7 +7,7 @@ which is added to the logits in the same way.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 #: The typical logit of a likely token in a language model.
@@ -32,6 +32,12 @@ def add_bias(given: dict[str, Any], more: Iterable[tuple[int, float]]) -> None:
         given["logit_bias"] = {str(token): value for token, value in bias.items()}
 
 
+def add_frequency_bias(given: dict[str, Any], penalty: float, counts: Mapping[int, int]) -> None:
+    """A frequency penalty is additive, so a bias carries it over exactly."""
+    if penalty:
+        add_bias(given, ((token, -penalty * count) for token, count in counts.items()))
+
+
 def near(given: dict[str, Any], params: Any, counts: Counter[int], caches: bool) -> int | None:
     """Change sampling parameters to approximate a presence or repetition penalty.
 
@@ -45,6 +51,8 @@ def near(given: dict[str, Any], params: Any, counts: Counter[int], caches: bool)
       penalty would take from a typical logit. The worker applies the penalty too.
     """
     presence, repetition = params.presence_penalty, params.repetition_penalty
+    if not presence and repetition == 1:
+        return None
     repetition_bias = _TYPICAL_LOGIT * (1 - 1 / repetition)
     if presence and caches:
         given.pop("presence_penalty", None)

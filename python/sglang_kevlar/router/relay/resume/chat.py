@@ -99,6 +99,8 @@ class ChatStream(RelayedStream):
     async def resume(self, worker: Worker, client: Client) -> None:
         if self._hold is not None:
             self._hold.discard()
+        if parameter := chat_request.lost_parameter(self.request):
+            raise CannotResumeError(f"{parameter}: its state was lost with the worker")
         history = await read_history(self.transcript, int(self.request.get("n") or 1))
         last_events = [] if history.has_ended else await self._generate(worker, client, history)
         client.write(self.forward(b"".join(map(sse.encode, last_events)) + sse.DONE))

@@ -7,6 +7,8 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from sglang_kevlar.core import request_fields
+from sglang_kevlar.core.request_fields import Effect
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 Request: TypeAlias = Mapping[str, Any]
@@ -44,13 +46,18 @@ def separates_reasoning(request: Request, facts: ServerFacts) -> bool:
     return bool(facts.info.get("reasoning_parser") and request.get("separate_reasoning", True))
 
 
+def lost_parameter(request: Request) -> str:
+    """The name of a field that needs state of the lost worker, or an empty string."""
+    return request_fields.first_used(request.get, Effect.LOST_STATE)
+
+
 def needs_whole_response(request: Request, facts: ServerFacts) -> bool:
-    """Whether the worker keeps state, or returns data, about all output tokens. Only a replay restores either."""
+    """Whether the worker returns data about all output tokens, or rewrites the message at its end."""
     template_kwargs = request.get("chat_template_kwargs")
+    # The events of a chat have no token ids, so the router cannot join such data as it does for the other routes.
+    rows = (request_fields.FIELDS.get(name) for name, value in request.items() if name.startswith("return_") and value)
     return bool(
-        any(request[name] for name in request if name.startswith("return_") and name != "return_cached_tokens_details")
-        or request.get("custom_logit_processor")
-        or request.get("session_params")
+        any(row is None or row.effect is not Effect.STATELESS for row in rows)
         or (isinstance(template_kwargs, dict) and template_kwargs.get("force_nonempty_content"))
         or facts.info.get("return_input_ids")
         or facts.info.get("return_output_ids")

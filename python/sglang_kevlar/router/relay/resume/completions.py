@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from sglang_kevlar.core import request_fields
 from sglang_kevlar.router.relay.resume import sampling, sse, token_stream
 from sglang_kevlar.router.relay.resume.choice import Choice, Json, Output, Traits
 from sglang_kevlar.router.relay.resume.continuation import events_of_success
@@ -23,24 +24,12 @@ _PATH = "/v1/completions"
 _DEFAULT_MAX_TOKENS = 16
 #: This cannot match within a JSON string, where quotes are escaped.
 _IDS = re.compile(rb',"token_ids":\[[0-9,]*\](?:,"prompt_token_ids":\[[0-9,]*\])?')
-_LOST_FIELDS = ("return_hidden_states", "return_routed_experts")
-_FIELDS = (token_stream.COMMON_FIELDS | token_stream.COMMON_PARAMETERS) | {
-    *("model", "prompt", "suffix", "echo", "logprobs", "max_tokens", "min_tokens", "seed", "response_format"),
-    *("best_of", "user", "stream_options", "session_params", "return_token_ids", *_LOST_FIELDS),
-    *("return_cached_tokens_details", "return_spec_tokens_details"),
-}
 _CHOICE_FIELDS = {"index", "text", "logprobs", "finish_reason", "matched_stop", "token_ids", "prompt_token_ids"}
+_EMPTY: tuple[object, ...] = (None, {}, [], "")
 
 
-def _traits(request: Mapping[str, Any], facts: ServerFacts) -> Traits:
-    response_format = request.get("response_format")
-    has_format = isinstance(response_format, dict) and response_format.get("type") != "text"
-    return Traits(
-        has_grammar=has_format or any(map(request.get, token_stream.GRAMMARS)),
-        inexact_parameter=sampling.non_additive_parameter(request)
-        or token_stream.unknown_field(request, _FIELDS, facts.fields.get(_PATH, ())),
-        lost_parameter=next(filter(request.get, _LOST_FIELDS), ""),
-    )
+def traits(request: Mapping[str, Any], facts: ServerFacts) -> Traits:
+    return token_stream.traits_of(request, facts, request_fields.first_unlisted(request, facts.fields.get(_PATH, ())))
 
 
 def _gives_ids(request: Mapping[str, Any], facts: ServerFacts) -> bool:
@@ -71,7 +60,7 @@ class CompletionStream(token_stream.TokenStream):
         if (
             isinstance(prompt := request.get("prompt"), str | list)
             and sampling.accepts_seed(request, facts)
-            and token_stream.needs_replay(_traits(request, facts), settings)
+            and token_stream.needs_replay(traits(request, facts), settings)
             and not _has_equal_prompts(prompt)
         ):
             added["seed"] = sampling.new_seed()
@@ -84,13 +73,13 @@ class CompletionStream(token_stream.TokenStream):
 
     @staticmethod
     def is_reliable(request: Mapping[str, Any], facts: ServerFacts, settings: ResumeSettings) -> bool:
-        traits = _traits(request, facts)
-        return _gives_ids(request, facts) and token_stream.resumes_without_replay(traits, not settings.exact_only)
+        found = traits(request, facts)
+        return _gives_ids(request, facts) and token_stream.resumes_without_replay(found, not settings.exact_only)
 
     @property
     def resumes_exactly_at_once(self) -> bool:
-        traits = _traits(self.request, self._facts)
-        return _gives_ids(self.request, self._facts) and token_stream.resumes_without_replay(traits, False)
+        found = traits(self.request, self._facts)
+        return _gives_ids(self.request, self._facts) and token_stream.resumes_without_replay(found, False)
 
     @property
     def is_verbatim(self) -> bool:
@@ -101,14 +90,14 @@ class CompletionStream(token_stream.TokenStream):
         return _IDS.sub(b"", events) if self._hides_ids else events
 
     def _lost_parameter(self) -> str:
-        return _traits(self.request, self._facts).lost_parameter
+        return traits(self.request, self._facts).lost_parameter
 
     @property
     def _wants_usage(self) -> bool:
         return wants_usage(self.request, self._facts)
 
     async def _recorded_choices(self) -> list[Choice]:
-        request = {name: value for name, value in self.request.items() if name not in token_stream.ATTEMPT_FIELDS}
+        request = {name: value for name, value in self.request.items() if name not in request_fields.PER_ATTEMPT}
         request = {"max_tokens": _DEFAULT_MAX_TOKENS, **request}
         samples = int(request.get("n") or 1)
         choices: list[CompletionChoice] = []
@@ -200,7 +189,7 @@ class CompletionChoice(Choice):
         # The Rust server of 1.0 ignores stop_regex and no_stop_trim on this route.
         is_rust_1_0 = facts.info.get("frontend") == "rust" and facts.version.startswith("1.0.")
         stops = sampling.Stops({"stop": params.get("stop")} if is_rust_1_0 else params)
-        super().__init__(prompt, params, _traits(params, facts), stops)
+        super().__init__(prompt, params, traits(params, facts), stops)
         self._has_template = bool(facts.info.get("completion_template"))
         self._index = index
         #: the ``id`` and ``created`` of the choice's events
@@ -222,7 +211,7 @@ class CompletionChoice(Choice):
     def restore(self, event: Json) -> None:
         """Record an event of the first attempt."""
         (choice,) = event["choices"]
-        if unknown := token_stream.unknown_field(choice, _CHOICE_FIELDS):
+        if unknown := next((name for name in choice.keys() - _CHOICE_FIELDS if choice[name] not in _EMPTY), ""):
             raise CannotResumeError(f"its events have the field {unknown}, which the router cannot continue")
         self.identity = _identity(event)
         self.has_ids = "token_ids" in choice

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from sglang_kevlar.core.resumability import NOT_RESUMABLE_ON_EXTERNAL_WORKER
+from sglang_kevlar.core import request_fields
 from sglang_kevlar.router.relay.resume import sampling, token_stream
 from sglang_kevlar.router.relay.resume.choice import Json, Traits
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings
@@ -13,24 +13,6 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 
 SEED_FIELD = "sampling_seed"
 _DEFAULT_MAX_NEW_TOKENS = 128
-
-_PARAMETERS = token_stream.COMMON_PARAMETERS | {
-    *("max_new_tokens", "min_new_tokens", SEED_FIELD, "spaces_between_special_tokens", "stream_interval", "beam_width"),
-    "use_remaining_context",
-}
-#: Fields whose data for the delivered tokens another worker cannot provide, or the router cannot join.
-_LOST_FIELDS = (
-    *NOT_RESUMABLE_ON_EXTERNAL_WORKER,
-    *("session_params", "input_embeds", "positional_embed_overrides", "return_entropy", "return_bytes"),
-    *("return_flat_raw_top_logprobs", "return_flat_raw_output_top_logprobs", "return_flat_raw_sampling_mask"),
-)
-_FIELDS = token_stream.COMMON_FIELDS | {
-    *("text", "input_ids", "sampling_params", "require_reasoning", "return_prompt_token_ids", *_LOST_FIELDS),
-    *("return_logprob", "logprob_start_len", "top_logprobs_num", "token_ids_logprob", "return_text_in_logprobs"),
-    *("image_data", "video_data", "audio_data", "modalities", "use_audio_in_video", "video_config"),
-    *("mm_hashes", "mm_content_hashes", "max_dynamic_patch", "min_dynamic_patch"),
-    *("log_metrics", "no_logs", "routing_key", "conversation_id", "background"),
-}
 
 
 def _all_params(request: Mapping[str, Any], facts: ServerFacts) -> list[Json]:
@@ -55,19 +37,16 @@ def is_indexed(request: Mapping[str, Any], facts: ServerFacts) -> bool:
 
 def traits(request: Mapping[str, Any], facts: ServerFacts) -> Traits:
     """Of a batch, the traits that any of its prompts has."""
-    has_grammar = False
-    inexact = token_stream.unknown_field(request, _FIELDS, facts.fields.get("/generate", ()))
-    lost = next((name for name in _LOST_FIELDS if _is_set(request.get(name))), "")
-    for params in _all_params(request, facts):
-        has_grammar = has_grammar or any(map(params.get, token_stream.GRAMMARS))
-        inexact = inexact or sampling.non_additive_parameter(params) or token_stream.unknown_field(params, _PARAMETERS)
-        if params.get("beam_width") not in (None, 1):
-            lost = "beam_width"
-    return Traits(has_grammar, inexact, lost)
-
-
-def _is_set(value: object) -> bool:
-    return any(value) if isinstance(value, list) else bool(value)
+    unlisted = request_fields.first_unlisted(request, facts.fields.get("/generate", ()))
+    found = [
+        token_stream.traits_of({**request, **params}, facts, unlisted or request_fields.first_unlisted(params))
+        for params in _all_params(request, facts)
+    ]
+    return Traits(
+        any(each.has_grammar for each in found),
+        max(each.inexact_parameter for each in found),
+        max(each.lost_parameter for each in found),
+    )
 
 
 def with_seeds(request: Json, facts: ServerFacts, settings: ResumeSettings) -> Json | None:
@@ -98,7 +77,7 @@ def split(request: Json, facts: ServerFacts) -> Iterator[tuple[Json, int]]:
     """For each choice in the order of their indexes: a request with its prompt alone, and the number of its sample."""
     size, all_params = _batch_size(request), _all_params(request, facts)
     samples = int(all_params[0].get("n") or 1)
-    shared = {name: value for name, value in request.items() if name not in token_stream.ATTEMPT_FIELDS}
+    shared = {name: value for name, value in request.items() if name not in request_fields.PER_ATTEMPT}
     for at in range(size or 1):
         body = dict(shared) if size is None else _of_prompt(shared, at)
         params = all_params[at % len(all_params)]
@@ -114,7 +93,7 @@ def _of_prompt(batch: Json, at: int) -> Json:
     for name, value in batch.items():
         if not isinstance(value, list) or (name == "token_ids_logprob" and value and isinstance(value[0], int)):
             body[name] = value
-        elif name not in _FIELDS and name != "custom_logit_processor":
+        elif name not in request_fields.FIELDS or name.startswith("encoder_"):
             raise CannotResumeError(f"the router cannot tell which part of {name} belongs to which prompt")
         elif value and name != "modalities":  # the worker derives the modalities of a batch
             body[name] = value[at]

@@ -1,7 +1,7 @@
 """Carries sampling parameters over to a worker that gets the delivered tokens as part of its prompt.
 
 ``params`` is a request of an OpenAI API, or the ``sampling_params`` of ``/generate``, as the client sent it. Only
-`is_greedy`, `is_repeatable`, `accepts_seed` and `non_additive_parameter` tolerate values that a worker would refuse.
+`is_greedy`, `is_repeatable`, `accepts_seed` and `inexact_parameter` tolerate values that a worker would refuse.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
 
+from sglang_kevlar.core import request_fields
 from sglang_kevlar.router.shared import penalties
 from sglang_kevlar.router.shared.stop_patterns import StopPatterns
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -50,11 +51,9 @@ def seed_of_sample(seed: int, sample: int, facts: ServerFacts) -> int:
     return (seed + sample * _SAMPLE_SEED_STRIDE + 2**63) % 2**64 - 2**63
 
 
-def non_additive_parameter(params: Mapping[str, Any]) -> str:
-    """The name of a penalty that `carry_penalties` only approximates, or an empty string."""
-    if params.get("presence_penalty"):
-        return "presence_penalty"
-    return "" if params.get("repetition_penalty") in (None, 1) else "repetition_penalty"
+def inexact_parameter(params: Mapping[str, Any], facts: ServerFacts) -> str:
+    """The name of a parameter that only a replay resumes exactly, or an empty string."""
+    return request_fields.needing_history(params.get, facts.info, is_greedy(params))
 
 
 def carry_penalties(
@@ -66,9 +65,8 @@ def carry_penalties(
     presence penalty better. Returns after how many tokens the next request is due, or None for never.
     """
     counts = penalties.counted(prompt, tokens, facts.counts_late)
-    if frequency := params.get("frequency_penalty"):
-        penalties.add_bias(params, ((token, -float(frequency) * count) for token, count in counts.items()))
-    if not non_additive_parameter(params):
+    penalties.add_frequency_bias(params, float(params.get("frequency_penalty") or 0), counts)
+    if not inexact_parameter(params, facts):
         return None
     values = SimpleNamespace(
         presence_penalty=float(params.get("presence_penalty") or 0),

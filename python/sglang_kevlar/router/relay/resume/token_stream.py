@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
+from sglang_kevlar.core import request_fields
+from sglang_kevlar.core.request_fields import Effect
 from sglang_kevlar.router.relay.resume import sampling, sse
 from sglang_kevlar.router.relay.resume.choice import Choice, Json, Traits
 from sglang_kevlar.router.relay.resume.continuation import Continuation
@@ -16,31 +18,16 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 #: Each choice that is resuming has a connection of its own. Further choices of a batch wait.
 MAX_CONCURRENT_CHOICES = 128
 
-GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
-#: Sampling parameters of both APIs that resume exactly, or that `sampling.non_additive_parameter` names.
-COMMON_PARAMETERS = frozenset(
-    {
-        *("temperature", "top_p", "top_k", "min_p", "n", "logit_bias", "ignore_eos", "skip_special_tokens"),
-        *("frequency_penalty", "presence_penalty", "repetition_penalty"),
-        *("stop", "stop_token_ids", "stop_regex", "no_stop_trim", *GRAMMARS),
-    }
-)
-#: Fields that belong to one attempt.
-ATTEMPT_FIELDS = frozenset({"rid", "bootstrap_host", "bootstrap_port", "bootstrap_room", "disagg_prefill_dp_rank"})
-#: Request fields of both APIs that do not depend on where the prompt ends.
-COMMON_FIELDS = ATTEMPT_FIELDS | {
-    *("stream", "lora_path", "priority", "extra_key", "cache_salt", "custom_labels", "session_id"),
-    *("routed_dp_rank", "data_parallel_rank", "images_config", "mm_processor_kwargs", "routed_experts_start_len"),
-}
 
-
-def unknown_field(fields: Mapping[str, Any], known: Collection[str], declared: Collection[str] = ()) -> str:
-    """The first field whose effect on a resume is unknown, or an empty string.
-
-    ``declared``: the fields that the worker reads, if it says so. It ignores all others.
-    """
-    unknown = (name for name, value in fields.items() if name not in known and value not in (None, {}, [], ""))
-    return next((name for name in unknown if not declared or name in declared), "")
+def traits_of(fields: Mapping[str, Any], facts: ServerFacts, unlisted: str) -> Traits:
+    """``fields``: those of a request and its sampling parameters. ``unlisted``: the name of one without a row."""
+    response_format = fields.get("response_format")
+    has_format = isinstance(response_format, dict) and response_format.get("type") != "text"
+    return Traits(
+        has_grammar=has_format or bool(request_fields.first_used(fields.get, Effect.GRAMMAR)),
+        inexact_parameter=sampling.inexact_parameter(fields, facts) or unlisted,
+        lost_parameter=request_fields.first_used(fields.get, Effect.LOST_STATE, Effect.LOST_DATA),
+    )
 
 
 def needs_replay(traits: Traits, settings: ResumeSettings) -> bool:

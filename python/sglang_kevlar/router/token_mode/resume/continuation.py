@@ -13,7 +13,8 @@ from typing import Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
-from sglang_kevlar.core.resumability import NOT_RESUMABLE_ON_EXTERNAL_WORKER
+from sglang_kevlar.core import request_fields
+from sglang_kevlar.core.request_fields import GRAMMARS, Effect
 from sglang_kevlar.router.shared import penalties
 from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume import grammar, reasoning
@@ -21,8 +22,6 @@ from sglang_kevlar.router.token_mode.resume.body import sampling, with_media_pla
 from sglang_kevlar.router.token_mode.resume.model import Model
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
-#: The sampling parameters that hold a grammar.
-GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
 #: A token with this ``logit_bias`` is sampled only if no other token is allowed. Minus infinity would crash the worker
 #: in that case.
 _LAST_RESORT_BIAS = -1e4
@@ -47,8 +46,7 @@ def resumes_exactly(message: Any) -> bool:
     """Whether an external worker would resume this request exactly."""
     if not isinstance(message, TokenizedGenerateReqInput):
         return True
-    lost = any(getattr(message, name) for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER)
-    return not lost and (message.sampling_params.top_k == 1 or not _non_additive_parameter(message))
+    return not _lost_field(message) and (message.sampling_params.top_k == 1 or not _field_needing_history(message, {}))
 
 
 def next_segment(
@@ -64,15 +62,13 @@ def next_segment(
     ``asked``: the body without tokens and sampling parameters (`body.asked`). ``no_replay_reason``: if not empty, why
     the request must not be replayed from its start.
     """
-    if tokens and (message.sampling_params.beam_width or 1) > 1:
-        raise CannotResumeError("beam search keeps unsent candidates in the worker")
-    if tokens and (lost := next((name for name in NOT_RESUMABLE_ON_EXTERNAL_WORKER if getattr(message, name)), None)):
+    if tokens and (lost := _lost_field(message)):
         raise CannotResumeError(f"{lost}: the data for the delivered tokens was lost with the worker")
     params = message.sampling_params
     deterministic = not no_replay_reason and (
         params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None)
     )
-    if not tokens or (deterministic and _non_additive_parameter(message)):
+    if not tokens or (deterministic and _field_needing_history(message, server.info)):
         return _from_the_start(message, asked, model, server)
     try:
         return _after_tokens(message, asked, tokens, model, server, no_replay_reason)
@@ -82,18 +78,14 @@ def next_segment(
         return _from_the_start(message, asked, model, server)
 
 
-def _non_additive_parameter(message: TokenizedGenerateReqInput) -> str:
-    """The name of a parameter whose effect is not additive over tokens, or an empty string.
+def _lost_field(message: TokenizedGenerateReqInput) -> str:
+    value_of = request_fields.lookup_in(message)
+    return request_fields.first_used(value_of, Effect.LOST_STATE, Effect.LOST_DATA, in_token_mode=True)
 
-    Such a parameter counts a token once however often it occurs, or in a custom way. So the effects of the tokens
-    before and after a failover cannot be summed.
-    """
-    params = message.sampling_params
-    if params.presence_penalty:
-        return "presence_penalty"
-    if params.repetition_penalty != 1.0:
-        return "repetition_penalty"
-    return "custom_logit_processor" if message.custom_logit_processor else ""
+
+def _field_needing_history(message: TokenizedGenerateReqInput, worker_flags: Mapping[str, Any]) -> str:
+    is_greedy = message.sampling_params.top_k == 1
+    return request_fields.needing_history(request_fields.lookup_in(message), worker_flags, is_greedy, True)
 
 
 def _from_the_start(
@@ -141,10 +133,9 @@ def _after_tokens(
     if params.max_new_tokens is not None:
         given["max_new_tokens"] = params.max_new_tokens - len(tokens)
     counts = penalties.counted(prompt, tokens, server.counts_late)
-    if params.frequency_penalty:
-        penalties.add_bias(given, ((token, -params.frequency_penalty * n) for token, n in counts.items()))
+    penalties.add_frequency_bias(given, params.frequency_penalty, counts)
     approximate, refresh_after = "", None
-    if parameter := _non_additive_parameter(message):
+    if parameter := _field_needing_history(message, server.info):
         refresh_after = penalties.near(given, params, counts, server.caches)
         approximate = f"{parameter}: {no_replay_reason or 'tokens from before the failover count only approximately'}"
     last = _apply_min_new_tokens(message, given, len(tokens), model, server)

@@ -1,0 +1,227 @@
+"""The one table of what each request field does at a failover, for the server and both router modes.
+
+The server's own scheduler restores a request's state from its delivered tokens, so it needs only `Field.server_error`.
+An external worker gets those tokens as part of its prompt, and `Effect` says what that does to each field.
+
+A field has one row for all APIs that know its name. A field without a row is never resumed as if it were exact, and
+`test/unit/core/test_request_fields.py` fails until it has one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+
+class Effect(Enum):
+    """What becomes of a field when the delivered tokens are appended to the prompt."""
+
+    #: The field does not depend on where the prompt ends.
+    STATELESS = auto()
+    #: The field belongs to one attempt, so the next attempt does not repeat it.
+    PER_ATTEMPT = auto()
+    #: The router computes the field's value for the rest of the response, or joins its data from both workers.
+    ADJUSTED = auto()
+    #: A worker can enter a grammar only at its start. So it gets the rest of the grammar, or generates the value again.
+    GRAMMAR = auto()
+    #: The worker keeps state about output tokens, and none about prompt tokens. Only a replay is exact.
+    NEEDS_HISTORY = auto()
+    #: The field asks for data about each output token, and that of the delivered tokens is lost. Only a chat can be
+    #: replayed, because it sends such data last.
+    LOST_DATA = auto()
+    #: The field needs state that only the lost worker had.
+    LOST_STATE = auto()
+
+
+def _is_true(value: Any) -> bool:
+    """A batch has one value for each prompt."""
+    return any(value) if isinstance(value, list) else bool(value)
+
+
+class Field(NamedTuple):
+    effect: Effect
+    #: whether a request with this value uses the field; tolerates invalid values
+    is_used: Callable[[Any], bool] = _is_true
+    #: whether token mode resumes the field exactly all the same, because SGLang's own code runs in the router
+    token_mode_adjusts: bool = False
+    #: why the server's own scheduler cannot resume such a request, as a clause; empty if it can
+    server_error: str = ""
+    #: `is_used` for that error, if the server resumes some values
+    server_is_used: Callable[[Any], bool] | None = None
+
+
+def _rows(names: str, effect: Effect, **columns: Any) -> dict[str, Field]:
+    return dict.fromkeys(names.split(), Field(effect, **columns))
+
+
+def _is_given(value: Any) -> bool:
+    return value is not None
+
+
+def _is_not_one(value: Any) -> bool:
+    return value not in (None, 1)
+
+
+def _asks_for_watermark(value: Any) -> bool:
+    """``value``: a JSON object, or SGLang's struct."""
+    return value is not None and _watermark_setting(value) is not False
+
+
+def _watermark_setting(value: Any) -> Any:
+    return value.get("enabled") if isinstance(value, dict) else getattr(value, "enabled", None)
+
+
+FIELDS: Mapping[str, Field] = {
+    # ---- the prompt, and how it is rendered
+    **_rows(
+        """
+        text input_text input_ids prompt messages model tools tool_choice parallel_tool_calls chat_template_kwargs
+        continue_final_message reasoning_effort thinking task suffix lora_path lora_id lora_name sampling_params
+        bidir_prefix_len decision_layout multi_item_delimiter_indices token_indices_to_pool token_type_ids
+        """,
+        Effect.STATELESS,
+    ),
+    **_rows(
+        """
+        image_data video_data audio_data modalities mm_inputs mm_hashes mm_content_hashes mm_routing_labels
+        use_audio_in_video images_config video_config mm_processor_kwargs doc_split_options max_dynamic_patch
+        min_dynamic_patch image_max_dynamic_patch video_max_dynamic_patch encoder_urls encoder_handoff
+        need_wait_for_mm_inputs num_items_assigned
+        """,
+        Effect.STATELESS,
+    ),
+    "session_params": Field(
+        Effect.LOST_STATE,
+        server_error="it belongs to a session, whose state was in the lost group",
+        server_is_used=_is_given,
+    ),
+    "input_embeds": Field(
+        Effect.LOST_STATE,
+        _is_given,
+        server_error="input embeddings cannot be combined with generated tokens in one prefill",
+    ),
+    "positional_embed_overrides": Field(
+        Effect.LOST_STATE, _is_given, server_error="embedding overrides are not carried over"
+    ),
+    # ---- sampling
+    **_rows("temperature top_p top_k min_p logit_bias seed sampling_seed ignore_eos best_of", Effect.STATELESS),
+    **_rows("n frequency_penalty require_reasoning", Effect.ADJUSTED),
+    "presence_penalty": Field(Effect.NEEDS_HISTORY),
+    "repetition_penalty": Field(Effect.NEEDS_HISTORY, _is_not_one),
+    "custom_logit_processor": Field(Effect.NEEDS_HISTORY),
+    # A worker does not watermark a context again that has occurred in the output.
+    "watermark": Field(Effect.NEEDS_HISTORY, _asks_for_watermark),
+    # Both can hold a budget of reasoning tokens.
+    **_rows("custom_params max_thinking_tokens", Effect.NEEDS_HISTORY, token_mode_adjusts=True),
+    "beam_width": Field(
+        Effect.LOST_STATE, _is_not_one, server_error="beam search keeps unsent hypotheses in the scheduler"
+    ),
+    **_rows("json_schema regex ebnf structural_tag", Effect.GRAMMAR),
+    **_rows("response_format ebnf_full_assistant", Effect.ADJUSTED),  # another spelling of a grammar, and its option
+    # ---- the end of a response
+    **_rows(
+        """
+        max_new_tokens max_tokens max_completion_tokens min_new_tokens min_tokens use_remaining_context
+        stop stop_strs stop_str_max_len stop_regex stop_regex_strs stop_regex_max_len stop_token_ids no_stop_trim
+        """,
+        Effect.ADJUSTED,
+    ),
+    # ---- the output
+    **_rows(
+        """
+        stream stream_interval stream_reasoning separate_reasoning skip_special_tokens spaces_between_special_tokens
+        return_cached_tokens_details return_spec_tokens_details routed_experts_start_len sampling_logprobs_mode
+        """,
+        Effect.STATELESS,
+    ),
+    **_rows(
+        """
+        echo stream_options logprobs top_logprobs return_logprob logprob_start_len top_logprobs_num token_ids_logprob
+        return_text_in_logprobs return_token_ids return_prompt_token_ids
+        """,
+        Effect.ADJUSTED,
+    ),
+    "token_ids_logprob_rows": Field(Effect.NEEDS_HISTORY),
+    "return_hidden_states": Field(
+        Effect.LOST_DATA,
+        server_error="hidden states of the delivered tokens were in the lost group",
+        server_is_used=lambda value: value is True,  # "last" needs only the last token
+    ),
+    **_rows("return_routed_experts return_indexer_topk return_sampling_mask", Effect.LOST_DATA),
+    **_rows(
+        """
+        return_entropy return_bytes return_meta_info return_input_ids_in_sglext return_output_ids_in_sglext
+        return_flat_raw_top_logprobs return_flat_raw_top_logprobs_b64 return_flat_raw_output_top_logprobs
+        return_flat_raw_sampling_mask return_flat_raw_sampling_mask_b64
+        """,
+        Effect.LOST_DATA,
+        token_mode_adjusts=True,
+    ),
+    # ---- scheduling, caching and observability
+    **_rows(
+        """
+        priority extra_key cache_salt kv_hints session_id routed_dp_rank data_parallel_rank routing_key conversation_id
+        background user custom_labels log_metrics no_logs external_trace_header received_time http_worker_ipc
+        is_normalized bootstrap_pair_key decode_tp_size
+        """,
+        Effect.STATELESS,
+    ),
+    **_rows("rid bootstrap_host bootstrap_port bootstrap_room disagg_prefill_dp_rank", Effect.PER_ATTEMPT),
+}
+
+_NAMES = {effect: tuple(name for name, row in FIELDS.items() if row.effect is effect) for effect in Effect}
+_SERVER_ERRORS = {name: row for name, row in FIELDS.items() if row.server_error}
+
+GRAMMARS = _NAMES[Effect.GRAMMAR]
+PER_ATTEMPT = _NAMES[Effect.PER_ATTEMPT]
+
+#: A request's value of a field, or None.
+Lookup = Callable[[str], Any]
+
+
+def lookup_in(message: Any) -> Lookup:
+    """For SGLang's tokenized request, which has some of the fields in its ``sampling_params``."""
+    return lambda name: getattr(message, name, getattr(message.sampling_params, name, None))
+
+
+def first_used(value_of: Lookup, *effects: Effect, in_token_mode: bool = False) -> str:
+    """The name of the first field with one of ``effects`` that a request uses, or an empty string."""
+    for name in (name for effect in effects for name in _NAMES[effect]):
+        row = FIELDS[name]
+        if row.is_used(value_of(name)) and not (in_token_mode and row.token_mode_adjusts):
+            return name
+    return ""
+
+
+def needing_history(
+    value_of: Lookup, worker_flags: Mapping[str, Any], is_greedy: bool, in_token_mode: bool = False
+) -> str:
+    """`first_used` for `Effect.NEEDS_HISTORY`, on a worker that may watermark a request without being asked to."""
+
+    def with_worker_default(name: str) -> Any:
+        if name != "watermark":
+            return value_of(name)
+        if is_greedy:  # a watermark changes only sampled tokens
+            return None
+        is_default = worker_flags.get("watermark_default_enabled") or worker_flags.get("watermark_enforce_all")
+        return {} if value_of(name) is None and is_default else value_of(name)
+
+    return first_used(with_worker_default, Effect.NEEDS_HISTORY, in_token_mode=in_token_mode)
+
+
+def first_unlisted(request: Mapping[str, Any], declared: Collection[str] = ()) -> str:
+    """The name of the first field without a row that a request uses, or an empty string.
+
+    ``declared``: the fields that the worker reads, if it says so. It ignores all others.
+    """
+    unlisted = (name for name, value in request.items() if name not in FIELDS and value not in (None, {}, [], ""))
+    return next((name for name in unlisted if not declared or name in declared), "")
+
+
+def server_error(value_of: Lookup) -> str | None:
+    """Why the server's own scheduler could not resume a request that has delivered tokens; None if it could."""
+    for name, row in _SERVER_ERRORS.items():
+        if (row.server_is_used or row.is_used)(value_of(name)):
+            return row.server_error
+    return None
