@@ -9,12 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import dill
 import httpx
 import psutil
 import pytest
 
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.e2e.worker_pool import WorkerPool
 from kevlar_testing.ports import free_port
 from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
@@ -24,6 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), only_on("v1_0", "older
 ADMIN = {"Authorization": "Bearer k"}
 TOKENS = 600
 HANG_TIMEOUT_S = 10
+ERROR_BUDGET = 3
 GENERATE = {"input_ids": [5, 6, 7], "sampling_params": {"max_new_tokens": TOKENS, "temperature": 0, "ignore_eos": True}}
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "Sort a list."}], "temperature": 0}
 #: each request, and what only a response that has reached its limit contains
@@ -42,6 +45,7 @@ def workers(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     logs = tmp_path_factory.mktemp("faults")
     flags = ("--admin-api-key", "k", "--served-model-name", "m", "--incremental-streaming-output")
     flags += ("--max-running-requests", "1", "--max-queued-requests", "1")
+    flags += ("--enable-custom-logit-processor",)
     started = [SglangWorker(models / "llama-f32", free_port(), logs / f"{i}", *flags) for i in range(2)]
     try:
         for worker in started:
@@ -55,6 +59,7 @@ def workers(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 @pytest.fixture(scope="module", params=["relay", "token"])
 def running_router(request, workers: list[SglangWorker], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     flags = ("--router-mode", request.param, "--hang-timeout", str(HANG_TIMEOUT_S), "--policy", "round_robin")
+    flags += ("--error-budget", str(ERROR_BUDGET))
     with Server(None, tmp_path_factory.mktemp("router") / "log", *flags, behind=[w.url for w in workers]) as router:
         yield router
 
@@ -86,6 +91,17 @@ def stream_through(router: Server, path: str, body: dict[str, Any], fault: Calla
 
 def admin(worker: SglangWorker, path: str) -> None:
     httpx.post(worker.url + path, json={}, headers=ADMIN, timeout=60).raise_for_status()
+
+
+def processor(source: str) -> str:
+    """A custom logit processor that runs ``source``. That is how a request makes an unmodified scheduler fail."""
+    scope: dict[str, Any] = {"__name__": "__main__"}  # so that dill sends the class itself, and not its name
+    exec(
+        "from sglang.srt.sampling.custom_logit_processor import CustomLogitProcessor\n"
+        f"class Fault(CustomLogitProcessor):\n def __call__(self, logits, params=None):\n  {source}\n  return logits",
+        scope,
+    )
+    return json.dumps({"callable": dill.dumps(scope["Fault"], recurse=True).hex()})
 
 
 @pytest.mark.parametrize("title", ["detokenizer", "scheduler"])
@@ -151,3 +167,36 @@ def test_text_that_is_far_too_long_gets_400_and_causes_no_failover(router: Serve
     before = len(router.status()["failovers"])
     response = httpx.post(f"{router.url}/generate", json={"text": "some words " * 400_000}, timeout=300)
     assert response.status_code == 400 and len(router.status()["failovers"]) == before
+
+
+@pytest.mark.parametrize("stream", [True, False])
+def test_worker_that_answers_500_is_avoided_and_taken_out(workers, router: Server, stream: bool) -> None:
+    # SGLang answers 500 when a token is outside the request's grammar, as it is after a NaN. One worker samples such a
+    # token in place of the first digit, and the interval keeps that token from being streamed before the error.
+    pid = process_of(workers[0], "scheduler").pid
+    fault = processor(
+        f"import os; logits[:, 900] = 1e9 if os.getpid() == {pid} and (logits > -1e9).sum() > 1 else -1e9"
+    )
+    sampling = {"regex": "![0-9]{3}", "max_new_tokens": 9, "temperature": 0, "stream_interval": 50}
+    body = {"sampling_params": sampling, "custom_logit_processor": fault}
+    assert httpx.post(f"{workers[0].url}/generate", json=body | {"input_ids": [5]}, timeout=120).status_code == 500
+    before = len(router.status()["failovers"])
+    for token in range(10, 12 + 2 * ERROR_BUDGET):  # equal requests would count as one
+        fields = {"input_ids": [token], "stream": stream}
+        response = httpx.post(f"{router.url}/generate", json=body | fields, timeout=120)
+        assert response.status_code == 200 and '"type":"stop"' in response.text, response.text
+    assert [failover["group"] for failover in router.status()["failovers"][before:]] == [0]
+
+
+@pytest.mark.parametrize("stream", [True, False])
+@pytest.mark.parametrize("mode", ["relay", "token"])
+def test_poison_request_crashes_two_workers_that_linger(models: Path, tmp_path: Path, mode: str, stream: bool) -> None:
+    body = GENERATE | {"custom_logit_processor": processor("raise RuntimeError('poison')"), "stream": stream}
+    with (
+        WorkerPool(models / "llama-f32", tmp_path, "--enable-custom-logit-processor", count=3) as pool,
+        pool.router("--router-mode", mode) as router,
+    ):
+        pool.wait_ready()
+        assert "one after the other" in httpx.post(f"{router.url}/generate", json=body, timeout=300).text
+        assert sum("RuntimeError: poison" in worker.log.read_text() for worker in pool.workers) == 2
+        assert httpx.post(f"{router.url}/generate", json=GENERATE, timeout=120).status_code == 200
