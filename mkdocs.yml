@@ -49,6 +49,7 @@ nav:
       - Upgrade SGLang: guides/upgrade-sglang.md
       - Tune: guides/tuning.md
       - Connect clients: guides/clients.md
+      - Serve coding agents: guides/coding-agents.md
       - PD disaggregation: guides/pd-disaggregation.md
       - Speculative, multimodal and hybrid models: guides/model-features.md
       - Serve RL rollouts: guides/rl-rollouts.md

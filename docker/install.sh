@@ -14,7 +14,7 @@ export PIP_BREAK_SYSTEM_PACKAGES=1 PIP_ROOT_USER_ACTION=ignore
 # imports below.
 python3 -m pip install --no-cache-dir --no-deps --no-build-isolation "$sources" httptools==0.9.0
 cd /
-python3 -c 'import aiohttp, fastapi, httptools, msgspec, prometheus_client, psutil, uvicorn, uvloop, xxhash, yaml, zmq'
+python3 -c 'import aiohttp, fastapi, httptools, jsonschema, msgspec, prometheus_client, psutil, uvicorn, uvloop, xxhash, yaml, zmq'
 packages=$(python3 -c 'import pathlib, sglang_kevlar; print(pathlib.Path(sglang_kevlar.__file__).parents[1])')
 upstream=$(python3 -c 'import importlib.util, pathlib
 print(pathlib.Path(importlib.util.find_spec("sglang").origin).parents[1])')

@@ -21,6 +21,7 @@ from sglang_cpu import (
     lean_operations,
     loads_no_model,
     mla_attention,
+    non_repeatable,
     page_hashes,
     seeded_sampling,
     speculation,
@@ -53,6 +54,8 @@ def register_cpu_hooks() -> None:
         ("top_k_top_p_min_p_sampling_from_probs_torch", seeded_sampling.make_restricted),
     ):
         _replace("sglang.srt.layers.sampler", name, make(_find("sglang.srt.layers.sampler", name)))
+    sampler = _find("sglang.srt.layers.sampler", "Sampler")
+    sampler.forward = non_repeatable.make_forward(sampler.forward)
     # Replaced in the package, because SGLang imports it from there each time that it needs it.
     _replace("sglang.srt.batch_invariant_ops", "enable_batch_invariant_mode", batch_invariance.enable)
     # SGLang imports this one, too, each time that it needs it.

@@ -16,6 +16,8 @@ from typing import Any
 
 import torch
 
+from sglang_cpu import non_repeatable
+
 
 def draw(probs: torch.Tensor, seed: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
     """Sample one token id for each row of ``probs`` (n, vocabulary), with SGLang's function.
@@ -24,6 +26,8 @@ def draw(probs: torch.Tensor, seed: torch.Tensor, positions: torch.Tensor) -> to
     """
     from sglang.srt.layers.sampler import multinomial_with_seed
 
+    if non_repeatable.noise_scale():
+        seed = torch.randint_like(seed.to(torch.int64), 2**31).to(seed.dtype)
     result: torch.Tensor = multinomial_with_seed(probs.to(torch.float64).log(), seed, positions)
     return result
 

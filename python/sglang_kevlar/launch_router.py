@@ -37,6 +37,7 @@ runs in token mode, and takes the model's files and settings from the servers.
   --policy POLICY          cache_aware (default), session_aware, manual, power_of_two, round_robin or random
   --router-mode MODE       token or relay, instead of the automatic choice
   --hold-tool-calls        relay mode: send a tool call only when it is complete, so that it survives every crash
+  --hold-structured-output relay mode: the same for content under a JSON schema, regex or EBNF
   --tokenizer-path FOLDER  token mode: a copy of the model without weights, where the servers' folder is not on this
                            host; or its name on the Hugging Face hub
   --chat-template FILE     token mode: a copy of the servers' template

@@ -8,16 +8,14 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-import anthropic
 import httpx
-import httpx2
-import openai
 import pytest
 
 from kevlar_testing.e2e import cut_streams
 from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
+from kevlar_testing.e2e.sdk_readers import read_with_sdk
 from kevlar_testing.fakes.typed_events import normalized, parse
-from sglang_kevlar.router.relay.resume import chat_prompt, reasoning_probe
+from sglang_kevlar.router.relay.resume import probe, worker_text
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 
 worker = cut_streams.worker
@@ -71,18 +69,6 @@ OLLAMA_CASES = {"/api/chat": OLLAMA | {"messages": CHAT}, "/api/generate": OLLAM
 
 def slow_except(cases: Iterable[str], *default: str) -> list[Any]:
     return [pytest.param(case, marks=() if case in default else pytest.mark.slow) for case in cases]
-
-
-def read_with_sdk(path: str, stream: bytes) -> Any:
-    """The final object that the SDK's stream helper builds from the events."""
-    http = httpx2 if path == "/v1/messages" else httpx
-    response = http.Response(200, content=stream, headers={"Content-Type": "text/event-stream"})
-    options = {"api_key": "none", "http_client": http.Client(transport=http.MockTransport(lambda _: response))}
-    if path == "/v1/messages":
-        with anthropic.Anthropic(**options).messages.stream(model="model", messages=CHAT, max_tokens=1) as events:
-            return events.get_final_message()
-    with openai.OpenAI(**options).responses.stream(model="model", input=CHAT) as events:
-        return list(events)[-1].response
 
 
 def check_replay(worker: LiveWorker, case: str, step: int, later_cuts: tuple[int, ...] = ()) -> None:
@@ -145,7 +131,7 @@ def test_a_sampled_stream_without_output_resumes_exactly(worker: LiveWorker, cas
 @pytest.fixture(scope="module")
 def probed(worker: LiveWorker) -> ResumeSettings:
     settings = resume_settings()
-    asyncio.run(reasoning_probe.probe(worker, settings))
+    asyncio.run(probe.probe(worker, settings))
     return settings
 
 
@@ -165,7 +151,8 @@ def test_delivered_text_resumes_as_a_chat_completion_and_is_marked_approximate(
     client = cut_and_resume(worker, path, request, through_first_token(worker, path, request), probed)
     assert worker.requests[-1][0] == "/v1/chat/completions"
     received = normalized(client.received)
-    assert [event.pop("kevlar") for event in received if "kevlar" in event] == [{"approximate": client.approximate[0]}]
+    marks = [event.pop("kevlar") for event in received if "kevlar" in event]
+    assert marks == [{"approximate": client.approximate[-1]}]
     assert received == normalized(b"".join(worker.record(path, request)))
     read_with_sdk(path, client.received)
 
@@ -177,7 +164,7 @@ class SteeredWorker(LiveWorker):
 
     async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
         if path == "/v1/chat/completions":
-            ((end,),) = await chat_prompt.tokenize(self, ["</think>"])
+            ((end,),) = await worker_text.tokenize(self, ["</think>"])
             body = {**body, "regex": re.escape(self.OUTPUT), "logit_bias": {str(end): 100}}
         await super().stream(path, body, take)
 
@@ -221,6 +208,11 @@ def test_a_continued_text_survives_another_crash(worker: LiveWorker, probed: Res
 def test_a_message_is_replayed_if_the_equivalent_chat_has_a_different_prompt_length(
     worker: LiveWorker, probed: ResumeSettings
 ) -> None:
+    class OtherTemplateWorker(LiveWorker):
+        async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
+            return {"input_tokens": 1} if path.endswith("/count_tokens") else await super().ask(path, body)
+
+    worker = OtherTemplateWorker(worker.url)
     first, *others = through_first_token(worker, "/v1/messages", MESSAGES)
     start = [first.replace(b'"input_tokens":', b'"input_tokens":1'), *others]
     client = cut_and_resume(worker, "/v1/messages", MESSAGES, start, probed)

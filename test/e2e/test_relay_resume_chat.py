@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, worker  # noqa: F401
-from sglang_kevlar.router.relay.resume import reasoning_probe, sse
+from sglang_kevlar.router.relay.resume import probe, sse
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings
 
 PATH = "/v1/chat/completions"
@@ -91,7 +91,7 @@ GENERATED_AGAIN: dict[str, dict[str, Any]] = {
 @pytest.fixture(scope="module")
 def settings(worker: LiveWorker) -> ResumeSettings:
     probed = resume_settings()
-    asyncio.run(reasoning_probe.probe(worker, probed))
+    asyncio.run(probe.probe(worker, probed))
     return probed
 
 
@@ -167,7 +167,7 @@ def test_the_probe_finds_the_reasoning_markers_and_runs_only_once(worker: LiveWo
     assert markers is not None
     assert (markers.start, markers.end, markers.model_writes_start) == ("<think>", "</think>", False)
     worker.requests.clear()
-    asyncio.run(reasoning_probe.probe(worker, settings))
+    asyncio.run(probe.probe(worker, settings))
     assert worker.requests == []
 
 
@@ -239,9 +239,11 @@ def test_sampled_tool_calls_resume_with_the_routers_seed(worker: LiveWorker, set
         assert one["calls"] != other["calls"]
 
 
-def test_a_tool_call_whose_replay_differs_ends_with_an_error(worker: LiveWorker, settings: ResumeSettings) -> None:
+def test_a_forced_call_that_no_worker_can_finish_ends_with_an_error(
+    worker: LiveWorker, settings: ResumeSettings
+) -> None:
     events = [event.replace(b'"name":"f"', b'"name":"g"') for event in worker.record(PATH, chat(worker, ONE_CALL))]
-    with pytest.raises(CannotResumeError, match="differed"):
+    with pytest.raises(CannotResumeError, match="tool call"):
         cut_and_resume(worker, PATH, chat(worker, ONE_CALL), events[:2], settings)
 
 
@@ -252,7 +254,11 @@ def test_a_held_tool_call_resumes_even_if_its_replay_differs(worker: LiveWorker,
     assert merged(client.received) == merged(b"".join(events))
 
 
-@pytest.mark.parametrize("fields", [{"exact_only": True}, {"reasoning_markers": None}], ids=str)
+@pytest.mark.parametrize(
+    "fields",
+    [{"exact_only": True}, {"reasoning_markers": None, "formats": {"{}": None}}],
+    ids=["exact", "unknown markers"],
+)
 def test_a_chat_that_may_not_resume_from_text_is_replayed(
     worker: LiveWorker, settings: ResumeSettings, fields: dict[str, Any]
 ) -> None:

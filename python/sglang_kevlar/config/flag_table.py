@@ -666,6 +666,14 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             relay_mode=True,
         ),
     ] = False
+    hold_structured_output: Annotated[
+        bool,
+        Flag(
+            "In relay mode, send streamed content under a JSON schema, regex or EBNF only when it is complete, so that "
+            "it survives every worker crash. Reasoning is still streamed.",
+            relay_mode=True,
+        ),
+    ] = False
     relay_memory: Annotated[
         int,
         Flag(

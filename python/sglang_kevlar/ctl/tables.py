@@ -24,6 +24,8 @@ def format_groups(status: Json) -> str:
     ]
     if len({group.get("version") for group in status["groups"]} - {None}) > 1:
         lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
+    if coverage := status.get("relay_resume"):
+        lines += ["", _relay_resume(coverage)]
     if (update := status.get("weights")) is not None:
         lines += ["", _update(update)]
     lines += map(_finding, (status.get("integrity") or {}).get("findings", [])[-_FINDINGS_SHOWN:])
@@ -33,6 +35,14 @@ def format_groups(status: Json) -> str:
         if group.get("cause")
     ]
     return "\n".join(lines)
+
+
+def _relay_resume(coverage: Json) -> str:
+    rows = [[_cell(path, 40), *map(_cell, parts.values())] for path, parts in coverage.items()]
+    table = _table(["RELAYED STREAM", "TEXT", "TOOL CALLS", "JSON SCHEMA"], rows)
+    if any("replay" in parts.values() for parts in coverage.values()):
+        table += "\nreplay: after a crash, such a stream ends with an error unless a worker generates the same again"
+    return table
 
 
 def _finding(finding: Json) -> str:

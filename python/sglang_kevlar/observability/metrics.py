@@ -33,8 +33,10 @@ DETECTION_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1,
 STALL_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 HOLD_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 2.5, 5, 10, 20, 30, 45, 60, 120)
 
-#: What a router with SGLang may lack to parse a request. Only a "route" can leave a request without failover.
+#: What a router with SGLang may lack to parse a request.
 Unprotected = Literal["files", "chat", "tools", "field", "route", "settings", "refused"]
+#: Why a crash can end a relayed response: its route, a field that needs the lost worker, or a replay that may differ.
+NoFailover = Literal["route", "field", "replay"]
 #: Why a request is in relay mode. "release": the workers run another one. "standalone": the router runs without SGLang.
 RelayReason = Literal[Unprotected, "release", "standalone"]
 #: upper bounds in seconds for a copy of weights from one group to another
@@ -112,7 +114,7 @@ class NoMetrics:
     def audit_tokens(self, tokens: int) -> None:
         """A worker group has computed so many tokens for an audit."""
 
-    def unprotected(self, why: Unprotected) -> None:
+    def unprotected(self, why: NoFailover) -> None:
         """A request was relayed to an external worker without mid-stream failover."""
 
     def router_request(self, relay_reason: RelayReason | None) -> None:
@@ -247,7 +249,7 @@ class PrometheusMetrics(NoMetrics):
             self._discards.labels(result)
         for labels in product(get_args(AuditKind), get_args(AuditResult)):
             self._audits.labels(*labels)
-        for why in get_args(Unprotected):
+        for why in (*get_args(Unprotected), "replay"):
             self._unprotected.labels(why)
         self._by_relay_reason: dict[RelayReason | None, Any] = {
             why: self._router_requests.labels("relay", why) for why in get_args(RelayReason)
@@ -321,7 +323,7 @@ class PrometheusMetrics(NoMetrics):
     def refused(self, kind: str) -> None:
         self._refused.labels(kind).inc()
 
-    def unprotected(self, why: Unprotected) -> None:
+    def unprotected(self, why: NoFailover) -> None:
         self._unprotected.labels(why).inc()
 
     def hold(self, seconds: float) -> None:

@@ -48,6 +48,7 @@ class GroupAdmin:
             "standstills": self._stalls.status(),
             "mode": None,
             "unprotected": None,
+            "relay_resume": None,
             "hand_overs": None,
             "integrity": None,
         }

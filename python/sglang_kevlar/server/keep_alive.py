@@ -40,6 +40,8 @@ def filler_for(start: Message, request_headers: Iterable[tuple[bytes, bytes]]) -
         return b" ", b"\n"  # Ollama's clients parse every line as JSON, also an empty one
     if not content_type.startswith(b"text/event-stream"):
         return None
+    if any(name == b"originator" and value.startswith(b"codex") for name, value in request_headers):
+        return b'data: {"type":"keepalive"}\n\n', b"\n\n"  # only a parsed event resets Codex's idle timeout
     # Blank lines are the default: SGLang's benchmark client parses a comment as JSON, and a client that splits at blank
     # lines drops the event after a comment. But SDKs take a blank line for an event without data: OpenAI's for Go
     # before 3.43.0 always, and others once an event had an id, as in a resumable stream.

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import json
 import os
+import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -30,6 +31,8 @@ from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.workers.server_info import facts_of
 
 TIMEOUT_S = 120
+#: A client would otherwise load the system's certificates, which takes longer than most requests.
+_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 FLAGS = ("--served-model-name", "model", "--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")
 
 
@@ -60,13 +63,15 @@ class LiveWorker:
         """The worker's events for the first attempt of ``request``, without a failure."""
         stream = self.open(path, request, settings)
         headers = {"Content-Type": "application/json"}
-        response = httpx.post(self.url + path, content=stream.first_body, headers=headers, timeout=TIMEOUT_S)
+        response = httpx.post(
+            self.url + path, content=stream.first_body, headers=headers, timeout=TIMEOUT_S, verify=_TLS
+        )
         assert response.is_success, response.text
         return split_events(response.content, stream.event_end)
 
     async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
         self.requests.append((path, body))
-        async with httpx.AsyncClient(timeout=TIMEOUT_S) as http:
+        async with httpx.AsyncClient(timeout=TIMEOUT_S, verify=_TLS) as http:
             response = await http.post(self.url + path, json=body)
         if not response.is_success:
             raise WorkerRefusedError(response.status_code, response.text)
@@ -75,7 +80,7 @@ class LiveWorker:
     async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
         self.requests.append((path, body))
         async with (
-            httpx.AsyncClient(timeout=TIMEOUT_S) as http,
+            httpx.AsyncClient(timeout=TIMEOUT_S, verify=_TLS) as http,
             http.stream("POST", self.url + path, json=body) as sent,
         ):
             if not sent.is_success:

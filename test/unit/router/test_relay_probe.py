@@ -7,8 +7,7 @@ import asyncio
 import pytest
 
 from kevlar_testing.fakes.relay_world import count_to, counting, eventually, respond_json, router, tokens_of, worker
-from sglang_kevlar.router.relay import attempt
-from sglang_kevlar.router.relay.resume import reasoning_probe
+from sglang_kevlar.router.relay.resume import probe
 from sglang_kevlar.router.relay.resume.stream import ReasoningMarkers, ResumeSettings, Worker
 
 MARKERS = ReasoningMarkers("<think>", "</think>")
@@ -18,11 +17,11 @@ MARKERS = ReasoningMarkers("<think>", "</think>")
 def probe_may_end(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     may_end = asyncio.Event()
 
-    async def probe(_: Worker, settings: ResumeSettings) -> None:
+    async def slow_probe(_: Worker, settings: ResumeSettings) -> None:
         await may_end.wait()
         settings.reasoning_markers = MARKERS
 
-    monkeypatch.setattr(reasoning_probe, "probe", probe)
+    monkeypatch.setattr(probe, "probe", slow_probe)
     return may_end
 
 
@@ -33,21 +32,11 @@ async def test_probe_survives_the_abort_all_of_a_joining_worker(probe_may_end: a
         await eventually(lambda: ours.relay.settings.reasoning_markers == MARKERS)
 
 
-@pytest.mark.parametrize("probe_ends", [True, False])
 @pytest.mark.io
-async def test_resume_waits_for_a_running_probe_until_a_timeout(
-    probe_may_end: asyncio.Event, probe_ends: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(attempt, "PROBE_WAIT_S", 1000 if probe_ends else 0.01)
+async def test_resume_does_not_wait_for_a_running_probe(probe_may_end: asyncio.Event) -> None:
     async with (
         worker(counting(stop_after=2)) as first,
         worker(counting()) as second,
         router(first, second, policy="round_robin") as ours,
     ):
-        response = ours.begin("/generate", count_to(5))
-        if probe_ends:
-            await eventually(lambda: len(ours.relay.serving()) == 1)
-            await asyncio.sleep(0.2)
-            assert not second.asked
-            probe_may_end.set()
-        assert tokens_of(await response.end()) == [1, 2, 3, 4, 5]
+        assert tokens_of(await ours.ask("/generate", count_to(5))) == [1, 2, 3, 4, 5]

@@ -11,7 +11,7 @@ import pytest
 
 from kevlar_testing.event_loops import run_virtual
 from kevlar_testing.fakes.typed_events import normalized, parse
-from sglang_kevlar.router.relay.resume import messages_as_chat, responses_as_chat, routes, sse
+from sglang_kevlar.router.relay.resume import routes, sse
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
@@ -214,37 +214,56 @@ def test_after_only_start_events_any_sample_is_accepted(path: str, start_events:
     assert normalized(received) == normalized(b"".join(other))
 
 
+def translate(path: str, request: dict[str, Any], facts: Any) -> dict[str, Any]:
+    stream: Any = routes.open_stream(path, b"{}", request, facts, settings())
+    return next(stream.chat_requests(facts))
+
+
+@pytest.mark.parametrize("path", [MESSAGES, RESPONSES])
+def test_structured_output_is_held_with_the_events_that_close_the_reasoning(path: str) -> None:
+    request = {"output_config": {"format": {"schema": {}}}, "text": {"format": {"type": "json_object"}}}
+    holding = dataclasses.replace(settings(), holds_structured_output=True)
+    stream, events = routes.open_stream(path, b"{}", request, ScriptedWorker().facts, holding), SCRIPTS[path]("a", 2)
+    released = stream.forward(b"".join(events[:-1]))
+    assert released == b"".join(through(events, b'"ee"')) and released + stream.forward(events[-1]) == b"".join(events)
+
+
+@pytest.mark.parametrize("path", [MESSAGES, RESPONSES])
+@pytest.mark.parametrize("value", [None, 5, "x", [], [None, 5], [{"type": 1, "role": 2, "content": [1]}], {"a": 1}])
+def test_invalid_values_do_not_keep_a_response_from_starting(path: str, value: object) -> None:
+    facts = ScriptedWorker().facts
+    names = ("messages", "system", "thinking", "output_config") if path == MESSAGES else ("input", "text", "reasoning")
+    for name in (*names, "tools", "tool_choice"):
+        request = {names[0]: [{"role": "user", "content": "Hi"}], name: value}
+        assert routes.open_stream(path, b"{}", request, facts, settings()).why_unprotected(facts) in (None, "replay")
+
+
 @pytest.mark.parametrize(
     ("path", "fields"),
     [
         (MESSAGES, {"later_field": 1}),
         (MESSAGES, {"messages": [{"role": "user", "content": [{"type": "image"}]}]}),
-        (MESSAGES, {"output_config": {"format": {"type": "json_schema"}}}),
-        (MESSAGES, {"tools": [{"name": "a", "input_schema": {}}], "tool_choice": {"type": "any"}}),
-        (MESSAGES, {"tools": [{"name": "web_search", "type": "web_search_20250305"}]}),
+        (MESSAGES, {"output_config": {"later_field": 1}}),
+        (MESSAGES, {"tools": [{"name": "a", "input_schema": {}, "defer_loading": True}]}),
         (RESPONSES, {"later_field": 1}),
         (RESPONSES, {"previous_response_id": "resp_a"}),
-        (RESPONSES, {"tools": [{"type": "function", "name": "a"}]}),
-        (RESPONSES, {"include": ["reasoning.encrypted_content"]}),
-        (RESPONSES, {"text": {"format": {"type": "json_object"}}}),
-        (RESPONSES, {"input": [{"type": "function_call_output"}]}),
+        (RESPONSES, {"input": [{"type": "tool_search_call"}]}),
+        (RESPONSES, {"input": [{"role": "user", "content": [{"type": "input_image"}]}]}),
     ],
 )
 def test_a_request_without_a_known_equivalent_is_not_translated(path: str, fields: dict[str, Any]) -> None:
-    translate = (messages_as_chat if path == MESSAGES else responses_as_chat).chat_request
     facts = dataclasses.replace(ScriptedWorker().facts, fields={path: frozenset(fields)})
     request = {"messages": [{"role": "user", "content": "Hi"}], "input": "Hi", "ignored_by_the_worker": 1}
-    assert translate(request, facts)["messages"] == request["messages"]
+    assert translate(path, request, facts)["messages"] == request["messages"]
     with pytest.raises(UntranslatableError):
-        translate(request | fields, facts)
+        translate(path, request | fields, facts)
 
 
 @pytest.mark.parametrize("path", [MESSAGES, RESPONSES])
 def test_a_request_with_only_known_fields_is_translated_without_the_workers_schema(path: str) -> None:
-    translate = (messages_as_chat if path == MESSAGES else responses_as_chat).chat_request
     messages = [{"role": "user", "content": "Hi"}]
     request = {"messages": messages} if path == MESSAGES else {"input": "Hi"}
     facts = dataclasses.replace(ScriptedWorker().facts, fields={})
-    assert translate(request, facts)["messages"] == messages
+    assert translate(path, request, facts)["messages"] == messages
     with pytest.raises(UntranslatableError):
-        translate(request | {"later_field": 1}, facts)
+        translate(path, request | {"later_field": 1}, facts)

@@ -9,12 +9,14 @@ from typing import Any
 import pytest
 
 from kevlar_testing.event_loops import run_virtual
-from sglang_kevlar.router.relay.resume import chat_hold, reasoning_probe, routes, sse
-from sglang_kevlar.router.relay.resume.chat import UNSEEDED_TRIES, ChatStream
-from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, Piece
-from sglang_kevlar.router.relay.resume.chat_prompt import CHAT_PATH, marked_texts
+from sglang_kevlar.router.relay.resume import hold, probe, routes, sse
+from sglang_kevlar.router.relay.resume.chat import ChatStream
+from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
+from sglang_kevlar.router.relay.resume.chat_plan import UNSEEDED_TRIES
+from sglang_kevlar.router.relay.resume.chat_prompt import CHAT_PATH
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ReasoningMarkers, ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.relay.resume.worker_text import joined_into_tokens
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 Json = dict[str, Any]
@@ -27,7 +29,7 @@ IMAGE = {"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}
 
 def facts(obeys_seeds: bool = True, **info: Any) -> ServerFacts:
     fields = {CHAT_PATH: frozenset({"input_ids"}), "/v1/tokenize": frozenset({"messages"})}
-    info = {"reasoning_parser": "parser"} | info
+    info = {"reasoning_parser": "parser", "tool_call_parser": "parser"} | info
     return ServerFacts("1.0.1", 0, {}, served_name="m", obeys_seeds=obeys_seeds, fields=fields, info=info)
 
 
@@ -125,12 +127,14 @@ def test_invalid_values_reach_the_worker(value: object) -> None:
         (TOOLS | {"seed": 0}, False),
         (TOOLS | {"temperature": 0}, False),
         (TOOLS | {"tool_choice": "none"}, False),
-        ({"response_format": {"type": "json_object"}}, True),
+        ({"response_format": {"type": "json_object"}}, False),
+        ({"response_format": {"type": "json_schema", "json_schema": {"schema": {"pattern": "a+"}}}}, True),
         ({"response_format": {"type": "text"}}, False),
         ({"ebnf": "root ::= x"}, True),
     ],
 )
-def test_only_a_sampled_request_with_tools_or_a_grammar_gets_a_seed(fields: Json, gets_seed: bool) -> None:
+def test_only_a_sampled_request_that_may_need_a_replay_gets_a_seed(fields: Json, gets_seed: bool) -> None:
+    """No format of tool calls is known here."""
     body = json.dumps(CHAT | fields).encode()
     assert (opened(CHAT | fields).first_body != body) == gets_seed
     assert opened(CHAT | fields, facts(obeys_seeds=False)).first_body == body
@@ -175,7 +179,7 @@ def test_tool_calls_are_held_until_the_response_ends() -> None:
 
 
 def test_tool_call_larger_than_the_hold_limit_is_streamed() -> None:
-    stream, large = opened(CHAT | TOOLS, holds_tool_calls=True), call("x" * chat_hold.MAX_HELD_BYTES)
+    stream, large = opened(CHAT | TOOLS, holds_tool_calls=True), call("x" * hold.MAX_HELD_BYTES)
     assert [stream.forward(one) for one in (call("", "f"), large, call("y"))] == [b"", call("", "f") + large, call("y")]
 
 
@@ -184,6 +188,16 @@ def test_closing_a_stream_frees_its_held_tool_call() -> None:
     stream.forward(call("", "f"))
     stream.close()
     assert stream.settings.budget.used_bytes == 0
+
+
+def test_structured_output_is_held_until_the_response_ends_and_reasoning_is_not() -> None:
+    stream = opened(CHAT | {"regex": "a+"}, holds_structured_output=True)
+    reasoning, value = event({REASONING: "r", CONTENT: ""}), event({CONTENT: "a"})
+    assert [stream.forward(one) for one in (ROLE + reasoning, value, END)] == [ROLE + reasoning, b"", value + END]
+    assert (stream.why_unprotected(facts()), opened(CHAT | {"regex": "a+"}).why_unprotected(facts())) == (
+        None,
+        "replay",
+    )
 
 
 # ---- the prompt of a resume
@@ -210,9 +224,8 @@ def test_the_prompt_has_the_markers_that_the_model_wrote(
     assert worker.bodies[0]["max_tokens"] == CHAT["max_tokens"] - len(prompt) + len(f"Q:{opening}")
 
 
-def test_text_that_a_parser_held_back_is_tokenized_with_the_piece_before_it() -> None:
-    pieces = [Piece(REASONING, text) for text in ("a", " ", "<b", "c")]
-    assert marked_texts(pieces, THINK, is_open=True) == ["a", " <b", "c"]
+def test_text_that_was_held_back_is_tokenized_with_the_piece_before_it() -> None:
+    assert joined_into_tokens(["a", " ", "<b", "c", " ", "🎉", "é"]) == ["a", " <b", "c", " 🎉", "é"]
 
 
 def test_text_is_tokenized_in_one_piece_if_the_tokenizer_prepends_a_space() -> None:
@@ -248,11 +261,12 @@ def test_an_event_with_an_unknown_field_causes_a_replay() -> None:
 # ---- the response of a resume
 
 
-def test_a_tool_call_that_differs_after_the_text_is_replayed_from_the_start() -> None:
+def test_a_tool_call_that_differs_under_its_pinned_schema_and_after_the_text_is_replayed_from_the_start() -> None:
     text, name = event({CONTENT: "a"}), call("", "f", "second")
-    worker = ScriptedWorker(ROLE + name + call("[") + END, ROLE + text + name + call('{"k": 1}') + END)
+    worker = ScriptedWorker(*[ROLE + name + call("[") + END] * 2, ROLE + text + name + call('{"k": 1}') + END)
     client = resume(worker, [ROLE, text, call("", "f", "first"), call('{"k')], CHAT | TOOLS)
-    assert (worker.prompts, client.approximate) == (["Q:a", ""], [])
+    assert (worker.prompts, client.approximate) == (["Q:a", "Q:a", ""], [])
+    assert worker.bodies[0]["tools"][0]["function"]["parameters"]["required"] == ["k"]
     rest = next(sse.decode(client.received))
     assert rest is not None
     assert rest["choices"][0]["delta"]["tool_calls"] == [
@@ -266,7 +280,7 @@ def test_a_tool_call_that_differs_after_the_text_is_replayed_from_the_start() ->
     ids=["name", "longer name", "arguments", "shorter", "text before"],
 )
 def test_a_tool_call_without_a_seed_is_sampled_a_bounded_number_of_times(again: bytes) -> None:
-    worker = ScriptedWorker(*[ROLE + again + END] * UNSEEDED_TRIES)
+    worker = ScriptedWorker(*[ROLE + again + END] * 2 * UNSEEDED_TRIES)  # with and without a pinned schema
     worker.facts = facts(obeys_seeds=False)
     with pytest.raises(CannotResumeError, match="differed"):
         resume(worker, [ROLE, call("{", "f")], CHAT | TOOLS)
@@ -332,18 +346,16 @@ class ReasoningWorker(ScriptedWorker):
 
     def __init__(self, knows_continuation: bool) -> None:
         super().__init__()
-        self.knows_continuation = knows_continuation
+        self.facts, self.knows_continuation = facts(tool_call_parser=None), knows_continuation
 
     async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
         if path == "/separate_reasoning":
             reasoning, _, text = body["text"].removeprefix("<mind>").rpartition("</mind>")
             return {"reasoning_text": reasoning, "text": text}
-        if body.get("add_generation_prompt") is False:
-            return {
-                "tokens": self.encode(
-                    "<a>\n<mind>\n{reasoning_content}\n</mind>\n{content}".format(**body["messages"][-1])
-                )
-            }
+        if path == "/v1/detokenize" and isinstance(body["tokens"][0], list):
+            return {"text": ["".join(map(chr, tokens)) for tokens in body["tokens"]]}
+        if len(turns := body.get("messages", ())) > 2:
+            return {"tokens": self.encode("Q:<mind>{reasoning_content}</mind>{content}".format(**turns[1]))}
         return await super().ask(path, body)
 
     async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
@@ -353,14 +365,12 @@ class ReasoningWorker(ScriptedWorker):
 
 def probed(worker: ScriptedWorker) -> ReasoningMarkers | None:
     found = settings()  # with the markers of another model
-    run_virtual(reasoning_probe.probe(worker, found))
+    run_virtual(probe.probe(worker, found))
     return found.reasoning_markers
 
 
 def test_the_probe_reads_the_markers_of_a_new_model_from_its_template() -> None:
-    assert probed(ReasoningWorker(knows_continuation=True)) == ReasoningMarkers(
-        "<mind>", "</mind>", True, "parser", "m"
-    )
+    assert probed(ReasoningWorker(knows_continuation=True)) == ReasoningMarkers("<mind>", "</mind>")
 
 
 def test_the_probe_refuses_a_parser_that_ignores_a_continued_message() -> None:
@@ -369,4 +379,4 @@ def test_the_probe_refuses_a_parser_that_ignores_a_continued_message() -> None:
 
 def test_invalid_probe_response_falls_back_to_replay(caplog: pytest.LogCaptureFixture) -> None:
     assert probed(ScriptedWorker()) is None
-    assert "resume only by replay" in caplog.text
+    assert "The probe of m has failed" in caplog.text

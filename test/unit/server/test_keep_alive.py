@@ -12,7 +12,7 @@ from openai._streaming import SSEDecoder as OpenAIDecoder
 from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from sglang_kevlar.server.fast_path import ClientConnections
-from sglang_kevlar.server.keep_alive import KeepAlive
+from sglang_kevlar.server.keep_alive import KeepAlive, filler_for
 
 INTERVAL_S = 15.0
 SSE = [(b"content-type", b"text/event-stream; charset=utf-8")]
@@ -100,3 +100,9 @@ async def test_an_sdk_gets_no_blank_line_outside_an_event(headers, filler):
 
     response = await Exchange(ClientConnections(stall, INTERVAL_S), "POST", "/", headers=headers).end()
     assert response.body == filler + EVENT
+
+
+def test_codex_gets_an_event_because_its_idle_timeout_counts_nothing_else():
+    start = {"type": "http.response.start", "headers": [(b"content-type", b"text/event-stream")]}
+    filler, _ = filler_for(start, [(b"originator", b"codex_exec")])
+    assert filler == b'data: {"type":"keepalive"}\n\n'

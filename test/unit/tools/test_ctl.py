@@ -168,6 +168,12 @@ def test_status_and_failovers_print_tables_and_json(fake: Fake) -> None:
     assert "rank0" in tables.format_failovers([{"cause": "rank0 exited", "group": 0}])
 
 
+def test_status_shows_which_relayed_streams_resume(fake: Fake) -> None:
+    coverage = {"/v1/responses": {"text": "resumes", "tools": "replay", "schema": "resumes"}}
+    *_, row, note = tables.format_groups(fake.status() | {"relay_resume": coverage}).splitlines()
+    assert row.split() == ["/v1/responses", "resumes", "replay", "resumes"] and note.startswith("replay: ")
+
+
 def test_restart_all_restarts_one_group_at_a_time(fake: Fake) -> None:
     lines_logged: list[str] = []
     done = moves(fake, lines_logged).restart_all()

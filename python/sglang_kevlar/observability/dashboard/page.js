@@ -21,11 +21,12 @@ function draw() {
   if (server.history === null) return;
   byId("key").hidden = true;
   const seconds = Number(document.querySelector("#span input:checked").value);
-  const { version, upstream, uptime_s, weights } = server.status;
+  const { version, upstream, uptime_s, weights, relay_resume } = server.status;
   const about = [`${version}, SGLang ${upstream}, frontend uptime ${duration(Math.floor(uptime_s))}`];
   if (weights?.state === "running") {
     about.push(`rolling weight update to ${weights.model_path}: ${weights.doing}`);
   }
+  if (relay_resume) about.push(describeRelayResume(relay_resume));
   setText(byId("about"), about.join("; "));
   drawTiles();
   timeline.draw(server, seconds);
@@ -33,6 +34,15 @@ function draw() {
   drawChart("inter", server, seconds, INTER);
   drawTables(server, (failover) => timeline.choose(failover));
   if (server.silentSince === null) announce();
+}
+
+function describeRelayResume(coverage) {
+  const replayed = Object.entries(coverage).flatMap(([path, parts]) => {
+    const names = Object.keys(parts).filter((name) => parts[name] === "replay");
+    return names.length ? [`${path} (${names.join(", ")})`] : [];
+  });
+  if (replayed.length === 0) return "relayed streams resume in text, tool calls and JSON schemas";
+  return `relayed streams that resume only by a replay, which may fail: ${replayed.join(", ")}`;
 }
 
 function drawConnection() {

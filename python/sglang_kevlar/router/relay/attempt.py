@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -16,6 +15,7 @@ from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
+from sglang_kevlar.observability.metrics import NoFailover
 from sglang_kevlar.observability.stalls import STALL_MIN_S, StallDetector
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.direct_path import DirectPath
@@ -41,8 +41,6 @@ logger = logging.getLogger(__name__)
 PRESUMED_PREFILL_S = 2.0
 #: A response that is not streamed is buffered up to this size, so that it can be requested again until it is complete.
 MAX_BUFFERED_BYTES = 16 << 20
-#: A resume waits this long for a probe of the reasoning markers that is still running.
-PROBE_WAIT_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -57,8 +55,6 @@ class RelayContext:
     settings: ResumeSettings
     #: --max-redirects
     max_redirects: int
-    #: held while a probe searches for the reasoning markers
-    probe_lock: asyncio.Lock
 
 
 class RelayAttempt(ChannelTask):
@@ -256,8 +252,15 @@ class RelayAttempt(ChannelTask):
         self._is_refusal = status >= 400 or first_chunk.startswith(ERROR_EVENT)
         reason = self._request.job.reason
         if reason is not None and not (reason == "refused" and self._is_refusal):  # then both modes agree
-            headers += self._context.modes.relayed(reason, self._entry.non_resumable_reason is None)
+            headers += self._context.modes.relayed(reason, self._why_unprotected())
         self._response.start(status, headers)
+
+    def _why_unprotected(self) -> NoFailover | None:
+        if self._entry.non_resumable_reason is not None:
+            return "route"
+        stream, facts = self._request.stream, self._channel.server
+        why = None if stream is None or self._is_refusal else stream.why_unprotected(facts)
+        return None if why == "replay" and facts.info.get("enable_deterministic_inference") else why
 
     def _presume_prefilled(self) -> None:
         if self._is_current() and not self._entry.had_token:
@@ -273,16 +276,8 @@ class RelayAttempt(ChannelTask):
             if difference := self._channel.server.difference(first_facts):
                 raise CannotResumeError(f"{self._channel.http.url} serves another model: {difference}")
             self._worker.event_end = stream.event_end
-            await self._wait_for_probe()
             await stream.resume(self._worker, self)
         self._finish()
-
-    async def _wait_for_probe(self) -> None:
-        """Without the reasoning markers a chat can only be replayed, which fails if it was sampled."""
-        if self._context.settings.reasoning_markers is None and self._context.probe_lock.locked():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(PROBE_WAIT_S), self._context.probe_lock:
-                    pass
 
     @property
     def redirects(self) -> int:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
-from sglang_kevlar.observability.metrics import NoMetrics, RelayReason
+from sglang_kevlar.observability.metrics import NoFailover, NoMetrics, RelayReason
 
 Mode = Literal["token", "relay"]
 
@@ -14,12 +14,14 @@ Mode = Literal["token", "relay"]
 MODE_HEADER = b"x-kevlar-mode"
 #: the `RelayReason`
 REASON_HEADER = b"x-kevlar-relay-reason"
-#: marks a response that would be cut off by a crash of its worker
+#: marks a response that a crash of its worker can cut off, with the `NoFailover`
 UNPROTECTED_HEADER = b"x-kevlar-unprotected"
 
 
 class ModeReport:
-    def __init__(self, metrics: NoMetrics) -> None:
+    def __init__(self, metrics: NoMetrics, coverage: Callable[[], object] = lambda: None) -> None:
+        """``coverage``: returns what relay mode resumes on each API, for the status."""
+        self._coverage = coverage
         self._metrics = metrics
         #: responses so far, by mode
         self.requests: Counter[str] = Counter(token=0, relay=0)
@@ -32,15 +34,15 @@ class ModeReport:
         self._metrics.router_request(None)
         return [(MODE_HEADER, b"token")]
 
-    def relayed(self, reason: RelayReason, has_failover: bool) -> list[tuple[bytes, bytes]]:
+    def relayed(self, reason: RelayReason, unprotected: NoFailover | None) -> list[tuple[bytes, bytes]]:
         """Count a response in relay mode. Returns its headers."""
         self.requests["relay"] += 1
         self._metrics.router_request(reason)
         headers = [(MODE_HEADER, b"relay"), (REASON_HEADER, reason.encode())]
-        if not has_failover:  # whatever the reason for the mode, the route is why
+        if unprotected is not None:
             self.unprotected += 1
-            self._metrics.unprotected("route")
-            headers.append((UNPROTECTED_HEADER, b"route"))
+            self._metrics.unprotected(unprotected)
+            headers.append((UNPROTECTED_HEADER, unprotected.encode()))
         return headers
 
     def status(self, default: Mode, because: Mapping[str, str], other_release: str = "") -> dict[str, Any]:
@@ -52,5 +54,6 @@ class ModeReport:
         reasons = {"because": because, **({"other_release": other_release} if other_release else {})}
         return {
             "mode": {"default": default, "requests": dict(self.requests), **reasons},
+            "relay_resume": self._coverage(),
             "unprotected": {"requests": self.unprotected, **reasons},
         }

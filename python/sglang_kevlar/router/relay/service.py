@@ -26,7 +26,7 @@ from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.mode_report import ModeReport
 from sglang_kevlar.router.relay.request import RelayedRequest, RelayJob
-from sglang_kevlar.router.relay.resume import reasoning_probe
+from sglang_kevlar.router.relay.resume import coverage, probe
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.relay.worker_client import WorkerClient
@@ -44,10 +44,10 @@ BROADCAST_TIMEOUT_S = 30.0
 MAX_REQUEST_ID_BYTES = 64
 
 
-class _ReasoningProbe(ChannelTask):
+class _ResumeProbe(ChannelTask):
     """A task of the worker's channel, so that the fence cancels it if the worker crashes or hangs."""
 
-    rid = "reasoning probe"
+    rid = "resume probe"
     is_request = False
 
     def __init__(self, settings: ResumeSettings, lock: asyncio.Lock) -> None:
@@ -57,7 +57,7 @@ class _ReasoningProbe(ChannelTask):
         no_client = HttpRequest(b"POST", "", b"", (), b"", {})
         worker = WorkerClient(channel, self.rid, no_client, prompt_estimate.estimate({}))
         async with self._lock:
-            await reasoning_probe.probe(worker, self._settings)
+            await probe.probe(worker, self._settings)
 
 
 class Relay(RequestHooks):
@@ -77,20 +77,15 @@ class Relay(RequestHooks):
         self.workers = workers
         #: If so, an empty table is an outage that requests wait out, as in a rollout that replaces all pods at once.
         self._expects_workers = args.service_discovery or bool(workers)
-        self.modes = ModeReport(metrics)
         budget = TranscriptBudget(args.relay_memory << 20)
-        self.settings = ResumeSettings(budget, args.moved_answers == "exact", args.hold_tool_calls)
+        self.settings = ResumeSettings(
+            budget, args.moved_answers == "exact", args.hold_tool_calls, args.hold_structured_output
+        )
+        self.modes = ModeReport(metrics, partial(coverage.coverage, self.settings))
         #: one probe runs at a time, because each does nothing once another one has succeeded
         self._probe_lock = asyncio.Lock()
         context = RelayContext(
-            failover,
-            events,
-            stalls.latency,
-            stalls.detector,
-            self.modes,
-            self.settings,
-            args.max_redirects,
-            self._probe_lock,
+            failover, events, stalls.latency, stalls.detector, self.modes, self.settings, args.max_redirects
         )
         self._make_attempt = partial(RelayAttempt, context)
         #: for a graceful shutdown
@@ -118,7 +113,7 @@ class Relay(RequestHooks):
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
         self._expects_workers = True
         if isinstance(channel, WorkerChannel) and self._args.only_routes and channel.server.worker_type != "prefill":
-            channel.send(_ReasoningProbe(self.settings, self._probe_lock))
+            channel.send(_ResumeProbe(self.settings, self._probe_lock))
 
     # ---- requests ------------------------------------------------------------------------------------------------
 

@@ -153,6 +153,8 @@ class WorkerClient:
     async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
         headers = self._own_headers()
         status, content = await self._channel.http.ask(path, body=body, seconds=CONTROL_TIMEOUT_S, headers=headers)
+        if status == 500:  # templates and parsers raise for what they do not expect, which is no fault of the worker
+            raise WorkerRefusedError(status, message_of(content, status))
         if status != 200:
             await self._refused(status, content)
         return content

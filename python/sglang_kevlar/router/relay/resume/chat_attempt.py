@@ -17,6 +17,7 @@ from sglang_kevlar.router.relay.resume.chat_history import (
     pieces_of,
 )
 from sglang_kevlar.router.relay.resume.chat_prompt import ChatPrefix
+from sglang_kevlar.router.relay.resume.partial_json import JsonReplayFilter
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError, ReplayFilter
 from sglang_kevlar.router.relay.resume.sampling import Stops
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
@@ -33,16 +34,23 @@ class StillReasoningError(CannotResumeError):
 class ResumedChoice:
     """One choice, of which the first ``kept`` pieces are in the prompt. The later pieces must be generated again."""
 
-    def __init__(self, delivered: DeliveredChoice, kept: int) -> None:
+    def __init__(self, delivered: DeliveredChoice, kept: int, first_call: int = 0, is_json: bool = False) -> None:
+        """``first_call``: the client's index of the worker's first tool call; earlier calls are not generated again.
+        ``is_json``: whether the content is JSON, so that a replay may write the same value in another way."""
         self.history = delivered
+        self._first_call = first_call
         #: the choice of the event with the finish reason, once the worker has sent it
         self.finish: Event | None = None
         self._in_calls = False
         texts: defaultdict[tuple[str, int | None], list[str]] = defaultdict(list)
         for piece in delivered.pieces[kept:]:
-            if not self._is_separator(piece):
+            if not self._is_separator(piece) and (piece.call is None or piece.call >= first_call):
                 texts[piece.kind, piece.call].append(piece.text)
-        self._filters = {key: ReplayFilter("".join(parts)) for key, parts in texts.items()}
+        json_kinds = ("arguments", CONTENT) if is_json else ("arguments",)
+        self._filters: dict[tuple[str, int | None], ReplayFilter[str] | JsonReplayFilter] = {
+            key: (JsonReplayFilter if key[0] in json_kinds else ReplayFilter)("".join(parts))
+            for key, parts in texts.items()
+        }
         self._in_calls = False
         self._logprob_tokens = deque(delivered.logprob_tokens_after(kept))
 
@@ -65,6 +73,8 @@ class ResumedChoice:
         return text
 
     def _new_call(self, call: Event) -> Event | None:
+        if self._first_call:
+            call = call | {"index": (call.get("index") or 0) + self._first_call}
         new = {piece.kind: self._new_text(piece) for piece in pieces_of({"tool_calls": [call]})}
         if not any(new.values()):
             return None
@@ -142,7 +152,9 @@ class ChatAttempt:
         self._has_value_grammar = chat_request.has_value_grammar(request)
         self._has_grammar = chat_request.has_grammar(request)
         self._wants_continuous_usage = wants_continuous_usage(request)
-        self._is_checked = not prefix.tokens
+        self._is_checked = not prefix.tokens or prefix.is_raw
+        #: whether the response is past its reasoning, of which the worker's parser has not seen the start marker
+        self._is_after_reasoning = prefix.last_kind == CONTENT and prefix.reasoning_tokens is not None
         self._stops = Stops(request)
         #: the text around the end of the prompt, while a stop string or pattern may still span that end
         self._stop_window = prefix.text[-Stops.REGEX_WINDOW_CHARACTERS :] if self._stops else ""
@@ -176,6 +188,7 @@ class ChatAttempt:
                 continue
             if not self._is_checked and (piece := next(pieces_of(choice.get("delta") or {}), None)):
                 self._check_state(piece, usage)
+            self._check_reasoning(choice.get("delta") or {})
             if choice.get("usage"):
                 choice["usage"] = whole_usage(choice["usage"], self.prefix)
             has_stopped = self._stop(choice)
@@ -200,6 +213,12 @@ class ChatAttempt:
             is_misplaced = self._has_value_grammar and not waits
         if is_misplaced:
             raise CannotResumeError("the worker would not apply its grammar at the right position")
+
+    def _check_reasoning(self, delta: Event) -> None:
+        """A parser that has not seen the start marker yet would take a literal one in the content for it."""
+        if self._is_after_reasoning and delta.get(REASONING) and not self.prefix.is_raw:
+            raise StillReasoningError
+        self._is_after_reasoning |= self.prefix.last_kind == REASONING and bool(delta.get(CONTENT))
 
     def _stop(self, choice: Event) -> bool:
         """End ``choice`` at a stop string or pattern that begins in the prompt. Returns whether there is one."""

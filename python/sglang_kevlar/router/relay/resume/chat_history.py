@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -27,6 +27,13 @@ class Piece(NamedTuple):
     call: int | None = None
 
 
+class DeliveredCall(NamedTuple):
+    id: str
+    name: str
+    #: JSON, or its beginning
+    arguments: str
+
+
 def pieces_of(delta: Mapping[str, Any]) -> Iterator[Piece]:
     for kind in (REASONING, CONTENT):
         if delta.get(kind):
@@ -35,6 +42,15 @@ def pieces_of(delta: Mapping[str, Any]) -> Iterator[Piece]:
         for kind in ("name", "arguments"):
             if text := (call.get("function") or {}).get(kind):
                 yield Piece(kind, text, call.get("index") or 0)
+
+
+def calls_of(pieces: Iterable[Piece], ids: Mapping[int, str] = {}) -> list[DeliveredCall]:
+    """``ids``: by the index of a call."""
+    texts: dict[int, dict[str, list[str]]] = {}
+    for piece in pieces:
+        if piece.call is not None:
+            texts.setdefault(piece.call, {"name": [], "arguments": []})[piece.kind].append(piece.text)
+    return [DeliveredCall(ids.get(at, ""), *map("".join, parts.values())) for at, parts in texts.items()]
 
 
 def logprobs_of(choice: Mapping[str, Any]) -> list[dict[str, Any]]:
@@ -58,6 +74,8 @@ class DeliveredChoice:
     #: how many leading pieces are reasoning, and how many are reasoning or content
     reasoning_pieces: int = 0
     text_pieces: int = 0
+    #: by the index of a tool call
+    call_ids: dict[int, str] = field(default_factory=dict)
     #: the token of each log-prob
     logprob_tokens: list[str] = field(default_factory=list)
     #: for each piece, the number of log-probs up to its own; 0 if its own have not arrived
@@ -68,15 +86,20 @@ class DeliveredChoice:
         self.is_finished |= choice.get("finish_reason") is not None
         self.has_unknown_fields |= has_unknown_fields(choice)
         for piece in pieces_of(choice.get("delta") or {}):
-            self.reasoning_pieces += piece.kind == REASONING and self.reasoning_pieces == len(self.pieces)
-            self.text_pieces += piece.call is None and self.text_pieces == len(self.pieces)
-            self.pieces.append(piece)
-            self.logprob_ends.append(0)
+            self.add_piece(piece)
+        for call in (choice.get("delta") or {}).get("tool_calls") or ():
+            self.call_ids.setdefault(call.get("index") or 0, call.get("id") or "")
         if logprobs := logprobs_of(choice):
             self.logprob_tokens += [entry["token"] for entry in logprobs]
             # Behind a tool call parser, log-probs follow their text in an event of their own.
             if self.pieces and not self.logprob_ends[-1]:
                 self.logprob_ends[-1] = len(self.logprob_tokens)
+
+    def add_piece(self, piece: Piece) -> None:
+        self.reasoning_pieces += piece.kind == REASONING and self.reasoning_pieces == len(self.pieces)
+        self.text_pieces += piece.call is None and self.text_pieces == len(self.pieces)
+        self.pieces.append(piece)
+        self.logprob_ends.append(0)
 
     def logprob_tokens_after(self, pieces: int) -> list[str]:
         return self.logprob_tokens[max(self.logprob_ends[:pieces], default=0) :]

@@ -13,25 +13,55 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 
 Request: TypeAlias = Mapping[str, Any]
 
+GREETING = [{"role": "user", "content": "Hi"}]
+
+
+def can_tokenize_chats(facts: ServerFacts) -> bool:
+    """The Rust server can, and publishes no fields."""
+    return "messages" in facts.fields.get("/v1/tokenize", ()) if facts.fields else not facts.is_before_1_0
+
 
 def has_tools(request: Request) -> bool:
-    return bool(_tools(request)) and request.get("tool_choice") != "none"
+    return bool(tools(request)) and request.get("tool_choice") != "none"
 
 
 def has_value_grammar(request: Request) -> bool:
     """Whether a grammar describes the whole content. A worker cannot enter a grammar in its middle."""
-    response_format = request.get("response_format")
-    has_format = isinstance(response_format, dict) and response_format.get("type") != "text"
-    return bool(has_format or request.get("regex") or request.get("ebnf"))
+    return bool(has_response_format(request) or request.get("regex") or request.get("ebnf"))
+
+
+def has_response_format(request: Request) -> bool:
+    return _object(request, "response_format").get("type") not in (None, "text")
+
+
+def value_schema(request: Request) -> dict[str, Any] | None:
+    """The JSON schema of the content; None if it has none."""
+    response_format = _object(request, "response_format")
+    if response_format.get("type") == "json_object":
+        return {"type": "object"}
+    # SGLang also takes the schema beside the type.
+    schema = _object(response_format, "json_schema").get("schema", response_format.get("schema"))
+    return schema if response_format.get("type") == "json_schema" and isinstance(schema, dict) else None
+
+
+def requires_call(request: Request) -> bool:
+    return has_tools(request) and request.get("tool_choice") not in (None, "auto")
+
+
+def enforced_schemas(request: Request) -> dict[str, dict[str, Any]]:
+    """By the name of a tool, the schema that the client expects a grammar to enforce."""
+    chosen, is_required = _object(_object(request, "tool_choice"), "function").get("name"), requires_call(request)
+    functions = (_object(tool, "function") for tool in tools(request))
+    return {
+        str(function.get("name")): _object(function, "parameters")
+        for function in functions
+        if (is_required or function.get("strict")) and chosen in (None, function.get("name"))
+    }
 
 
 def has_grammar(request: Request) -> bool:
     """Whether the client relies on a grammar, for the content or for tool calls."""
-    if has_value_grammar(request):
-        return True
-    functions = (tool.get("function") for tool in _tools(request) if isinstance(tool, dict))
-    is_strict = any(isinstance(function, dict) and function.get("strict") for function in functions)
-    return has_tools(request) and (is_strict or request.get("tool_choice") not in (None, "auto"))
+    return has_value_grammar(request) or (has_tools(request) and bool(enforced_schemas(request)))
 
 
 def has_only_text(request: Request) -> bool:
@@ -71,12 +101,17 @@ def body_with_seed(body: bytes, request: Request, seed: int) -> bytes:
     return msgspec.json.encode({**request, "seed": seed})
 
 
+def _object(holder: object, name: str) -> dict[str, Any]:
+    value = holder.get(name) if isinstance(holder, Mapping) else None
+    return value if isinstance(value, dict) else {}
+
+
 def _messages(request: Request) -> list[dict[str, Any]]:
     messages = request.get("messages")
     return [message for message in messages if isinstance(message, dict)] if isinstance(messages, list) else []
 
 
-def _tools(request: Request) -> list[Any]:
+def tools(request: Request) -> list[Any]:
     """A system message can declare tools too."""
     declared = (holder.get("tools") for holder in (request, *_messages(request)))
-    return [tool for tools in declared if isinstance(tools, list) for tool in tools]
+    return [tool for listed in declared if isinstance(listed, list) for tool in listed]

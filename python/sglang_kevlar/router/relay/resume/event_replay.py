@@ -133,7 +133,8 @@ class TypedEventStream(RelayedStream):
         return sse.encode(event, event["type"])
 
     def write(self, client: Client, event: Event) -> None:
-        client.write(self.forward(self.encode(event)))
+        if events := self.forward(self.encode(event)):
+            client.write(events)
 
     async def read_transcript(self, delivered: Delivered) -> None:
         for block in self.transcript.blocks():

@@ -1,12 +1,14 @@
-"""Resumes streams of Anthropic's Messages API (``/v1/messages``): text as a chat, anything else by a replay."""
+"""Resumes streams of Anthropic's Messages API (``/v1/messages``): as a chat, or else by a replay."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 
 from sglang_kevlar.router.relay.resume import messages_as_chat, via_chat
-from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event, TypedEventStream
-from sglang_kevlar.router.relay.resume.stream import Client, Worker
+from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event
+from sglang_kevlar.router.relay.resume.stream import Client, Worker, WorkerRefusedError
+from sglang_kevlar.router.workers.server_info import ServerFacts
 
 #: the field that holds the text, by the type of a delta
 _TEXT_FIELDS = {"text_delta": "text", "thinking_delta": "thinking", "input_json_delta": "partial_json"}
@@ -20,7 +22,9 @@ class DeliveredMessage(Delivered):
         self.message: Event = {}
         #: whether ``message_delta`` was delivered, after which only ``message_stop`` is missing
         self.has_stop_reason = False
-        self.text = via_chat.DeliveredText()
+        self.output = via_chat.DeliveredOutput()
+        #: the index of the last block, and its type; empty once that block has ended
+        self.index, self.open_type = -1, ""
 
     @property
     def prompt_tokens(self) -> int:
@@ -36,11 +40,19 @@ class DeliveredMessage(Delivered):
             shape, text = _shape_and_text(event)
             self._filter.add_delivered(shape, text)
             if text is not None:
-                self.text.add(text)
+                self.output.add(text)
             elif event["type"] == "content_block_start":
-                self.text.open(_CHAT_FIELDS.get(event["content_block"]["type"]))
+                self._open(event["index"], event["content_block"])
             else:
-                self.text.close()
+                self.output.is_known &= event["type"] == "content_block_stop"
+                self.open_type = ""
+
+    def _open(self, index: int, block: Event) -> None:
+        self.index, self.open_type = index, block["type"]
+        if block["type"] == "tool_use":
+            self.output.open_call(block["id"], block["name"])
+        else:
+            self.output.open(_CHAT_FIELDS.get(block["type"]))
 
     def new_part(self, event: Event) -> Event | None:
         if event["type"] == "ping":
@@ -64,25 +76,36 @@ def _shape_and_text(event: Event) -> tuple[Event, str | None]:
     return event, None
 
 
-class MessagesStream(TypedEventStream):
+class MessagesStream(via_chat.ChatLikeStream):
     output_event = re.compile(rb"event: (?:content_block_|message_delta\n)")
     last_event = re.compile(rb"(?m)^event: (?:message_stop|error)$")
+    call_start = rb'"content_block": ?\{"type": ?"tool_use"'
+    text_start = rb'"content_block": ?\{"type": ?"text"'
+
+    def has_output_format(self) -> bool:
+        config = self.request.get("output_config")
+        return isinstance(config, dict) and bool(config.get("format"))
+
+    def chat_requests(self, facts: ServerFacts) -> Iterator[Event]:
+        return messages_as_chat.chat_requests(self.request, facts, self.settings)
 
     async def resume(self, worker: Worker, client: Client) -> None:
+        self.discard_held()
         delivered = DeliveredMessage()
         await self.read_transcript(delivered)
         if delivered.has_stop_reason:
             self.write(client, {"type": "message_stop"})
-        elif delivered.text.can_continue and (chat := await self._equivalent_chat(worker, delivered)):
-            text = delivered.text
-            events = messages_as_chat.MessageEvents(len(text.pieces) - 1, messages_as_chat.BLOCK_TYPES[text.open_kind])
-            await via_chat.continue_as_chat(self, worker, client, chat, text, events)
+        elif delivered.output.can_continue and (chat := await self._equivalent_chat(worker, delivered)):
+            events = messages_as_chat.MessageEvents(delivered.index, delivered.open_type)
+            await self.continue_as_chat(worker, client, chat, delivered.output, events)
         else:
             await self.replay(worker, client, delivered)
 
     async def _equivalent_chat(self, worker: Worker, delivered: DeliveredMessage) -> Event | None:
-        try:
-            chat = messages_as_chat.chat_request(self.request, worker.facts)
-        except via_chat.UntranslatableError:
+        chats = await self.equivalent_chats(worker)
+        if not chats or delivered.prompt_tokens in chats:
+            return chats.get(delivered.prompt_tokens)
+        try:  # for some models, the usage leaves out a part of the prompt
+            return chats.get((await worker.ask("/v1/messages/count_tokens", self.request)).get("input_tokens"))
+        except WorkerRefusedError:
             return None
-        return chat if await via_chat.count_prompt_tokens(worker, chat, self) == delivered.prompt_tokens else None

@@ -9,12 +9,12 @@ from typing import Any
 
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
 from sglang_kevlar.router.relay.resume.event_replay import Event
-from sglang_kevlar.router.relay.resume.stream import CannotResumeError
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ReasoningMarkers, ResumeSettings
 from sglang_kevlar.router.relay.resume.via_chat import (
-    MARK,
     ChatTranslator,
     UntranslatableError,
     check_fields,
+    inline_system_options,
     text_content,
 )
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -27,42 +27,58 @@ BLOCK_TYPES = {REASONING: "thinking", CONTENT: "text"}
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
 
 
-def chat_request(request: Mapping[str, Any], facts: ServerFacts) -> Event:
-    """``request``: one that a worker has accepted. Raises UntranslatableError."""
+def chat_requests(request: Mapping[str, Any], facts: ServerFacts, settings: ResumeSettings) -> Iterator[Event]:
+    """The chat requests of which one should be equivalent to ``request``. Raises UntranslatableError."""
     check_fields(request, "/v1/messages", facts, _KNOWN_FIELDS)
     chat = {name: request[name] for name in _SAME_FIELDS if request.get(name) is not None}
-    system = "\n".join(_texts(request.get("system")))
-    chat["messages"] = [{"role": "system", "content": system}] if system else []
-    chat["messages"] += [each for message in request["messages"] for each in _chat_messages(message)]
-    if request.get("stop_sequences"):
-        chat["stop"] = request["stop_sequences"]
+    chat |= _output_fields(request, facts) | _tool_fields(request, facts)
+    blocks = (block for each in request["messages"] if isinstance(each["content"], list) for block in each["content"])
+    # SGLang puts earlier thinking into the content, with its markers, unless the chat template has a place for it.
+    wrappers: list[ReasoningMarkers | None] = [None]
+    if settings.reasoning_markers and any(block["type"] == "thinking" for block in blocks):
+        has_place = settings.output_format is None or settings.output_format.shows_reasoning
+        wrappers.insert(has_place, settings.reasoning_markers)
+    has_system_turn = any(message["role"] == "system" for message in request["messages"])
+    for wrapper, is_inline in itertools.product(wrappers, inline_system_options(facts) if has_system_turn else [True]):
+        yield chat | {"messages": _chat_messages(request, is_inline, wrapper)}
+
+
+def _output_fields(request: Mapping[str, Any], facts: ServerFacts) -> Event:
+    fields: Event = {"stop": request["stop_sequences"]} if request.get("stop_sequences") else {}
     if request.get("thinking"):
-        # Chat templates use either name.
-        chat["chat_template_kwargs"] = dict.fromkeys(
-            ("thinking", "enable_thinking"), request["thinking"]["type"] != "disabled"
-        )
-    output_config = request.get("output_config") or {}
-    if any(value for name, value in output_config.items() if name != "effort"):
+        thinks = request["thinking"]["type"] != "disabled"
+        fields["chat_template_kwargs"] = {"thinking": thinks, "enable_thinking": thinks}  # templates use either name
+        if facts.info.get("reasoning_parser") == "mistral":
+            effort = "high" if facts.info.get("supports_mistral_common_thinking") else "medium"
+            fields = {**fields, "chat_template_kwargs": None, "reasoning_effort": effort if thinks else "none"}
+    config = request.get("output_config") or {}
+    if any(value for name, value in config.items() if name not in ("effort", "format", "task_budget")):
         raise UntranslatableError
-    if effort := output_config.get("effort"):
-        chat["reasoning_effort"] = "max" if effort == "xhigh" else effort
-    return chat | _tool_fields(request, facts)
+    if config.get("effort"):
+        fields["reasoning_effort"] = "max" if config["effort"] == "xhigh" else config["effort"]
+    if config.get("format"):
+        schema = {"name": "response", "schema": config["format"]["schema"], "strict": True}
+        fields["response_format"] = {"type": "json_schema", "json_schema": schema}
+    return fields
 
 
 def _tool_fields(request: Mapping[str, Any], facts: ServerFacts) -> Event:
-    if not request.get("tools"):
+    # SGLang ignores the tools that Anthropic's servers run, which have no schema.
+    functions = [_function(tool, facts) for tool in request.get("tools") or () if "input_schema" in tool]
+    if not functions:
         return {}
     choice = request.get("tool_choice") or {"type": "auto"}
-    if choice["type"] not in ("auto", "none"):
-        raise UntranslatableError
-    tools = [{"type": "function", "function": _function(tool, facts)} for tool in request["tools"]]
-    is_parallel = not choice.get("disable_parallel_tool_use")
-    return {"tools": tools, "tool_choice": choice["type"], "parallel_tool_calls": is_parallel}
+    named = {"type": "function", "function": {"name": choice.get("name")}}
+    return {
+        "tools": [{"type": "function", "function": function} for function in functions],
+        "tool_choice": {"any": "required", "tool": named}.get(choice["type"], choice["type"]),
+        "parallel_tool_calls": not choice.get("disable_parallel_tool_use"),
+    }
 
 
 def _function(tool: Event, facts: ServerFacts) -> Event:
     """Chat templates print these fields, so their order and defaults are SGLang's."""
-    if "input_schema" not in tool or tool.get("defer_loading"):
+    if tool.get("defer_loading"):
         raise UntranslatableError
     function = {"name": tool["name"]}
     if tool.get("description") is not None or facts.is_before_1_0:
@@ -79,29 +95,56 @@ def _texts(content: str | list[Event] | None) -> list[str]:
     return [block["text"] for block in content]
 
 
-def _chat_messages(message: Event) -> Iterator[Event]:
-    role, content = message["role"], message["content"]
-    if role not in ("user", "assistant"):
-        raise UntranslatableError
+def _chat_messages(request: Mapping[str, Any], is_inline: bool, wrapper: ReasoningMarkers | None) -> list[Event]:
+    """``is_inline``: whether the chat template takes a system message anywhere."""
+    turns = request["messages"]
+    last_user = max((at for at, turn in enumerate(turns) if turn["role"] == "user"), default=-1)
+    turns = [turn for at, turn in enumerate(turns) if at > last_user or turn.get("clear_at") != "next_user_message"]
+    system = [text for text in _texts(request.get("system")) if text.strip()]
+    messages: list[Event] = []
+    for turn in turns:
+        if turn["role"] != "system" or is_inline:
+            messages += _messages_of(turn, wrapper)
+        elif text := "\n".join(filter(None, map(str.strip, _texts(turn["content"])))):
+            _add_system_note(messages, text) if messages else system.append(text)
+    return [{"role": "system", "content": "\n".join(system)}, *messages] if system else messages
+
+
+def _add_system_note(messages: list[Event], text: str) -> None:
+    note, last = f"<system>{text}</system>", messages[-1]
+    if last["role"] == "assistant":
+        messages.append({"role": "user", "content": note})
+    elif isinstance(last["content"], list):
+        last["content"].append({"type": "text", "text": note})
+    else:
+        last["content"] = "\n\n".join(filter(None, (last["content"], note)))
+
+
+def _messages_of(turn: Event, wrapper: ReasoningMarkers | None) -> Iterator[Event]:
+    role, content = turn["role"], turn["content"]
     if isinstance(content, str):
         yield {"role": role, "content": content}
     elif role == "assistant":
-        yield _assistant_message(content)
+        yield _assistant_message(content, wrapper)
     else:
         for is_result, blocks in itertools.groupby(content, lambda block: block["type"] == "tool_result"):
             if not is_result:
                 yield {"role": role, "content": text_content(_texts(list(blocks)))}
                 continue
             for block in blocks:
-                result = text_content(_texts(block.get("content")))
+                result = text_content([text for text in _texts(block.get("content")) if text])
                 yield {"role": "tool", "tool_call_id": block.get("tool_use_id") or "", "content": result}
 
 
-def _assistant_message(blocks: list[Event]) -> Event:
+def _assistant_message(blocks: list[Event], wrapper: ReasoningMarkers | None) -> Event:
     texts = _texts([block for block in blocks if block["type"] not in ("thinking", "tool_use")])
-    message: Event = {"role": "assistant", "content": text_content(texts)}
-    if thinking := [block["thinking"] for block in blocks if block["type"] == "thinking" and block.get("thinking")]:
-        message[REASONING] = "\n".join(thinking)
+    message: Event = {"role": "assistant"}
+    thoughts = [block["thinking"] for block in blocks if block["type"] == "thinking" and block.get("thinking")]
+    if (thinking := "\n".join(thoughts)) and wrapper:
+        texts.insert(0, f"{wrapper.start}{thinking}\n{wrapper.end}")
+    elif thinking:
+        message[REASONING] = thinking
+    message["content"] = text_content(texts)
     for block in blocks:
         if block["type"] == "tool_use":
             function = {"name": block.get("name") or "", "arguments": json.dumps(block.get("input") or {})}
@@ -112,33 +155,38 @@ def _assistant_message(blocks: list[Event]) -> Event:
 
 class MessageEvents(ChatTranslator):
     def __init__(self, index: int, block_type: str) -> None:
-        """``index`` and ``block_type``: of the block that is open."""
+        """``index``: of the last block. ``block_type``: its type; empty if it has ended."""
         self._index = index
         self._block_type = block_type
 
     def text(self, kind: str, text: str) -> Iterator[Event]:
         block_type = BLOCK_TYPES[kind]
+        if self._block_type == "tool_use" and text.isspace():  # the call may continue
+            return
         if block_type != self._block_type:
             yield from self._next_block({"type": block_type, block_type: ""})
         yield self._delta({"type": f"{block_type}_delta", block_type: text})
 
-    def tool_call(self, call: Event) -> Iterator[Event]:
-        function = call["function"]
-        if function.get("name"):
-            yield from self._next_block({"type": "tool_use", "id": call["id"], "name": function["name"], "input": {}})
-        if function.get("arguments"):
-            if self._block_type != "tool_use":
-                raise CannotResumeError("the worker that resumed it sent text inside a tool call")
-            yield self._delta({"type": "input_json_delta", "partial_json": function["arguments"]})
+    def open_call(self, call_id: str, name: str) -> Iterator[Event]:
+        return self._next_block({"type": "tool_use", "id": call_id, "name": name, "input": {}})
 
-    def finish(self, reason: str, usage: Event) -> Iterator[Event]:
+    def arguments(self, text: str) -> Iterator[Event]:
+        if self._block_type != "tool_use":
+            raise CannotResumeError("the worker that resumed it sent text inside a tool call")
+        yield self._delta({"type": "input_json_delta", "partial_json": text})
+
+    def finish(self, reason: str, usage: Event, mark: Event) -> Iterator[Event]:
         counts = {"output_tokens": usage["completion_tokens"]}
-        yield {"type": "content_block_stop", "index": self._index}
-        yield {"type": "message_delta", "delta": {"stop_reason": _STOP_REASONS[reason]}, "usage": counts} | MARK
+        yield from self._close_block()
+        yield {"type": "message_delta", "delta": {"stop_reason": _STOP_REASONS[reason]}, "usage": counts} | mark
         yield {"type": "message_stop"}
 
+    def _close_block(self) -> Iterator[Event]:
+        if self._block_type:
+            yield {"type": "content_block_stop", "index": self._index}
+
     def _next_block(self, block: Event) -> Iterator[Event]:
-        yield {"type": "content_block_stop", "index": self._index}
+        yield from self._close_block()
         self._index += 1
         self._block_type = block["type"]
         yield {"type": "content_block_start", "index": self._index, "content_block": block}

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.router.relay.resume import chat_prompt, sampling, sse
+from sglang_kevlar.router.relay.resume import chat_prompt, sampling, sse, worker_text
 from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event, TypedEventStream, known_format
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Client, Worker, WorkerRefusedError
 
@@ -110,7 +110,7 @@ class OllamaStream(TypedEventStream):
         # A worker would miss a stop string that begins in its prompt.
         continues = bool(text) and not self.settings.exact_only and not sampling.Stops(params).partial_length(text)
         if continues:
-            tokens = await chat_prompt.tokens_by_piece(worker, list(filter(None, delivered.pieces)))
+            tokens = await worker_text.tokens_by_piece(worker, list(filter(None, delivered.pieces)))
             sampling.carry_penalties(params, prompt, tokens, worker.facts)
             sampling.reduce_token_limits(params, len(tokens))
             prompt += tokens

@@ -1,4 +1,4 @@
-"""Resumes streams of OpenAI's Responses API (``/v1/responses``): text as a chat, anything else by a replay.
+"""Resumes streams of OpenAI's Responses API (``/v1/responses``): as a chat, or else by a replay.
 
 A worker stores a response under its id, for ``previous_response_id`` and ``GET /v1/responses/{id}``. What another
 worker generates has other item ids and call ids than the client has received, and may differ from it. So a response
@@ -15,13 +15,13 @@ from typing import Any
 from sglang_kevlar.router.relay.resume import responses_as_chat, via_chat
 from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event, TypedEventStream, known_format
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
+from sglang_kevlar.router.relay.resume.response_events import DeliveredItems, ResponseEvents
 from sglang_kevlar.router.relay.resume.stream import Client, ResumeSettings, Worker, WorkerRefusedError
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 _START_EVENTS = ("response.created", "response.in_progress")
 _ERROR_EVENTS = ("response.failed", "error")
 _ITEM_IDS = ("id", "call_id")
-_CHAT_FIELDS = {item_type: kind for kind, item_type in responses_as_chat.ITEM_TYPES.items()}
 _NOT_STORED = {"store": False, "background": False}
 
 
@@ -32,9 +32,7 @@ class DeliveredResponse(Delivered):
         self.response: Event = {}
         #: the output items by index, each as its latest ``response.output_item`` event had it
         self.items: dict[int, Event] = {}
-        self.text = via_chat.DeliveredText()
-        #: whether reasoning has arrived as its own summary
-        self.has_summary = False
+        self.output = DeliveredItems()
         self.next_sequence_number = 0
         self._start_events: set[str] = set()
 
@@ -48,13 +46,7 @@ class DeliveredResponse(Delivered):
             self.items[event["output_index"]] = event["item"]
         shape, text = _shape_and_text(event)
         self._filter.add_delivered(shape, text)
-        self.has_summary |= "summary_index" in event
-        if text is not None:
-            self.text.add(text)
-        elif event["type"] == "response.output_item.added":
-            self.text.open(_CHAT_FIELDS.get(event["item"]["type"]))
-        elif not event["type"].endswith("part.added"):
-            self.text.close()
+        self.output.add_event(event, text)
 
     def replay_request(self, request: Mapping[str, Any], facts: ServerFacts) -> Mapping[str, Any]:
         if not self.response or not _stores_responses(facts):
@@ -106,9 +98,11 @@ def _shape_and_text(event: Event) -> tuple[Event, str | None]:
     return shape, None
 
 
-class ResponsesStream(TypedEventStream):
+class ResponsesStream(via_chat.ChatLikeStream):
     output_event = re.compile(rb"(?m)^event: (?!response\.(?:created|in_progress)$)")
     last_event = re.compile(rb"(?m)^event: (?:response\.(?:completed|incomplete|failed|cancelled)|error)$")
+    call_start = rb'"type": ?"(?:function_call|custom_tool_call)"'
+    text_start = rb'"type": ?"message"'
 
     #: set by each `resume`
     _sequence_numbers: Iterator[int]
@@ -118,28 +112,27 @@ class ResponsesStream(TypedEventStream):
         # The previous response is lost with the worker that has stored it.
         return request.get("previous_response_id") is None and TypedEventStream.is_reliable(request, facts, settings)
 
+    def has_output_format(self) -> bool:
+        return responses_as_chat.output_format(self.request) is not None
+
+    def chat_requests(self, facts: ServerFacts) -> Iterator[Event]:
+        return responses_as_chat.chat_requests(self.request, facts)
+
     async def resume(self, worker: Worker, client: Client) -> None:
+        self.discard_held()
         delivered = DeliveredResponse()
         await self.read_transcript(delivered)
         self._sequence_numbers = itertools.count(delivered.next_sequence_number)
-        if delivered.text.can_continue and (chat := await self._equivalent_chat(worker)):
+        chats = await self.equivalent_chats(worker) if delivered.output.can_continue else {}
+        if chats and (chat := chats.get(await self._count_prompt_tokens(worker) or 0)):
             response = delivered.response | ({"store": False} if _stores_responses(worker.facts) else {})
-            items = list(delivered.items.values())
-            events = responses_as_chat.ResponseEvents(response, items, delivered.text, delivered.has_summary)
-            await via_chat.continue_as_chat(self, worker, client, chat, delivered.text, events)
+            events = ResponseEvents(self.request, response, list(delivered.items.values()), delivered.output)
+            await self.continue_as_chat(worker, client, chat, delivered.output, events)
         else:
             await self.replay(worker, client, delivered)
 
     def write(self, client: Client, event: Event) -> None:
         super().write(client, event | {"sequence_number": next(self._sequence_numbers)})
-
-    async def _equivalent_chat(self, worker: Worker) -> Event | None:
-        try:
-            chat = responses_as_chat.chat_request(self.request, worker.facts)
-        except via_chat.UntranslatableError:
-            return None
-        count = await via_chat.count_prompt_tokens(worker, chat, self)
-        return chat if count is not None and count == await self._count_prompt_tokens(worker) else None
 
     async def _count_prompt_tokens(self, worker: Worker) -> int | None:
         """Only a last event has the usage, so this asks for a short response. The resume reuses its cached prefix."""

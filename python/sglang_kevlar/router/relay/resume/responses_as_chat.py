@@ -1,152 +1,206 @@
-"""Translates a request of the Responses API into a chat request, and the chat's events back (see `via_chat`)."""
+"""Translates a request of the Responses API into the chat request as which SGLang serves it (see `via_chat`)."""
 
 from __future__ import annotations
 
-import uuid
+import base64
+import json
+import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
+from sglang_kevlar.router.relay.resume.chat_history import REASONING
 from sglang_kevlar.router.relay.resume.event_replay import Event
-from sglang_kevlar.router.relay.resume.stream import CannotResumeError
-from sglang_kevlar.router.relay.resume.via_chat import (
-    MARK,
-    ChatTranslator,
-    DeliveredText,
-    UntranslatableError,
-    check_fields,
-    text_content,
-)
+from sglang_kevlar.router.relay.resume.via_chat import UntranslatableError, check_fields, inline_system_options
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 _SAME_FIELDS = (
     *("model", "temperature", "top_p", "top_k", "min_p", "stop", "chat_template_kwargs", "priority", "extra_key"),
-    *("cache_salt", "frequency_penalty", "presence_penalty", "repetition_penalty"),
+    *("cache_salt", "session_id", "frequency_penalty", "presence_penalty", "repetition_penalty", "routed_dp_rank"),
 )
-_TRANSLATED_FIELDS = ("input", "instructions", "max_output_tokens", "reasoning", "text")
-#: Without tools, these fields do not change the output.
+_TRANSLATED_FIELDS = (
+    *("input", "instructions", "max_output_tokens", "reasoning", "text", "tools", "tool_choice", "parallel_tool_calls"),
+)
+#: These fields do not change what the model generates.
 _OTHER_FIELDS = (
-    *("stream", "store", "background", "metadata", "user", "request_id", "service_tier", "truncation"),
-    *("tool_choice", "parallel_tool_calls", "max_tool_calls"),
+    *("stream", "store", "background", "metadata", "user", "request_id", "service_tier", "truncation", "include"),
+    "max_tool_calls",
 )
 _KNOWN_FIELDS = frozenset((*_SAME_FIELDS, *_TRANSLATED_FIELDS, *_OTHER_FIELDS))
 #: This route's default, where a chat has 1. The model's generation config overrides both, but workers do not report it.
 _DEFAULT_TEMPERATURE = 0.7
 #: SGLang 0.5 generates this many tokens fewer than ``max_output_tokens``.
 RESERVED_TOKENS_0_5 = 2
-#: by the field of a chat's delta
-ITEM_TYPES = {REASONING: "reasoning", CONTENT: "message"}
+
+# The prompt must have SGLang's own words, and its workers must be able to read ``encrypted_content``.
+#: A model sees a custom tool as a function with this one argument.
+CUSTOM_INPUT = "input"
+_CUSTOM_PARAMETERS = {
+    "type": "object",
+    "properties": {CUSTOM_INPUT: {"type": "string", "description": "The freeform text payload for this tool."}},
+    "required": [CUSTOM_INPUT],
+    "additionalProperties": False,
+}
+_CUSTOM_GRAMMAR = "The payload must conform to this {} grammar:\n{}"
+_DEVELOPER_LABEL = "Developer instructions:\n"
+_PACKED_REASONING = "sglang-reasoning-v1."
+_MAX_UNPACKED_BYTES = 16 << 20
 
 
-def chat_request(request: Mapping[str, Any], facts: ServerFacts) -> Event:
-    """``request``: one that a worker has accepted. Raises UntranslatableError."""
+def chat_requests(request: Mapping[str, Any], facts: ServerFacts) -> Iterator[Event]:
+    """The chat requests of which one should be equivalent to ``request``. Raises UntranslatableError."""
     check_fields(request, "/v1/responses", facts, _KNOWN_FIELDS)
-    if ((request.get("text") or {}).get("format") or {"type": "text"})["type"] != "text":
+    if facts.info.get("reasoning_parser") == "gpt-oss":  # Harmony renders this route's prompt, and no other
         raise UntranslatableError
-    chat = {"temperature": _DEFAULT_TEMPERATURE}
+    chat: Event = {"temperature": _DEFAULT_TEMPERATURE}
     chat |= {name: request[name] for name in _SAME_FIELDS if request.get(name) is not None}
+    if (limit := request.get("max_output_tokens")) is not None:
+        chat["max_tokens"] = int(limit) - (RESERVED_TOKENS_0_5 if facts.is_before_1_0 else 0)
+    if effort := (request.get("reasoning") or {}).get("effort"):
+        chat["reasoning_effort"] = effort
+    if (text_format := output_format(request)) is not None:
+        schema = {
+            name: text_format[name] for name in ("name", "description", "schema", "strict") if name in text_format
+        }
+        chat["response_format"] = {"type": text_format["type"]} | ({"json_schema": schema} if schema else {})
+    chat |= _tool_fields(request)
     items = [{"role": "user", "content": request["input"]}] if isinstance(request["input"], str) else request["input"]
     instructions = [{"role": "system", "content": request["instructions"]}] if request.get("instructions") else []
-    fields: Event = {"messages": [*instructions, *map(_chat_message, items)]}
-    if (limit := request.get("max_output_tokens")) is not None:
-        fields["max_tokens"] = int(limit) - (RESERVED_TOKENS_0_5 if facts.is_before_1_0 else 0)
-    if effort := (request.get("reasoning") or {}).get("effort"):
-        fields["reasoning_effort"] = effort
-    return chat | fields
+    messages = _with_whole_turns([*instructions, *filter(None, map(_chat_message, items))])
+    for is_inline in inline_system_options(facts):
+        yield chat | {"messages": messages if is_inline else _with_one_system_message(messages)}
 
 
-def _chat_message(item: Event) -> Event:
-    if item.get("type", "message") != "message" or "role" not in item:
+def output_format(request: Mapping[str, Any]) -> Event | None:
+    """``text.format``, unless it is plain text. Tolerates invalid values."""
+    text_format = text.get("format") if isinstance(text := request.get("text"), dict) else None
+    return text_format if isinstance(text_format, dict) and text_format.get("type") != "text" else None
+
+
+def pack_reasoning(text: str) -> str:
+    """``encrypted_content``, which SGLang only compresses."""
+    return _PACKED_REASONING + base64.urlsafe_b64encode(zlib.compress(text.encode())).decode()
+
+
+def _unpacked_reasoning(packed: str | None) -> str:
+    if not packed or not packed.startswith(_PACKED_REASONING):
+        return ""
+    try:
+        compressed = base64.urlsafe_b64decode(packed.removeprefix(_PACKED_REASONING))
+        return zlib.decompressobj().decompress(compressed, _MAX_UNPACKED_BYTES).decode()
+    except (ValueError, zlib.error):
+        return ""
+
+
+def _tool_fields(request: Mapping[str, Any]) -> Event:
+    # SGLang shows the model no other tools, except for some models. Then the length of the prompt differs.
+    functions = [_function(tool) for tool in request.get("tools") or () if tool["type"] in ("function", "custom")]
+    if not functions:
+        return {}
+    choice = request.get("tool_choice") or "auto"
+    if isinstance(choice, dict):
+        name = choice.get("name") or (choice.get("function") or {}).get("name")
+        is_named = name and choice.get("type") in ("function", "custom")
+        choice = {"type": "function", "function": {"name": name}} if is_named else "auto"
+    tools = [{"type": "function", "function": function} for function in functions]
+    return {
+        "tools": tools,
+        "tool_choice": choice,
+        "parallel_tool_calls": request.get("parallel_tool_calls") is not False,
+    }
+
+
+def _function(tool: Event) -> Event:
+    """Chat templates print these fields, so their order and defaults are SGLang's."""
+    description, parameters = tool.get("description"), tool.get("parameters")
+    if tool["type"] == "custom":
+        grammar = tool.get("format") or {}
+        rule = _CUSTOM_GRAMMAR.format(grammar.get("syntax") or "lark", grammar.get("definition") or "")
+        description = "\n\n".join(filter(None, (description, rule if grammar.get("type") == "grammar" else ""))) or None
+        parameters = _CUSTOM_PARAMETERS
+    function = {"name": tool["name"], "description": description, "parameters": parameters}
+    return function | {"strict": bool(tool.get("strict")), "defer_loading": None}
+
+
+def _chat_message(item: Event) -> Event | None:
+    kind = item.get("type") or "message"
+    if kind == "message":
+        return _text_message(item)
+    if kind == "reasoning":
+        summary, content = ([part.get("text") for part in item.get(name) or ()] for name in ("summary", "content"))
+        text = "\n".join(filter(None, summary if any(summary) else content))
+        text = text or _unpacked_reasoning(item.get("encrypted_content"))
+        return {"role": "assistant", REASONING: text} if text else None
+    if kind in ("function_call", "custom_tool_call"):
+        function = {"name": item["name"], "arguments": _arguments(item)}
+        call = {"id": item.get("call_id") or item.get("id"), "type": "function", "function": function}
+        return {"role": "assistant", "tool_calls": [call]}
+    if kind in ("function_call_output", "custom_tool_call_output") and "call_id" in item:
+        output = item.get("output", "")
+        text = "".join(_texts(output)) if isinstance(output, list) else output
+        return {"role": "tool", "tool_call_id": item["call_id"], "content": text}
+    raise UntranslatableError
+
+
+def _arguments(call: Event) -> str:
+    if call["type"] == "custom_tool_call":
+        return json.dumps({CUSTOM_INPUT: call.get("input") or ""}, ensure_ascii=False)
+    arguments = call.get("arguments")
+    if isinstance(arguments, dict):
+        return json.dumps(arguments, ensure_ascii=False, separators=(",", ":"))
+    try:
+        return str(arguments) if isinstance(json.loads(arguments or ""), dict) else "{}"
+    except ValueError:
+        return "{}"
+
+
+def _texts(parts: list[Event]) -> list[str]:
+    if any(part.get("type") not in ("input_text", "output_text", "text") for part in parts):
         raise UntranslatableError
-    content = item.get("content")
-    if isinstance(content, list):
-        if not all(isinstance(part, dict) and part.get("type") in ("input_text", "output_text") for part in content):
-            raise UntranslatableError
-        content = text_content([part.get("text", "") for part in content])
-    return {"role": "system" if item["role"] == "developer" else item["role"], "content": content}
+    return [part.get("text", "") for part in parts]
 
 
-class ResponseEvents(ChatTranslator):
-    """Its events have no ``sequence_number`` yet."""
-
-    def __init__(self, response: Event, items: list[Event], text: DeliveredText, has_summary: bool) -> None:
-        """``response``: of ``response.created``. ``items``: the delivered items, of which the last is open.
-        ``has_summary``: whether the reasoning is streamed as its own summary."""
-        self._response = response
-        self._items = items
-        self._kind = text.open_kind
-        self._pieces = list(text.pieces[text.open_kind])
-        self._has_summary = has_summary
-
-    def text(self, kind: str, text: str) -> Iterator[Event]:
-        if kind != self._kind:
-            if kind == REASONING:
-                raise CannotResumeError("the worker that resumed it sent reasoning after the content")
-            yield from self._close_item()
-            yield from self._open_message()
-        self._pieces.append(text)
-        yield self._text_event("delta", delta=text)
-
-    def finish(self, reason: str, usage: Event) -> Iterator[Event]:
-        yield from self._close_item()
-        cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
-        reasoning = usage.get("reasoning_tokens") or (usage.get("completion_tokens_details") or {}).get(
-            "reasoning_tokens"
-        )
-        counts = {
-            "input_tokens": usage["prompt_tokens"],
-            "input_tokens_details": {"cached_tokens": cached, "cache_write_tokens": 0},
-            "output_tokens": usage["completion_tokens"],
-            "output_tokens_details": {"reasoning_tokens": reasoning or 0},
-            "total_tokens": usage["total_tokens"],
-        }
-        response = self._response | {"output": self._items, "status": "completed", "usage": counts}
-        if reason == "length":
-            response |= {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}}
-        if response.get("text") is None and self._items[0]["type"] == "message":
-            response["text"] = {"format": {"type": "text"}}
-        yield {"type": f"response.{response['status']}", "response": response} | MARK
-
-    def _open_message(self) -> Iterator[Event]:
-        item = {"id": f"msg_{uuid.uuid4().hex}", "type": "message", "role": "assistant", "content": []}
-        self._items.append(item | {"status": "in_progress", "phase": "final_answer"})
-        self._kind, self._pieces = CONTENT, []
-        yield self._item_event("added")
-        yield self._part_event("content_part.added", part=_output_text(""))
-
-    def _close_item(self) -> Iterator[Event]:
-        text = "".join(self._pieces)
-        part = _output_text(text) if self._kind == CONTENT else {"type": "reasoning_text", "text": text}
-        item = self._items[-1] | {"content": [part], "status": "completed"}
-        yield self._text_event("done", text=text)
-        if self._is_summary:
-            item["summary"] = [{"type": "summary_text", "text": text}]
-            yield self._part_event("reasoning_summary_part.done", part=item["summary"][0])
-        else:
-            yield self._part_event("content_part.done", part=part)
-        self._items[-1] = item
-        yield self._item_event("done")
-
-    @property
-    def _is_summary(self) -> bool:
-        return self._has_summary and self._kind == REASONING
-
-    def _text_event(self, step: str, **fields: Any) -> Event:
-        if self._kind == CONTENT:
-            return self._part_event(f"output_text.{step}", logprobs=[], **fields)
-        return self._part_event(
-            f"{'reasoning_summary_text' if self._is_summary else 'reasoning_text'}.{step}", **fields
-        )
-
-    def _part_event(self, name: str, **fields: Any) -> Event:
-        place = {"output_index": len(self._items) - 1, "item_id": self._items[-1]["id"]}
-        return (
-            {"type": f"response.{name}", "summary_index" if self._is_summary else "content_index": 0} | place | fields
-        )
-
-    def _item_event(self, step: str) -> Event:
-        return {"type": f"response.output_item.{step}", "output_index": len(self._items) - 1, "item": self._items[-1]}
+def _text_message(item: Event) -> Event:
+    role, content = item["role"], item.get("content")
+    texts = _texts(content) if isinstance(content, list) else [content or ""]
+    if role == "developer":
+        role, texts = "system", [_DEVELOPER_LABEL + "".join(texts[:1]), *texts[1:]]
+    message = {"role": role, "content": _parts(texts) if isinstance(content, list) else texts[0]}
+    return message | ({"phase": item["phase"]} if item.get("phase") else {})
 
 
-def _output_text(text: str) -> Event:
-    return {"type": "output_text", "text": text, "annotations": [], "logprobs": None}
+def _parts(content: str | list[Any]) -> list[Event]:
+    texts = [content] if isinstance(content, str) else content
+    return [{"type": "text", "text": text} if isinstance(text, str) else text for text in texts]
+
+
+def _with_whole_turns(messages: list[Event]) -> list[Event]:
+    """The reasoning, the text and each call of one assistant turn are separate items, but one message."""
+    joined: list[Event] = []
+    for message in messages:
+        if not (joined and _is_same_turn(joined[-1], message)):
+            joined.append(dict(message))
+            continue
+        turn = joined[-1]
+        for name, value in message.items():
+            if not value or name == "role":
+                continue
+            if name == "phase" or not turn.get(name):
+                turn[name] = value
+            elif isinstance(turn[name], str) and isinstance(value, str):
+                turn[name] += ("\n" if name == REASONING else "\n\n") + value
+            else:
+                turn[name] = _parts(turn[name]) + _parts(value)
+    return joined
+
+
+def _is_same_turn(turn: Event, message: Event) -> bool:
+    if not turn["role"] == message["role"] == "assistant":
+        return False
+    is_announced_call = turn.get("phase") == "commentary" and "tool_calls" in message
+    return turn.get("phase") == message.get("phase") or turn.keys() == {"role", REASONING} or is_announced_call
+
+
+def _with_one_system_message(messages: list[Event]) -> list[Event]:
+    texts = [part["text"] for each in messages if each["role"] == "system" for part in _parts(each["content"])]
+    others = [message for message in messages if message["role"] != "system"]
+    return [{"role": "system", "content": "\n\n".join(texts)}, *others] if texts else others

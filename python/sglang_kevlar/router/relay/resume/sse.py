@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.router.relay.resume.stream import CannotResumeError
 from sglang_kevlar.router.relay.resume.transcript import Transcript
+from sglang_kevlar.router.shared.errors import CannotResumeError
 
 DONE = b"data: [DONE]\n\n"
 

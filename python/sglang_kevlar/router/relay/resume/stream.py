@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Any, Protocol
+from dataclasses import dataclass, field
+from typing import Any, Literal, Protocol
 
+from sglang_kevlar.router.relay.resume.output_format import OutputFormat
 from sglang_kevlar.router.relay.resume.transcript import Transcript, TranscriptBudget
 from sglang_kevlar.router.shared.errors import CannotResumeError as CannotResumeError
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -18,6 +20,11 @@ class WorkerRefusedError(CannotResumeError):
     def __init__(self, status: int, message: str) -> None:
         super().__init__(f"the worker refused it with status {status}: {message}")
         self.status = status
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the worker would refuse any other request too."""
+        return self.status in (429, 503)
 
 
 class Worker(Protocol):
@@ -68,9 +75,6 @@ class ReasoningMarkers:
     end: str
     #: whether the model writes `start` where the generation prompt does not end with it
     model_writes_start: bool = True
-    #: the reasoning parser and the served model name for which the markers were verified
-    parser: str = ""
-    model: str = ""
 
 
 @dataclass
@@ -82,8 +86,17 @@ class ResumeSettings:
     exact_only: bool = False
     #: --hold-tool-calls: send a tool call only when it is complete
     holds_tool_calls: bool = False
-    #: how the model's chat template marks reasoning; None until `reasoning_probe` has found and verified that
+    #: --hold-structured-output: the same for content under a grammar
+    holds_structured_output: bool = False
+    #: the worker whose model and parsers the following fields describe; None until a `probe` has ended
+    probed: ServerFacts | None = None
+    #: None unless the chat route continues reasoning, and content after it, from a text with these markers
     reasoning_markers: ReasoningMarkers | None = None
+    #: that of a request without template options; None if it is unknown
+    output_format: OutputFormat | None = None
+    #: by the JSON of a request's template options (`format_probe`)
+    formats: dict[str, OutputFormat | None] = field(default_factory=dict)
+    formats_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class RelayedStream(ABC):
@@ -117,6 +130,10 @@ class RelayedStream(ABC):
 
         In front of workers of another SGLang release, other streams stay in token mode.
         """
+
+    def why_unprotected(self, facts: ServerFacts) -> Literal["field", "replay"] | None:
+        """Why a crash can end this stream with an error: a field needs the lost worker, or a replay may differ."""
+        return None if self.is_reliable(self.request, facts, self.settings) else "replay"
 
     def forward(self, events: bytes) -> bytes:
         """Record whole events of the first attempt. Returns what the client gets, which may be empty.

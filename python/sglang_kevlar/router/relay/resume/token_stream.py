@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal
 
 from sglang_kevlar.core import request_fields
 from sglang_kevlar.core.request_fields import Effect
@@ -76,6 +76,9 @@ class TokenStream(RelayedStream):
         return (
             self._is_done or last.endswith(sse.DONE) or last.startswith(b'data: {"error"', last.rfind(b"\ndata:") + 1)
         )
+
+    def why_unprotected(self, facts: ServerFacts) -> Literal["field", "replay"] | None:
+        return "field" if self._lost_parameter() else super().why_unprotected(facts)
 
     async def resume(self, worker: Worker, client: Client) -> None:
         if parameter := self._lost_parameter():

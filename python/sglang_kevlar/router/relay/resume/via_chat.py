@@ -1,32 +1,31 @@
-"""Continues the text of a Messages or Responses stream as a chat completion.
+"""Continues a Messages or Responses stream as a chat completion.
 
-These APIs take a final assistant message for the user's, so they cannot continue a text. But SGLang serves both as
+These APIs take a final assistant message for the user's, so they cannot continue a response. But SGLang serves both as
 chats. The router writes the equivalent chat request, and uses it only if its prompt has the same number of tokens.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, ClassVar, Literal
 
-import msgspec
-
-from sglang_kevlar.router.relay.resume import sse
-from sglang_kevlar.router.relay.resume.chat import ChatStream
-from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
-from sglang_kevlar.router.relay.resume.chat_prompt import CHAT_PATH, tokenize_chat
+from sglang_kevlar.router.relay.resume import chat_plan, worker_text
+from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, ChatHistory, DeliveredChoice, Piece
+from sglang_kevlar.router.relay.resume.chat_resume import ChatProgress, ChatResume
 from sglang_kevlar.router.relay.resume.event_replay import Event, TypedEventStream, known_format
-from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Client, Worker, WorkerRefusedError
+from sglang_kevlar.router.relay.resume.hold import EventHold
+from sglang_kevlar.router.relay.resume.stream import (
+    CannotResumeError,
+    Client,
+    ResumeSettings,
+    Worker,
+    WorkerRefusedError,
+)
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
-#: Other streams get their tokens between two blocks of this many events.
-_BLOCK_EVENTS = 256
-_WHY_APPROXIMATE = "it resumed from its text, as a chat completion"
-MARK = {"kevlar": {"approximate": _WHY_APPROXIMATE}}
+#: the kind of a block or item that is a tool call, beside `REASONING` and `CONTENT`
+CALL = "arguments"
 
 
 class UntranslatableError(Exception):
@@ -46,41 +45,41 @@ def text_content(texts: list[str]) -> str | list[Event]:
     return [{"type": "text", "text": text} for text in texts] if len(texts) > 1 else "".join(texts)
 
 
-@dataclass
-class DeliveredText:
-    """The output so far, if it is reasoning, content, or reasoning and then content."""
+def inline_system_options(facts: ServerFacts) -> tuple[bool, ...]:
+    """Whether a system message may stay in the middle of a conversation. Both, if the worker does not say."""
+    reported = facts.info.get("supports_inline_system")
+    return (True, False) if reported is None else (bool(reported),)
 
-    pieces: dict[str, list[str]] = field(default_factory=dict)
-    #: `REASONING` or `CONTENT`: the block or item that has not ended; empty if there is none
-    open_kind: str = ""
-    is_only_text: bool = True
+
+class DeliveredOutput:
+    """The blocks or items so far, as the pieces of a chat's choice."""
+
+    def __init__(self) -> None:
+        self.choice = DeliveredChoice(0, {}, has_started=True)
+        #: `REASONING`, `CONTENT` or `CALL`: the last block or item; empty before the first
+        self.kind = ""
+        #: False if the output has something that a chat cannot express
+        self.is_known = True
 
     @property
     def can_continue(self) -> bool:
-        """Between two blocks it is unknown whether the response has ended."""
-        return self.is_only_text and bool(self.pieces.get(self.open_kind))
+        return self.is_known and bool(self.kind)
 
     def open(self, kind: str | None) -> None:
-        """``kind``: None for a block or item that is no text."""
-        self.is_only_text &= kind is not None and kind not in self.pieces and CONTENT not in self.pieces
-        self.open_kind = kind or ""
-        self.pieces[self.open_kind] = []
+        """``kind``: None for an unknown type."""
+        self.is_known &= kind is not None
+        self.kind = kind or CONTENT
+        if self.choice.text_pieces == len(self.choice.pieces):
+            self.add("")  # so that the model continues in this block, even if it has no text yet
+
+    def open_call(self, call_id: str, name: str) -> None:
+        index = len(self.choice.call_ids)
+        self.kind, self.choice.call_ids[index] = CALL, call_id
+        self.choice.add_piece(Piece("name", name, index))
 
     def add(self, text: str) -> None:
-        if self.open_kind:
-            self.pieces[self.open_kind].append(text)
-        else:
-            self.is_only_text = False
-
-    def close(self) -> None:
-        self.open_kind = ""
-
-    def chat_events(self) -> Iterator[bytes]:
-        """The events with which a chat would have delivered this text, in blocks."""
-        for kind, pieces in self.pieces.items():
-            for start in range(0, len(pieces), _BLOCK_EVENTS):
-                deltas = ({kind: text} for text in pieces[start : start + _BLOCK_EVENTS])
-                yield b"".join(sse.encode({"choices": [{"index": 0, "delta": delta}]}) for delta in deltas)
+        self.is_known &= bool(self.kind)
+        self.choice.add_piece(Piece(self.kind, text, len(self.choice.call_ids) - 1 if self.kind == CALL else None))
 
 
 class ChatTranslator(ABC):
@@ -90,73 +89,115 @@ class ChatTranslator(ABC):
     def text(self, kind: str, text: str) -> Iterator[Event]:
         """``kind``: `REASONING` or `CONTENT`."""
 
-    def tool_call(self, call: Event) -> Iterator[Event]:
-        raise CannotResumeError("the worker that resumed it sent an unexpected tool call")
+    @abstractmethod
+    def open_call(self, call_id: str, name: str) -> Iterator[Event]: ...
 
     @abstractmethod
-    def finish(self, reason: str, usage: Event) -> Iterator[Event]:
-        """The last events. One of them must carry `MARK`."""
+    def arguments(self, text: str) -> Iterator[Event]:
+        """More of the last call's arguments."""
+
+    @abstractmethod
+    def finish(self, reason: str, usage: Event, mark: Event) -> Iterator[Event]:
+        """The last events. One of them must carry the fields of ``mark``."""
 
 
-class _ChatClient:
-    """The `Client` of the chat stream, which passes the translated events to the real client."""
+class ChatLikeStream(TypedEventStream):
+    """A stream of an API that SGLang serves as a chat."""
 
-    def __init__(self, stream: TypedEventStream, client: Client, translator: ChatTranslator) -> None:
-        self._stream = stream
-        self._client = client
-        self._translator = translator
-        self._finish_reason = ""
-        self._usage: Event = {}
+    #: patterns of the events with which a tool call and a text begin
+    call_start: ClassVar[bytes]
+    text_start: ClassVar[bytes]
 
-    def mark_approximate(self, why: str) -> None:
-        """`continue_as_chat` has marked the response."""
+    def __init__(
+        self, path: str, body: bytes, request: dict[str, Any], facts: ServerFacts, settings: ResumeSettings
+    ) -> None:
+        super().__init__(path, body, request, facts, settings)
+        held = [self.call_start] if settings.holds_tool_calls and request.get("tools") else []
+        held += [self.text_start] if settings.holds_structured_output and self.has_output_format() else []
+        is_last = self.last_event.search
+        self._hold = EventHold(settings.budget, held, lambda events: bool(is_last(events))) if held else None
+        self._progress = ChatProgress()
+
+    @abstractmethod
+    def has_output_format(self) -> bool:
+        """Whether the request asks for a structured output. Tolerates invalid values."""
+
+    @abstractmethod
+    def chat_requests(self, facts: ServerFacts) -> Iterable[Event]:
+        """The chat requests that may be equivalent, the most likely first. Raises UntranslatableError."""
+
+    def why_unprotected(self, facts: ServerFacts) -> Literal["field", "replay"] | None:
+        if self.request.get("previous_response_id") is not None:
+            return "field"
+        try:
+            chat = next(iter(self.chat_requests(facts)))
+        except (UntranslatableError, AttributeError, LookupError, TypeError, ValueError):  # it is not validated
+            return "replay"
+        return "replay" if chat_plan.needs_luck(chat, facts, self.settings) else None
 
     @property
-    def redirects(self) -> int:
-        return self._client.redirects
+    def is_verbatim(self) -> bool:
+        return self._hold is None
 
-    def write(self, events: bytes) -> None:
+    def forward(self, events: bytes) -> bytes:
+        if self._hold is None:
+            return super().forward(events)
+        self._has_output = self._has_output or self.output_event.search(events) is not None
+        return (events := self._hold.release(events)) and super().forward(events)
+
+    def discard_held(self) -> None:
+        if self._hold is not None:
+            self._hold.discard()
+
+    def close(self) -> None:
+        self.discard_held()
+        super().close()
+
+    async def equivalent_chats(self, worker: Worker) -> dict[int, Event]:
+        """The requests of `chat_requests` that the worker can continue, by the length of their prompts."""
+        found: dict[int, Event] = {}
+        try:
+            chats = list(self.chat_requests(worker.facts))
+        except UntranslatableError:
+            return found
+        for chat in chats:
+            if chat_plan.may_continue(chat, worker.facts, self.settings):
+                try:
+                    found.setdefault(len(await worker_text.tokenize_chat(worker, chat)), chat)
+                except WorkerRefusedError:
+                    continue
+        return found
+
+    async def continue_as_chat(
+        self, worker: Worker, client: Client, chat: Event, output: DeliveredOutput, to: ChatTranslator
+    ) -> None:
+        """Write the rest of the response. ``chat``: an equivalent request."""
+
+        def write(chunk: Event) -> bool:
+            with known_format():
+                for event in _translated(chunk["choices"][0]["delta"], to):
+                    self.write(client, event)
+            return True
+
+        chat = chat | {"stream": True, "stream_options": {"include_usage": True}}
+        resume = ChatResume(worker, chat, self.settings, self._progress, write, client.mark_approximate)
+        resume.mark("it resumed as a chat completion")
+        last_events = await resume.run(ChatHistory([output.choice]))
         with known_format():
-            for chunk in sse.decode(events):
-                for event in self._translate(chunk):
-                    self._stream.write(self._client, event)
-
-    def _translate(self, chunk: Event | None) -> Iterator[Event]:
-        if chunk is None:
-            if self._finish_reason not in ("stop", "length", "tool_calls"):
+            reason, usage = last_events[0]["choices"][0]["finish_reason"], last_events[-1]["usage"]
+            if reason not in ("stop", "length", "tool_calls"):
                 raise CannotResumeError("the worker that resumed it did not finish it")
-            yield from self._translator.finish(self._finish_reason, self._usage)
-            return
-        self._usage = chunk.get("usage") or self._usage
-        for choice in chunk.get("choices") or ():
-            self._finish_reason = choice.get("finish_reason") or self._finish_reason
-            for kind in (REASONING, CONTENT):
-                if text := choice["delta"].get(kind):
-                    yield from self._translator.text(kind, text)
-            for call in choice["delta"].get("tool_calls") or ():
-                yield from self._translator.tool_call(call)
+            for event in to.finish(reason, usage, {"kevlar": {"approximate": self._progress.approximate}}):
+                self.write(client, event)
+        self.check_is_complete()
 
 
-async def count_prompt_tokens(worker: Worker, chat: Event, stream: TypedEventStream) -> int | None:
-    """The length of the prompt of ``chat``; None if the worker cannot continue such a chat from its text."""
-    if not ChatStream.is_reliable(chat | {"tools": None}, worker.facts, stream.settings):
-        return None
-    try:
-        return len(await tokenize_chat(worker, chat))
-    except WorkerRefusedError:
-        return None
-
-
-async def continue_as_chat(
-    stream: TypedEventStream, worker: Worker, client: Client, chat: Event, text: DeliveredText, to: ChatTranslator
-) -> None:
-    """Write the rest of ``stream``, whose request is equivalent to ``chat``."""
-    client.mark_approximate(_WHY_APPROXIMATE)
-    chat = chat | {"stream": True, "stream_options": {"include_usage": True}}
-    body = msgspec.json.encode(chat)
-    with contextlib.closing(ChatStream(CHAT_PATH, body, chat, worker.facts, stream.settings)) as chat_stream:
-        for events in text.chat_events():
-            chat_stream.forward(events)
-            await asyncio.sleep(0)
-        await chat_stream.resume(worker, _ChatClient(stream, client, to))
-    stream.check_is_complete()
+def _translated(delta: Event, to: ChatTranslator) -> Iterator[Event]:
+    for kind in (REASONING, CONTENT):
+        if text := delta.get(kind):
+            yield from to.text(kind, text)
+    for call in delta.get("tool_calls") or ():
+        if name := call["function"].get("name"):
+            yield from to.open_call(call["id"], name)
+        if arguments := call["function"].get("arguments"):
+            yield from to.arguments(arguments)

@@ -11,8 +11,9 @@ from typing import Any
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
 from sglang_kevlar.core.group_source import TokenSink
+from sglang_kevlar.core.request_fields import GRAMMARS
 from sglang_kevlar.router.shared import text
-from sglang_kevlar.router.token_mode.resume.continuation import GRAMMARS, Segment
+from sglang_kevlar.router.token_mode.resume.continuation import Segment
 from sglang_kevlar.router.token_mode.resume.events import Beam, Event, Meta, TextEvent
 from sglang_kevlar.router.token_mode.resume.model import Model
 from sglang_kevlar.worker.messages import resume_of

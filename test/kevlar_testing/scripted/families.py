@@ -1,0 +1,303 @@
+"""Model families: the chat template and SGLang's parsers of each, and how the scripted model writes a turn."""
+
+# ruff: noqa: RUF001 (DeepSeek's markers have full-width bars)
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+#: the name of a tool, and its arguments
+Call = tuple[str, dict[str, Any]]
+
+
+@dataclass(frozen=True)
+class Family:
+    #: see `downloads.template`; None if SGLang or the tokenizer has its own encoder
+    template: str | None
+    reasoning_parser: str | None = None
+    tool_call_parser: str | None = None
+    #: the output after the generation prompt, with ``{reasoning}`` and ``{content}``
+    text: str = "{content}"
+    #: what follows the content if the model calls tools
+    calls: Callable[[Sequence[Call]], str] | None = None
+    #: the output before ``calls``, if it is not `text`
+    text_before_calls: str | None = None
+    #: the end of an output after its content or its calls, before the EOS token
+    end: str = ""
+    has_parallel_calls: bool = True
+    #: the fields of a chat request that turn reasoning on
+    thinking: Mapping[str, Any] = field(default_factory=dict)
+    #: markers that are single tokens: those that the detokenizer keeps, and those that it can skip
+    added_tokens: tuple[str, ...] = ()
+    special_tokens: tuple[str, ...] = ()
+    bos: str = "<|im_start|>"
+    eos: str = "<|im_end|>"
+    #: SGLang chooses some code by the ``model_type`` of the model's config
+    model_type: str | None = None
+    #: whether the tokenizer is a ``tekken.json``, which never turns text into control tokens
+    is_tekken: bool = False
+
+    def output(self, reasoning: str, content: str, calls: Sequence[Call] = ()) -> str:
+        text = self.text if not calls or self.text_before_calls is None else self.text_before_calls
+        written_calls = self.calls(calls if self.has_parallel_calls else calls[:1]) if calls and self.calls else ""
+        return text.format(reasoning=reasoning, content=content) + written_calls + self.end
+
+
+def _json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _plain(value: Any) -> str:
+    return value if isinstance(value, str) else _json(value)
+
+
+def _each(call: str, argument: str = "", start: str = "", separator: str = "", end: str = "") -> Callable[..., str]:
+    """``call`` and ``argument`` are format strings for one call, and for each of its arguments."""
+
+    def write_call(index: int, name: str, values: dict[str, Any]) -> str:
+        arguments = "".join(
+            argument.format(
+                key=key, value=_plain(value), is_string=_json(is_string), type=("number", "string")[is_string]
+            )
+            for key, value in values.items()
+            for is_string in [isinstance(value, str)]
+        )
+        return call.format(name=name, index=index, number=index + 1, json=_json(values), arguments=arguments)
+
+    return lambda calls: start + separator.join(write_call(at, *one) for at, one in enumerate(calls)) + end
+
+
+def _glm_calls(newline: str) -> Callable[..., str]:
+    argument = f"<arg_key>{{key}}</arg_key>{newline}<arg_value>{{value}}</arg_value>{newline}"
+    return _each(f"{newline}<tool_call>{{name}}{newline}{{arguments}}</tool_call>", argument)
+
+
+def _dsml_calls(block: str, space: str = "") -> Callable[..., str]:
+    tag = f"｜DSML｜{space}"
+    call = f'<{tag}invoke name="{{name}}">\n{{arguments}}</{tag}invoke>\n'
+    argument = f'<{tag}parameter name="{{key}}" string="{{is_string}}">{{value}}</{tag}parameter>\n'
+    return _each(call, argument, start=f"\n\n<{tag}{block}>\n", end=f"</{tag}{block}>")
+
+
+def _gemma_calls(calls: Sequence[Call]) -> str:
+    def argument(key: str, value: Any) -> str:
+        return f'{key}:<|"|>{value}<|"|>' if isinstance(value, str) else f"{key}:{value}"
+
+    listed = ((name, ",".join(argument(*item) for item in sorted(values.items()))) for name, values in calls)
+    return "".join(f"<|tool_call>call:{name}{{{arguments}}}<tool_call|>" for name, arguments in listed)
+
+
+def _thinking(name: str) -> dict[str, Any]:
+    return {"chat_template_kwargs": {name: True}}
+
+
+_THINK = ("<think>", "</think>")
+_TOOL_CALL = ("<tool_call>", "</tool_call>")
+_OPENED = "{reasoning}</think>{content}"
+_OPENED_WITH_LINES = "{reasoning}\n</think>\n\n{content}"
+_XML_CALL = "<tool_call>\n<function={name}>\n{arguments}</function>\n</tool_call>"
+_XML_ARGUMENT = "<parameter={key}>\n{value}\n</parameter>\n"
+
+_QWEN35 = Family(
+    *("qwen3_5_think", "qwen3", "qwen3_coder", _OPENED_WITH_LINES),
+    _each(_XML_CALL, _XML_ARGUMENT, start="\n\n", separator="\n"),
+    added_tokens=(*_THINK, *_TOOL_CALL),
+)
+_DEEPSEEK_CALL = ("<｜tool▁calls▁begin｜>", "<｜tool▁call▁begin｜>", "<｜tool▁sep｜>", "<｜tool▁call▁end｜>")
+_DEEPSEEK = Family(
+    None,
+    text=_OPENED,
+    thinking=_thinking("thinking"),
+    added_tokens=(*_THINK, *_DEEPSEEK_CALL, "<｜tool▁calls▁end｜>", "<｜User｜>", "<｜Assistant｜>", "｜DSML｜"),
+    bos="<｜begin▁of▁sentence｜>",
+    eos="<｜end▁of▁sentence｜>",
+)
+_GLM = Family(
+    *("GLM-4.7-Flash", "glm45", "glm47", _OPENED, _glm_calls("")),
+    added_tokens=(*_THINK, *_TOOL_CALL, "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"),
+    eos="<|user|>",
+)
+_KIMI_CALL = "<|tool_call_begin|>functions.{name}:{index}<|tool_call_argument_begin|>{json}<|tool_call_end|>"
+_KIMI_SECTION = ("<|tool_calls_section_begin|>", "<|tool_calls_section_end|>")
+_MINIMAX = Family(
+    *("MiniMax-M2", "minimax", "minimax-m2", _OPENED_WITH_LINES),
+    _each(
+        '<invoke name="{name}">\n{arguments}</invoke>\n',
+        '<parameter name="{key}">{value}</parameter>\n',
+        start="\n<minimax:tool_call>\n",
+        end="</minimax:tool_call>",
+    ),
+    added_tokens=(*_THINK, "<minimax:tool_call>", "</minimax:tool_call>"),
+    special_tokens=("]~b]", "]~!b["),
+    eos="[e~[",
+)
+_M3 = "]<]minimax[>["
+_MISTRAL = Family(
+    *("mistralai-Ministral-3-14B-Reasoning-2512", "mistral", "mistral", "[THINK]{reasoning}[/THINK]{content}"),
+    _each("[TOOL_CALLS]{name}[ARGS]{json}"),
+    thinking={"reasoning_effort": "high"},
+    special_tokens=("[INST]", "[/INST]", "[THINK]", "[/THINK]", "[TOOL_CALLS]", "[ARGS]"),
+    bos="<s>",
+    eos="</s>",
+)
+_HARMONY_REASONING = "<|channel|>analysis<|message|>{reasoning}<|end|><|start|>assistant"
+
+FAMILIES = {
+    "qwen3": replace(
+        _QWEN35,
+        template="qwen3",
+        tool_call_parser="qwen",
+        text=f"<think>\n{_OPENED_WITH_LINES}",
+        calls=_each('\n<tool_call>\n{{"name": "{name}", "arguments": {json}}}\n</tool_call>'),
+    ),
+    "qwen3.5": _QWEN35,
+    "qwen4": replace(_QWEN35, template="qwen3_6", reasoning_parser="qwen4"),
+    "nemotron-3": replace(
+        _QWEN35,
+        template="nemotron_3_super",
+        reasoning_parser="nemotron_3",
+        text="{reasoning}\n</think>\n{content}",
+        calls=_each(_XML_CALL + "\n", _XML_ARGUMENT, start="\n"),
+    ),
+    "deepseek-r1": replace(
+        _DEEPSEEK,
+        template="deepseek-ai-DeepSeek-R1-Distill-Llama-8B",
+        reasoning_parser="deepseek-r1",
+        text=_OPENED_WITH_LINES,
+        thinking={},
+    ),
+    "deepseek-v3.1": replace(
+        _DEEPSEEK,
+        template="deepseek-ai-DeepSeek-V3.1",
+        reasoning_parser="deepseek-v3",
+        tool_call_parser="deepseekv31",
+        calls=_each(
+            "{1}{{name}}{2}{{json}}{3}".format(*_DEEPSEEK_CALL), "", _DEEPSEEK_CALL[0], "", "<｜tool▁calls▁end｜>"
+        ),
+    ),
+    "deepseek-v3.2": replace(
+        _DEEPSEEK, reasoning_parser="deepseek-v3", tool_call_parser="deepseekv32", calls=_dsml_calls("function_calls")
+    ),
+    "deepseek-v4": replace(
+        _DEEPSEEK, reasoning_parser="deepseek-v4", tool_call_parser="deepseekv4", calls=_dsml_calls("tool_calls")
+    ),
+    "deepseek-v4.1": replace(
+        _DEEPSEEK,
+        reasoning_parser="deepseek-v41",
+        tool_call_parser="deepseekv41",
+        calls=_dsml_calls("calls", " "),
+        special_tokens=("<｜System｜>",),
+    ),
+    "glm-4.6": replace(
+        _GLM,
+        template="GLM-4.6",
+        tool_call_parser="glm",
+        text="\n<think>{reasoning}</think>\n{content}",
+        calls=_glm_calls("\n"),
+    ),
+    "glm-4.7": _GLM,
+    "kimi-k2": Family(
+        *("moonshotai-Kimi-K2", "kimi_k2", "kimi_k2", f"<think>{_OPENED}"),
+        _each(_KIMI_CALL, start=_KIMI_SECTION[0], end=_KIMI_SECTION[1]),
+        added_tokens=(
+            *_THINK,
+            *_KIMI_SECTION,
+            "<|tool_call_begin|>",
+            "<|tool_call_argument_begin|>",
+            "<|tool_call_end|>",
+        ),
+    ),
+    "kimi-k3": Family(
+        *("Kimi-K3", "kimi_k3", "kimi_k3"),
+        "{reasoning}<|close|>think<|sep|><|open|>response<|sep|>{content}<|close|>response<|sep|>",
+        _each(
+            '<|open|>call tool="{name}" index="{number}"<|sep|>{arguments}<|close|>call<|sep|>',
+            '<|open|>argument key="{key}" type="{type}"<|sep|>{value}<|close|>argument<|sep|>',
+            start="<|open|>tools<|sep|>",
+            end="<|close|>tools<|sep|>",
+        ),
+        end="<|close|>message<|sep|>",
+        special_tokens=("<|open|>", "<|close|>", "<|sep|>"),
+        eos="<|end_of_msg|>",
+    ),
+    "gpt-oss": Family(
+        *("openai-gpt-oss-120b", "gpt-oss", "gpt-oss", _HARMONY_REASONING + "<|channel|>final<|message|>{content}"),
+        _each("<|channel|>commentary to=functions.{name} <|constrain|>json<|message|>{json}<|call|>"),
+        text_before_calls=_HARMONY_REASONING,
+        has_parallel_calls=False,
+        special_tokens=("<|constrain|>", "<|call|>"),
+        eos="<|return|>",
+        model_type="gpt_oss",
+    ),
+    "minimax-m2": _MINIMAX,
+    "minimax-m2-append": replace(_MINIMAX, reasoning_parser="minimax-append-think"),
+    "minimax-m3": replace(
+        _MINIMAX,
+        template="MiniMax-M3",
+        reasoning_parser="minimax-m3",
+        tool_call_parser="minimax-m3",
+        text="<mm:think>{reasoning}</mm:think>{content}",
+        calls=_each(
+            f'{_M3}<invoke name="{{name}}">{{arguments}}{_M3}</invoke>\n',
+            f"{_M3}<{{key}}>{{value}}{_M3}</{{key}}>",
+            start=f"{_M3}<tool_call>\n",
+            end=f"{_M3}</tool_call>",
+        ),
+        added_tokens=("<mm:think>", "</mm:think>", _M3, *_TOOL_CALL),
+        model_type="minimax_m3_vl",
+    ),
+    "llama-3.3": Family(
+        "meta-llama-Llama-3.3-70B-Instruct",
+        tool_call_parser="llama3",
+        calls=_each('{{"name": "{name}", "parameters": {json}}}'),
+        text_before_calls="",
+        has_parallel_calls=False,
+        bos="<|begin_of_text|>",
+        eos="<|eot_id|>",
+    ),
+    "gemma-3": Family("gemma3", special_tokens=("<start_of_turn>",), bos="<bos>", eos="<end_of_turn>"),
+    "gemma-4": Family(
+        *(
+            "google-gemma-4-31B-it",
+            "gemma4",
+            "gemma4",
+            "<|channel>thought\n{reasoning}<channel|>{content}",
+            _gemma_calls,
+        ),
+        thinking=_thinking("enable_thinking"),
+        special_tokens=(
+            *("<|turn>", "<|channel>", "<channel|>", "<|tool_call>", "<tool_call|>", '<|"|>'),
+            *("<|tool_response>", "<tool_response|>"),
+        ),
+        bos="<bos>",
+        eos="<turn|>",
+        model_type="gemma4",
+    ),
+    "mistral": _MISTRAL,
+    # With this vocabulary SGLang refuses tools and ``reasoning_effort``, so only a chat can keep the markers.
+    "mistral-tekken": replace(
+        _MISTRAL, template=None, calls=None, thinking={"skip_special_tokens": False}, is_tekken=True
+    ),
+    "muse": Family(
+        *("muse-glimmer", "muse", "muse"),
+        " to=self<|message|>{reasoning}<|eom|><|start|>assistant to=user<|message|>{content}",
+        _each(
+            ' to={name}<|message|><atem:function_calls>\n<atem:invoke name="{name}">\n{arguments}</atem:invoke>\n'
+            "</atem:function_calls>",
+            '<atem:parameter name="{key}">{value}</atem:parameter>\n',
+            separator="<|eom|><|start|>assistant",
+        ),
+        text_before_calls=" to=self<|message|>{reasoning}<|eom|><|start|>assistant",
+        eos="<|eot|>",
+    ),
+    "k2-horizon": Family(
+        "IFM-K2-Horizon",
+        "k2_horizon",
+        text="{reasoning}</ifm|think>{content}",
+        added_tokens=tuple(f"<{end}ifm|think{speed}>" for speed in ("", "_fast", "_faster") for end in ("", "/")),
+    ),
+    "ling-3": Family("inclusionai-ling-3.0-flash", "ling3", text=_OPENED, added_tokens=_THINK),
+}

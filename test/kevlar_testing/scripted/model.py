@@ -1,0 +1,42 @@
+"""The scripted model. It continues whichever of its possible outputs a prompt ends with, and never repeats itself."""
+
+from __future__ import annotations
+
+import random
+import re
+from dataclasses import dataclass, field
+
+#: Ends the last message of each conversation that a script answers. Any other prompt gets a greeting.
+CUE = "[go on]"
+#: what the model writes after a prompt that ends with none of its outputs
+LOST = "I have lost my place."
+
+
+@dataclass
+class Script:
+    #: Lists of possible outputs, each under a text that the prompt must contain. The first list that applies is used.
+    outputs: dict[str, list[str]] = field(default_factory=dict)
+    #: how many tokens each event has
+    tokens_per_event: int = 1
+    #: for each request: how its prompt fits an output ("exact", "near" or "wrong"), and that output
+    log: list[tuple[str, str]] = field(default_factory=list)
+    #: by the conversation up to the `CUE`: the prompt of its first request
+    _prompts: dict[str, str] = field(default_factory=dict)
+
+    def continuation(self, prompt: str) -> str:
+        first = self._prompts.setdefault(prompt[: prompt.rindex(CUE)], prompt)
+        outputs = next(listed for needle, listed in self.outputs.items() if needle in first)
+        written = prompt[len(first) :]
+        if prompt.startswith(first):
+            if fitting := [output for output in outputs if output.startswith(written)]:
+                self.log.append(("exact", output := random.choice(fitting)))
+                return output[len(written) :]
+            # A real model is not confused by other whitespace around a marker.
+            near = re.compile(r"\s*" + r"\s*".join(map(re.escape, "".join(written.split()))))
+            if matches := [found for output in outputs if (found := near.match(output))]:
+                found = random.choice(matches)
+                self.log.append(("near", found.string))
+                rest = found.string[found.end() :]
+                return rest.lstrip() if written[-1:].isspace() else rest
+        self.log.append(("wrong", written if prompt.startswith(first) else f"another prompt: {prompt[-400:]}"))
+        return LOST
