@@ -1,6 +1,6 @@
 """One table of worker faults, run against both router modes. The workers are mocks with SGLang's timing and errors.
 
-All intervals are a twentieth of the real ones. `test/e2e/test_real_worker_faults.py` has the faults of real workers.
+Intervals are shorter than the real ones. `test/e2e/test_real_worker_faults.py` has the faults of real workers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from sglang_kevlar.router.workers import source, worker_channel
 
 pytestmark = pytest.mark.io
 
-FLAGS = {"policy": "round_robin", "hang_timeout": 0.5, "hang_per_ktoken": 0.0, "lease": 0.3, "restart_backoff": 30.0}
+FLAGS = {"policy": "round_robin", "hang_timeout": 60.0, "hang_per_ktoken": 0.0, "lease": 60.0, "restart_backoff": 30.0}
+#: Only for tests of silence. On a busy machine, a poll of a healthy worker can take a few tenths of a second.
+SHORT_HANG, SHORT_LEASE = {"hang_timeout": 0.5}, {"lease": 0.6}
 #: ``FINISH_ABORT`` in SGLang's managers/schedule_batch.py, and ``_abort_on_queued_limit`` in managers/scheduler.py
 INTERNAL = {"type": "abort", "status_code": 500, "message": "NaN detected"}
 OUT_OF_MEMORY = {**INTERNAL, "message": "Out of memory even after retracting all other requests in the decode batch."}
@@ -153,7 +155,7 @@ WHILE_RUNNING = {
 @pytest.mark.parametrize("fault", WHILE_RUNNING)
 async def test_running_request_survives_the_fault_of_its_worker(fleet, fault: str, stream: bool) -> None:
     happen, failovers = WHILE_RUNNING[fault]
-    async with fleet(hang_timeout=0.25) as ours:
+    async with fleet(**SHORT_HANG if failovers or fault == "request-lost" else {}) as ours:
         result = await ours.begin(stream, rid="mine")
         happen(ours.workers[0])
         assert await result == RIGHT and sum(ours.tries) == 2 and ours.failovers == failovers
@@ -226,9 +228,9 @@ async def test_resend_to_the_only_worker_avoids_the_id_that_the_worker_still_has
 
 @pytest.mark.parametrize("stream", [pytest.param(True, marks=pytest.mark.slow), False])
 async def test_poison_request_crashes_two_workers_that_linger(fleet, stream: bool) -> None:
-    async with fleet(5) as ours:
+    async with fleet(5, **SHORT_LEASE) as ours:
         for worker in ours.workers:
-            worker.poison, worker.lingers_s = lambda body: True, 0.5
+            worker.poison, worker.lingers_s = lambda body: True, 1.0
         assert "one after the other" in (await ours.ask(stream)).message and sum(ours.tries) == 2
 
 
@@ -249,7 +251,7 @@ async def test_unstreamed_request_that_crashes_workers_after_its_prefill_is_refu
 
 @pytest.mark.slow
 async def test_only_the_lost_request_of_a_busy_worker_migrates(fleet) -> None:
-    async with fleet() as ours:
+    async with fleet(**SHORT_HANG) as ours:
         lost, _, kept = [await ours.begin(tokens=tokens) for tokens in (150, 10, 400)]
         ours.workers[0].jobs[0].state = "lost"
         assert [await lost, await kept] == [RIGHT] * 2 and ours.tries == [2, 2] and not ours.failovers
@@ -258,7 +260,7 @@ async def test_only_the_lost_request_of_a_busy_worker_migrates(fleet) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("dp_aware", [False, True])
 async def test_only_the_streams_of_a_dead_dp_rank_migrate(fleet, dp_aware: bool) -> None:
-    async with fleet(info={"attn_dp_size": 2}, dp_aware=dp_aware) as ours:
+    async with fleet(info={"attn_dp_size": 2}, dp_aware=dp_aware, **SHORT_HANG) as ours:
         dead, _, kept = [await ours.begin(tokens=tokens) for tokens in (150, 10, 400)]
         first, second = ours.workers[0].jobs
         assert first.rank != second.rank
@@ -270,13 +272,13 @@ async def test_only_the_streams_of_a_dead_dp_rank_migrate(fleet, dp_aware: bool)
 @pytest.mark.parametrize("why", ["retracted", "paused", "unstreamed"])
 async def test_request_that_waits_for_a_reason_stays(fleet, why: str, monkeypatch) -> None:
     monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.1)
-    async with fleet(1) as ours:
+    async with fleet(1, **SHORT_HANG) as ours:
         (worker,) = ours.workers
         results = [await ours.begin(why != "unstreamed", tokens=5000) for _ in range(2)]
         if why == "retracted":
             worker.jobs[0].state = "waiting"
         worker.paused = why == "paused"
-        await asyncio.sleep(2 * FLAGS["hang_timeout"])
+        await asyncio.sleep(2 * SHORT_HANG["hang_timeout"])
         assert ours.tries == [2] and not ours.failovers and not any(result.done() for result in results)
         for result in results:
             result.cancel()
@@ -284,7 +286,7 @@ async def test_request_that_waits_for_a_reason_stays(fleet, why: str, monkeypatc
 
 @pytest.mark.parametrize("fleet", ["relay"], indirect=True)  # token mode sends ids, and relays a text that it refuses
 async def test_long_text_that_blocks_the_worker_causes_no_failover(fleet) -> None:
-    async with fleet() as ours:
+    async with fleet(**SHORT_LEASE) as ours:
         for worker in ours.workers:
             worker.encode_s_per_character = 1.55e-6  # as measured with SmolLM2's tokenizer
         response = await ours._front.ask("/generate", {"text": "word " * 100_000})
