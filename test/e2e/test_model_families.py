@@ -130,6 +130,15 @@ def test_held_tool_calls_arrive_whole_after_a_cut_inside_them(qwen: ScriptedServ
     assert len(message_of(path, resumed).calls) == 2 and read_with_sdk(path, resumed)
 
 
+def test_a_call_that_the_token_limit_cuts_short_is_not_completed(qwen: ScriptedServer) -> None:
+    cuts, request = Cuts(qwen), conversations.request(CHAT, qwen.family, True) | {"max_tokens": 60}
+    qwen.set_script(conversations.outputs(qwen.family, True))
+    events = cuts.worker.record(CHAT, request)
+    message = message_of(CHAT, cut_and_resume(cuts.worker, CHAT, request, events[:-5], cuts.settings).received)
+    ((_, arguments),) = message.calls
+    assert message.ending == "length" and isinstance(arguments, str)
+
+
 def test_a_resume_by_generate_says_that_the_models_sampling_defaults_are_lost(qwen: ScriptedServer) -> None:
     cuts, request = Cuts(qwen), conversations.request(MESSAGES, qwen.family, True) | {"temperature": 0.6}
     qwen.set_script(conversations.outputs(qwen.family, True))

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from sglang_kevlar.router.relay.resume import raw_chat
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, Piece
 from sglang_kevlar.router.relay.resume.output_format import START, OutputFormat
 from sglang_kevlar.router.relay.resume.raw_output import RawOutput
@@ -56,3 +57,17 @@ def test_text_is_released_up_to_the_first_marker_that_needs_a_parser(text, reaso
 
 def test_plain_text_is_released_at_once():
     assert [*RawOutput(QWEN, CONTENT, has_tools=True).add("a <b")] == [Piece(CONTENT, "a <b")]
+
+
+@pytest.mark.parametrize(
+    ("schema", "is_valid"),
+    [
+        ({"type": "string"}, True),
+        ({"type": "integer"}, False),
+        ({"type": "no such type"}, False),
+        ({"$ref": "elsewhere.json"}, False),
+        ({"pattern": "^(a+)+$"}, False),  # would take longer than the test's timeout
+    ],
+)
+def test_a_call_is_valid_only_if_its_schema_can_be_checked_in_time(schema, is_valid):
+    assert raw_chat._is_valid(f'"{"a" * 60}b"', schema) == is_valid

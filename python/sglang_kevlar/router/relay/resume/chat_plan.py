@@ -94,9 +94,12 @@ def needs_luck(request: Request, facts: ServerFacts, settings: ResumeSettings) -
     is_parsed = facts.info.get("tool_call_parser") or chat_request.requires_call(request)
     if not (chat_request.has_tools(request) and is_parsed):
         return False
-    if settings.holds_tool_calls or (output is not None and output.before_call):
+    if settings.holds_tool_calls:
         return False
-    return not (chat_request.requires_call(request) and is_pinned(chat_request.enforced_schemas(request)))
+    # Only a grammar guarantees a valid call.
+    if (schemas := chat_request.enforced_schemas(request)) and not is_pinned(schemas):
+        return True
+    return not (chat_request.requires_call(request) or (output is not None and output.before_call))
 
 
 def steps(

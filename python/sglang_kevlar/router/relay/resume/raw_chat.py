@@ -15,7 +15,6 @@ from typing import Any
 
 import jsonschema
 import referencing
-import referencing.exceptions
 
 from sglang_kevlar.router.relay.resume import chat_prompt, chat_request, sampling, sse, template_turns, worker_text
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, DeliveredCall, Piece, calls_of
@@ -28,8 +27,12 @@ from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Worker
 from sglang_kevlar.router.relay.resume.template_turns import STAND_INS, TemplateTurns
 from sglang_kevlar.router.relay.resume.worker_text import ParsedCall
+from sglang_kevlar.upstream.cpu_timeout import call_with_timeout
 
 Event = dict[str, Any]
+
+#: CPU time for checking one tool call against its schema
+MAX_VALIDATION_S = 0.5
 
 #: The chat route takes these from the model's generation config, which workers do not report.
 _MODEL_DEFAULTS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
@@ -161,11 +164,11 @@ class RawChat:
         if (self._raw.held or self._calls) and not self._has_ended:
             texts, calls = await self._parse_held(is_cut_short=reason != "stop")
             events += map(self._text_event, texts)
-        # Under its grammar, a call that runs into the limit might have ended in time.
-        is_enforced = bool(self._calls and chat_request.enforced_schemas(self._request))
-        if (reason == "stop" or is_enforced) and not self._has_ended:
+        if reason != "stop":  # a parser may take a call that was cut short for a whole one, so none is sent
+            if self._calls and chat_request.enforced_schemas(self._request):
+                raise InvalidCallError("the model did not finish its tool call, which a grammar would have ended")
+        elif not self._has_ended:
             self._check(calls)
-        if reason == "stop" or len(calls) >= len(self._calls):
             events += (self._event({"tool_calls": [call]}) for call in self._new_calls(calls))
         if reason == "stop" and (calls or self._calls):
             return [*events, self._event({}, "tool_calls")]
@@ -204,20 +207,20 @@ class RawChat:
         if len(calls) < max(len(self._calls), chat_request.requires_call(self._request)):
             raise InvalidCallError("the model did not finish its tool call")
         schemas = chat_request.enforced_schemas(self._request)
-        for call in calls if chat_request.requires_call(self._request) else (c for c in calls if c.name in schemas):
-            if call.name not in schemas or not _is_valid(call.arguments, schemas[call.name]):
+        for call in calls:
+            if call.name in schemas:
+                is_allowed = _is_valid(call.arguments, schemas[call.name])
+            else:
+                is_allowed = not chat_request.requires_call(self._request)
+            if not is_allowed:
                 raise InvalidCallError("the model finished a tool call that its schema does not allow")
 
     def _new_calls(self, calls: list[ParsedCall]) -> Iterator[Event]:
         for index, call in enumerate(calls):
             if index < len(self._calls):
                 if rest := _rest_of(self._calls[index], call):
-                    yield {
-                        "id": None,
-                        "index": index,
-                        "type": "function",
-                        "function": {"name": None, "arguments": rest},
-                    }
+                    function = {"name": None, "arguments": rest}
+                    yield {"id": None, "index": index, "type": "function", "function": function}
             elif index == 0 or self._request.get("parallel_tool_calls") is not False:
                 function = {"name": call.name, "arguments": call.arguments}
                 yield {"id": self._new_id(call), "index": index, "type": "function", "function": function}
@@ -258,9 +261,14 @@ def _rest_of(delivered: DeliveredCall, call: ParsedCall) -> str:
 
 
 def _is_valid(arguments: str, schema: Event) -> bool:
-    try:
-        # An empty registry, so that a reference in a client's schema is never fetched.
+    """False also if the check fails or takes too long: the schema is a client's, and all streams stall meanwhile."""
+
+    def check() -> bool:
+        # An empty registry, so that a reference in the schema is never fetched.
         validator = jsonschema.Draft202012Validator(schema, registry=referencing.Registry())
         return bool(validator.is_valid(json.loads(arguments)))
-    except (ValueError, re.error, referencing.exceptions.Unresolvable):
+
+    try:
+        return bool(call_with_timeout(MAX_VALIDATION_S, check))
+    except Exception:  # an invalid schema can raise anything
         return False
