@@ -35,14 +35,14 @@ STREAMS_PER_KIND, TEXT_TOKENS = 5, 32
 PERSON = {
     "type": "object",
     "properties": {
-        "name": {"type": "string", "minLength": 8, "maxLength": 20},
+        "name": {"type": "string"},
         "age": {"type": "integer", "minimum": 10, "maximum": 120},
         "pets": {"type": "array", "items": {"enum": ["cat", "cow", "dog"]}, "minItems": 2, "maxItems": 3},
     },
     "required": ["name", "age", "pets"],
     "additionalProperties": False,
 }
-_TOOL = {"type": "function", "function": {"name": "add_person", "parameters": PERSON}}
+_TOOL = {"type": "function", "function": {"name": "add_person", "parameters": PERSON, "strict": True}}
 FIELDS = {
     TEXT: {"max_tokens": TEXT_TOKENS, "min_tokens": TEXT_TOKENS},
     SCHEMA: {"response_format": {"type": "json_schema", "json_schema": {"name": "person", "schema": PERSON}}},

@@ -232,8 +232,11 @@ def _pinned_fields(request: dict[str, Any], choice: DeliveredChoice) -> Event:
     if calls := calls_of(choice.pieces):
         call = calls[-1]
         functions = (tool["function"] for tool in chat_request.tools(request))
-        function = next((each for each in functions if each["name"] == call.name), None)
-        if function and (schema := pinned_schema.pin(function.get("parameters") or {"type": "object"}, call.arguments)):
+        function = next((each for each in functions if each["name"] == call.name), {})
+        schema = pinned_schema.pin(function.get("parameters") or {"type": "object"}, call.arguments)
+        if schema is None and not function.get("strict"):  # then no grammar has held the model to the schema
+            schema = pinned_schema.pin({}, call.arguments)
+        if function and schema:
             return {
                 "tools": [{"type": "function", "function": function | {"parameters": schema, "strict": True}}],
                 "tool_choice": {"type": "function", "function": {"name": call.name}},

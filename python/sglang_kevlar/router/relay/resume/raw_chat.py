@@ -13,9 +13,6 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-import jsonschema
-import referencing
-
 from sglang_kevlar.router.relay.resume import chat_prompt, chat_request, sampling, sse, template_turns, worker_text
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, DeliveredCall, Piece, calls_of
 from sglang_kevlar.router.relay.resume.chat_prompt import ChatPrefix
@@ -262,6 +259,8 @@ def _rest_of(delivered: DeliveredCall, call: ParsedCall) -> str:
 
 def _is_valid(arguments: str, schema: Event) -> bool:
     """False also if the check fails or takes too long: the schema is a client's, and all streams stall meanwhile."""
+    import jsonschema  # here, because most routers never need it, and it would delay their start
+    import referencing
 
     def check() -> bool:
         # An empty registry, so that a reference in the schema is never fetched.

@@ -95,7 +95,7 @@ def _tool_fields(request: Mapping[str, Any]) -> Event:
     # SGLang shows the model no other tools, except for some models. Then the length of the prompt differs.
     functions = [_function(tool) for tool in request.get("tools") or () if tool["type"] in ("function", "custom")]
     if not functions:
-        return {}
+        return {"tool_choice": "none"}  # some templates tell the model
     choice = request.get("tool_choice") or "auto"
     if isinstance(choice, dict):
         name = choice.get("name") or (choice.get("function") or {}).get("name")

@@ -182,7 +182,8 @@ class ChatLikeStream(TypedEventStream):
         chat = chat | {"stream": True, "stream_options": {"include_usage": True}}
         resume = ChatResume(worker, chat, self.settings, self._progress, write, client.mark_approximate)
         resume.mark("it resumed as a chat completion")
-        last_events = await resume.run(ChatHistory([output.choice]))
+        has_text = any(piece.text for piece in output.choice.pieces)
+        last_events = await resume.run(ChatHistory([output.choice if has_text else DeliveredOutput().choice]))
         with known_format():
             reason, usage = last_events[0]["choices"][0]["finish_reason"], last_events[-1]["usage"]
             if reason not in ("stop", "length", "tool_calls"):
