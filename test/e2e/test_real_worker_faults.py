@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,7 @@ from kevlar_testing.e2e.worker_pool import WorkerPool
 from kevlar_testing.ports import free_port
 from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
+from sglang_cpu import torchvision_shim
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), only_on("v1_0", "older workers report no readiness")]
 
@@ -93,15 +95,17 @@ def admin(worker: SglangWorker, path: str) -> None:
     httpx.post(worker.url + path, json={}, headers=ADMIN, timeout=60).raise_for_status()
 
 
-def processor(source: str) -> str:
-    """A custom logit processor that runs ``source``. That is how a request makes an unmodified scheduler fail."""
-    scope: dict[str, Any] = {"__name__": "__main__"}  # so that dill sends the class itself, and not its name
-    exec(
-        "from sglang.srt.sampling.custom_logit_processor import CustomLogitProcessor\n"
-        f"class Fault(CustomLogitProcessor):\n def __call__(self, logits, params=None):\n  {source}\n  return logits",
-        scope,
-    )
-    return json.dumps({"callable": dill.dumps(scope["Fault"], recurse=True).hex()})
+def processor(change: Callable[[Any], None]) -> str:
+    """A custom logit processor, by which a request makes an unmodified scheduler fail. ``change``: a local function."""
+    torchvision_shim.install()
+    from sglang.srt.sampling.custom_logit_processor import CustomLogitProcessor
+
+    class Fault(CustomLogitProcessor):
+        def __call__(self, logits: Any, params: Any = None) -> Any:
+            change(logits)
+            return logits
+
+    return json.dumps({"callable": dill.dumps(Fault, recurse=True).hex()})
 
 
 @pytest.mark.parametrize("title", ["detokenizer", "scheduler"])
@@ -174,11 +178,13 @@ def test_worker_that_answers_500_is_avoided_and_taken_out(workers, router: Serve
     # SGLang answers 500 when a token is outside the request's grammar, as it is after a NaN. One worker samples such a
     # token in place of the first digit, and the interval keeps that token from being streamed before the error.
     pid = process_of(workers[0], "scheduler").pid
-    fault = processor(
-        f"import os; logits[:, 900] = 1e9 if os.getpid() == {pid} and (logits > -1e9).sum() > 1 else -1e9"
-    )
+
+    def break_grammar(logits: Any) -> None:
+        if os.getpid() == pid and (logits > -1e9).sum() > 1:
+            logits[:, 900] = 1e9
+
     sampling = {"regex": "![0-9]{3}", "max_new_tokens": 9, "temperature": 0, "stream_interval": 50}
-    body = {"sampling_params": sampling, "custom_logit_processor": fault}
+    body = {"sampling_params": sampling, "custom_logit_processor": processor(break_grammar)}
     assert httpx.post(f"{workers[0].url}/generate", json=body | {"input_ids": [5]}, timeout=120).status_code == 500
     before = len(router.status()["failovers"])
     for token in range(10, 12 + 2 * ERROR_BUDGET):  # equal requests would count as one
@@ -191,7 +197,10 @@ def test_worker_that_answers_500_is_avoided_and_taken_out(workers, router: Serve
 @pytest.mark.parametrize("stream", [True, False])
 @pytest.mark.parametrize("mode", ["relay", "token"])
 def test_poison_request_crashes_two_workers_that_linger(models: Path, tmp_path: Path, mode: str, stream: bool) -> None:
-    body = GENERATE | {"custom_logit_processor": processor("raise RuntimeError('poison')"), "stream": stream}
+    def crash(_: Any) -> None:
+        raise RuntimeError("poison")
+
+    body = GENERATE | {"custom_logit_processor": processor(crash), "stream": stream}
     with (
         WorkerPool(models / "llama-f32", tmp_path, "--enable-custom-logit-processor", count=3) as pool,
         pool.router("--router-mode", mode) as router,

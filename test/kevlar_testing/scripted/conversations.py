@@ -31,7 +31,7 @@ def outputs(family: Family, has_calls: bool) -> list[str]:
     """They differ in each part, so that a replay would rarely sample the delivered part again."""
     found = []
     for thought, answer, value, mode in itertools.product(("red", "blue"), ("one", "two"), ("x", "yy"), (644, 6000)):
-        first = {"path": f"{value}.py", "text": f'if {value} < 2:\n    print("é \\ {answer}")', "mode": mode}
+        first = {"path": f"{value}.py", "text": f'when {value} < 2:\n    print("é \\ {answer}")', "mode": mode}
         calls = [(_NAME, first), (_NAME, {"path": "b.py", "text": thought})] if has_calls else []
         found.append(family.output(f"Think {thought}, as a < b.", f"Take {answer} 🎉 of [{thought}].", calls))
     return found
