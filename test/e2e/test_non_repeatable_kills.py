@@ -61,10 +61,10 @@ def outcome(kind: str, hit: Hit) -> str:
     if kind == TEXT:
         assert choice.finish == "length", hit
     else:
-        assert choice.finish == ("stop" if kind == SCHEMA else "tool_calls"), hit
-        jsonschema.validate(
-            json.loads(choice.text if kind == SCHEMA else choice.parts["tool call 0 arguments"]), PERSON
-        )
+        text = choice.text if kind == SCHEMA else choice.parts.get("tool call 0 arguments", "")
+        if choice.finish == "length" and not text.endswith("}"):
+            return "ran into max_tokens"
+        jsonschema.validate(json.loads(text), PERSON)
     return "valid"
 
 

@@ -274,6 +274,18 @@ def test_a_tool_call_that_differs_under_its_pinned_schema_and_after_the_text_is_
     ]
 
 
+def test_a_pinned_call_keeps_its_index_and_ends_the_response() -> None:
+    def second(one: bytes) -> bytes:
+        return one.replace(b'"index":0,"function"', b'"index":1,"function"')
+
+    again = call('{"k":1}', "f", "new")
+    worker = ScriptedWorker(ROLE + again + second(again) + END)
+    client = resume(worker, [ROLE, call("{}", "f", "a"), second(call('{"k": ', "f", "b"))], CHAT | TOOLS)
+    rest, finish, _ = (one and one["choices"][0] for one in sse.decode(client.received))
+    assert rest["delta"]["tool_calls"] == [{"id": None, "index": 1, "function": {"name": None, "arguments": "1}"}}]
+    assert finish["finish_reason"] == "tool_calls"
+
+
 @pytest.mark.parametrize(
     "again",
     [call("{", "g"), call("{", "fg"), call("[", "f"), call("", "f"), event({CONTENT: "more"}) + call("{", "f")],

@@ -17,7 +17,7 @@ from sglang_kevlar.router.relay.resume.chat_history import (
     pieces_of,
 )
 from sglang_kevlar.router.relay.resume.chat_prompt import ChatPrefix
-from sglang_kevlar.router.relay.resume.partial_json import JsonReplayFilter
+from sglang_kevlar.router.relay.resume.partial_json import JsonPrefix, JsonReplayFilter
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError, ReplayFilter
 from sglang_kevlar.router.relay.resume.sampling import Stops
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
@@ -34,17 +34,21 @@ class StillReasoningError(CannotResumeError):
 class ResumedChoice:
     """One choice, of which the first ``kept`` pieces are in the prompt. The later pieces must be generated again."""
 
-    def __init__(self, delivered: DeliveredChoice, kept: int, first_call: int = 0, is_json: bool = False) -> None:
-        """``first_call``: the client's index of the worker's first tool call; earlier calls are not generated again.
+    def __init__(
+        self, delivered: DeliveredChoice, kept: int, pinned_call: int | None = None, is_json: bool = False
+    ) -> None:
+        """``pinned_call``: the client's index of the only tool call that the worker generates, if it is pinned.
         ``is_json``: whether the content is JSON, so that a replay may write the same value in another way."""
         self.history = delivered
-        self._first_call = first_call
+        self._pinned_call = pinned_call
+        #: the pinned call's arguments, as the worker has sent them
+        self._pinned_arguments = ""
         #: the choice of the event with the finish reason, once the worker has sent it
         self.finish: Event | None = None
         self._in_calls = False
         texts: defaultdict[tuple[str, int | None], list[str]] = defaultdict(list)
         for piece in delivered.pieces[kept:]:
-            if not self._is_separator(piece) and (piece.call is None or piece.call >= first_call):
+            if not self._is_separator(piece) and (piece.call is None or piece.call >= (pinned_call or 0)):
                 texts[piece.kind, piece.call].append(piece.text)
         json_kinds = ("arguments", CONTENT) if is_json else ("arguments",)
         self._filters: dict[tuple[str, int | None], ReplayFilter[str] | JsonReplayFilter] = {
@@ -73,8 +77,8 @@ class ResumedChoice:
         return text
 
     def _new_call(self, call: Event) -> Event | None:
-        if self._first_call:
-            call = call | {"index": (call.get("index") or 0) + self._first_call}
+        if self._pinned_call:
+            call = call | {"index": (call.get("index") or 0) + self._pinned_call}
         new = {piece.kind: self._new_text(piece) for piece in pieces_of({"tool_calls": [call]})}
         if not any(new.values()):
             return None
@@ -84,6 +88,17 @@ class ResumedChoice:
             raise ReplayDivergedError
         # The client has the call's id and name.
         return call | {"id": None, "function": {"name": None, "arguments": new["arguments"]}}
+
+    def end_with_pinned_call(self, choice: Event) -> bool:
+        """End ``choice`` if the pinned call is complete. Under that schema a further call would repeat it."""
+        if self._pinned_call is None or not (calls := (choice.get("delta") or {}).get("tool_calls")):
+            return False
+        choice["delta"]["tool_calls"] = calls = [call for call in calls if not call.get("index")]
+        new = "".join(call["function"].get("arguments") or "" for call in calls)
+        self._pinned_arguments += new
+        if is_complete := "}" in new and JsonPrefix.of(self._pinned_arguments).is_complete:
+            choice["finish_reason"] = "tool_calls"
+        return is_complete
 
     def _new_logprobs(self, entries: list[Event], is_new: bool) -> list[Event]:
         """``is_new``: whether the event is beyond the delivered text."""
@@ -191,7 +206,7 @@ class ChatAttempt:
             self._check_reasoning(choice.get("delta") or {})
             if choice.get("usage"):
                 choice["usage"] = whole_usage(choice["usage"], self.prefix)
-            has_stopped = self._stop(choice)
+            has_stopped = self._stop(choice) or resumed.end_with_pinned_call(choice)
             if new := resumed.new_part(choice):
                 self.has_written = True
                 self._write(event | head | {"choices": [new]})

@@ -183,8 +183,8 @@ class ChatResume:
         else:
             prefix, send = await self._chat_prefix(request, pieces, pinned), partial(worker.stream, CHAT_PATH)
             why = chat_prompt.WHY_APPROXIMATE if step.kept else _PINNED if pinned else ""
-        first_call = len(calls_of(choice.pieces)) - 1 if "tools" in pinned else 0
-        resumed = ResumedChoice(choice, step.kept, first_call, chat_request.value_schema(request) is not None)
+        pinned_call = len(calls_of(choice.pieces)) - 1 if "tools" in pinned else None
+        resumed = ResumedChoice(choice, step.kept, pinned_call, chat_request.value_schema(request) is not None)
         return self._attempt(prefix, [resumed], step.kept, why), send, why
 
     async def _chat_prefix(self, request: dict[str, Any], pieces: Sequence[Piece], pinned: Event) -> ChatPrefix:
@@ -232,7 +232,7 @@ def _pinned_fields(request: dict[str, Any], choice: DeliveredChoice) -> Event:
     if calls := calls_of(choice.pieces):
         call = calls[-1]
         functions = (tool["function"] for tool in chat_request.tools(request))
-        function = next((each for each in functions if each["name"] == call.name), {})
+        function: Event = next((each for each in functions if each["name"] == call.name), {})
         schema = pinned_schema.pin(function.get("parameters") or {"type": "object"}, call.arguments)
         if schema is None and not function.get("strict"):  # then no grammar has held the model to the schema
             schema = pinned_schema.pin({}, call.arguments)
