@@ -62,9 +62,11 @@ def outcome(kind: str, hit: Hit) -> str:
         assert choice.finish == "length", hit
     else:
         text = choice.text if kind == SCHEMA else choice.parts.get("tool call 0 arguments", "")
-        if choice.finish == "length" and not text.endswith("}"):
+        try:
+            jsonschema.validate(json.loads(text), PERSON)
+        except (ValueError, jsonschema.ValidationError):
+            assert choice.finish == "length", hit  # so small a model sometimes never ends a string
             return "ran into max_tokens"
-        jsonschema.validate(json.loads(text), PERSON)
     return "valid"
 
 

@@ -286,6 +286,11 @@ def test_a_pinned_call_keeps_its_index_and_ends_the_response() -> None:
     assert finish["finish_reason"] == "tool_calls"
 
 
+def test_a_pinned_call_that_the_parser_closes_at_the_token_limit_ends_with_length() -> None:
+    worker = ScriptedWorker(ROLE + call('{"k": "ab', "f") + call('"}') + event({}, "length") + sse.DONE)
+    assert b'"finish_reason":"length"' in resume(worker, [ROLE, call('{"k": "a', "f")], CHAT | TOOLS).received
+
+
 @pytest.mark.parametrize(
     "again",
     [call("{", "g"), call("{", "fg"), call("[", "f"), call("", "f"), event({CONTENT: "more"}) + call("{", "f")],

@@ -17,7 +17,7 @@ from sglang_kevlar.router.relay.resume.chat_history import (
     pieces_of,
 )
 from sglang_kevlar.router.relay.resume.chat_prompt import ChatPrefix
-from sglang_kevlar.router.relay.resume.partial_json import JsonPrefix, JsonReplayFilter
+from sglang_kevlar.router.relay.resume.partial_json import JsonReplayFilter
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError, ReplayFilter
 from sglang_kevlar.router.relay.resume.sampling import Stops
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
@@ -41,8 +41,6 @@ class ResumedChoice:
         ``is_json``: whether the content is JSON, so that a replay may write the same value in another way."""
         self.history = delivered
         self._pinned_call = pinned_call
-        #: the pinned call's arguments, as the worker has sent them
-        self._pinned_arguments = ""
         #: the choice of the event with the finish reason, once the worker has sent it
         self.finish: Event | None = None
         self._in_calls = False
@@ -90,15 +88,16 @@ class ResumedChoice:
         return call | {"id": None, "function": {"name": None, "arguments": new["arguments"]}}
 
     def end_with_pinned_call(self, choice: Event) -> bool:
-        """End ``choice`` if the pinned call is complete. Under that schema a further call would repeat it."""
-        if self._pinned_call is None or not (calls := (choice.get("delta") or {}).get("tool_calls")):
+        """End ``choice`` where another call follows the pinned one, which under that schema could only repeat it.
+
+        Complete arguments alone say nothing: at the token limit, a parser closes those that were cut short.
+        """
+        calls = (choice.get("delta") or {}).get("tool_calls") or ()
+        if self._pinned_call is None or not any(call.get("index") for call in calls):
             return False
-        choice["delta"]["tool_calls"] = calls = [call for call in calls if not call.get("index")]
-        new = "".join(call["function"].get("arguments") or "" for call in calls)
-        self._pinned_arguments += new
-        if is_complete := "}" in new and JsonPrefix.of(self._pinned_arguments).is_complete:
-            choice["finish_reason"] = "tool_calls"
-        return is_complete
+        choice["delta"]["tool_calls"] = [call for call in calls if not call.get("index")]
+        choice["finish_reason"] = "tool_calls"
+        return True
 
     def _new_logprobs(self, entries: list[Event], is_new: bool) -> list[Event]:
         """``is_new``: whether the event is beyond the delivered text."""
