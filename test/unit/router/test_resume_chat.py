@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 
 from kevlar_testing.event_loops import run_virtual
-from sglang_kevlar.router.relay.resume import hold, probe, routes, sse
+from sglang_kevlar.router.relay.resume import chat_plan, hold, probe, routes, sse
 from sglang_kevlar.router.relay.resume.chat import ChatStream
-from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
-from sglang_kevlar.router.relay.resume.chat_plan import UNSEEDED_TRIES
+from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, DeliveredChoice, Piece
+from sglang_kevlar.router.relay.resume.chat_plan import UNSEEDED_TRIES, EarlierAttempts, Route, Step
 from sglang_kevlar.router.relay.resume.chat_prompt import CHAT_PATH
+from sglang_kevlar.router.relay.resume.output_format import OutputFormat
+from sglang_kevlar.router.relay.resume.raw_chat import RawChat
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ReasoningMarkers, ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.relay.resume.worker_text import joined_into_tokens
@@ -350,6 +352,19 @@ def test_a_replay_sends_only_the_missing_events_after_the_finish_reason() -> Non
 
 def test_a_finished_chat_without_usage_needs_no_worker() -> None:
     assert resume(ScriptedWorker(), [ROLE, event({CONTENT: "a"}, "stop")]).received == sse.DONE
+
+
+def test_after_a_second_crash_no_step_gives_the_chat_route_a_tool_call_to_continue() -> None:
+    choice = DeliveredChoice(0, {})
+    for piece in (Piece(CONTENT, "a"), Piece("name", "f", 0), Piece("arguments", "{", 0)):
+        choice.add_piece(piece)
+    steps = chat_plan.steps(CHAT | TOOLS | {"temperature": 0}, choice, facts(), settings(), EarlierAttempts(2))
+    assert steps == [Step(Route.GENERATE, 3), Step(Route.CHAT, 1, is_pinned=True), Step(Route.CHAT, 1)]
+
+
+def test_generate_does_not_continue_a_value_under_a_grammar() -> None:
+    with pytest.raises(CannotResumeError, match="in the middle of a value"):
+        RawChat(ScriptedWorker(), CHAT | {"regex": "a+"}, OutputFormat(), [Piece(CONTENT, "a")], {})
 
 
 # ---- the probe

@@ -110,7 +110,9 @@ def steps(
     tries = 1 if is_repeatable else UNSEEDED_TRIES
     by_chat = [Step(Route.CHAT, kept) for kept in _chat_starts(request, choice, facts, settings, bool(is_repeatable))]
     if is_repeatable:
-        by_chat = list(dict.fromkeys([*by_chat, Step(Route.CHAT, earlier.replay_start)]))
+        # The last attempt may have kept more than the chat route can continue.
+        replay_start = min(earlier.replay_start, max(step.kept for step in by_chat))
+        by_chat = list(dict.fromkeys([*by_chat, Step(Route.CHAT, replay_start)]))
     by_chat += by_chat[-1:] * (tries - 1)
     pieces = len(choice.pieces)
     if choice.has_unknown_fields or not pieces:

@@ -68,6 +68,8 @@ class RawChat:
         first_call = next((at for at, piece in enumerate(pieces) if piece.call is not None), len(pieces))
         if any(piece.call is None and piece.text.strip() for piece in pieces[first_call:]):
             raise CannotResumeError("it has text after a tool call")
+        if chat_request.has_value_grammar(request) and any(piece.kind == CONTENT and piece.text for piece in pieces):
+            raise CannotResumeError("a worker cannot enter its grammar in the middle of a value")
         #: reasoning and content, including what this request adds
         self._texts = list(pieces[:first_call])
         self._calls = calls_of(pieces, ids)
