@@ -16,7 +16,7 @@ from sglang_kevlar import __version__
 from sglang_kevlar.install_engine import pins
 
 #: Recordings show the version that was recorded, and pins are the versions of other packages.
-UNRELATED = (":!docs/img", ":!*requirements*.txt")
+UNRELATED = (":!test/kevlar_testing/scripted/downloads.py", ":!docs/img", ":!*requirements*.txt")
 
 
 @pytest.fixture

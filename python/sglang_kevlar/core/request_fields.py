@@ -69,7 +69,13 @@ def _asks_for_watermark(value: Any) -> bool:
 
 
 def _watermark_setting(value: Any) -> Any:
-    return value.get("enabled") if isinstance(value, dict) else getattr(value, "enabled", None)
+    return (
+        value.get("enabled")
+        if isinstance(value, dict)
+        else value.enabled
+        if hasattr(value, "__struct_fields__")
+        else None
+    )
 
 
 FIELDS: Mapping[str, Field] = {
@@ -181,7 +187,10 @@ Lookup = Callable[[str], Any]
 
 
 def lookup_in(message: Any) -> Lookup:
-    """For SGLang's tokenized request, which has some of the fields in its ``sampling_params``."""
+    """For SGLang's tokenized request, which has some of the fields in its ``sampling_params``, and lacks others.
+
+    A field that SGLang renames is not missed: its new name is unlisted, and `upstream.state` fails closed for those.
+    """
     return lambda name: getattr(message, name, getattr(message.sampling_params, name, None))
 
 

@@ -375,7 +375,9 @@ def test_only_adapters_read_sglangs_attributes_with_a_default():
     """Otherwise SGLang could rename the attribute, and we would silently read the default."""
     reads = reads_with_default(file for file in FILES if file.parent.name not in ADAPTERS)
     ours = ("__", "kevlar_", "sglang_cpu_")
-    assert [(file, name) for file, name in reads if name not in NOT_OF_SGLANG and not name.startswith(ours)] == []
+    found = {(file, name) for file, name in reads if name not in NOT_OF_SGLANG and not name.startswith(ours)}
+    # The table of request fields has those of all APIs. test_request_fields.py compares it with each release's.
+    assert found == {("request_fields.py", "<message>"), ("request_fields.py", "<message.sampling_params>")}
 
 
 def test_attributes_that_the_newest_adapter_reads_with_a_default_are_declared_seams():
