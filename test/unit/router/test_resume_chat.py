@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -9,14 +10,19 @@ from typing import Any
 import pytest
 
 from kevlar_testing.event_loops import run_virtual
-from sglang_kevlar.router.relay.resume import chat_plan, hold, probe, routes, sse
+from sglang_kevlar.router.relay.resume import chat_plan, format_probe, hold, probe, routes, sse
 from sglang_kevlar.router.relay.resume.chat import ChatStream
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, DeliveredChoice, Piece
 from sglang_kevlar.router.relay.resume.chat_plan import UNSEEDED_TRIES, EarlierAttempts, Route, Step
 from sglang_kevlar.router.relay.resume.chat_prompt import CHAT_PATH
 from sglang_kevlar.router.relay.resume.output_format import OutputFormat
 from sglang_kevlar.router.relay.resume.raw_chat import RawChat
-from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ReasoningMarkers, ResumeSettings
+from sglang_kevlar.router.relay.resume.stream import (
+    CannotResumeError,
+    ReasoningMarkers,
+    ResumeSettings,
+    WorkerRefusedError,
+)
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.relay.resume.worker_text import joined_into_tokens
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -412,3 +418,34 @@ def test_the_probe_refuses_a_parser_that_ignores_a_continued_message() -> None:
 def test_invalid_probe_response_falls_back_to_replay(caplog: pytest.LogCaptureFixture) -> None:
     assert probed(ScriptedWorker()) is None
     assert "The probe of m has failed" in caplog.text
+
+
+class RefusingWorker(ScriptedWorker):
+    def __init__(self, status: int) -> None:
+        super().__init__()
+        self.status = status
+
+    async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
+        raise WorkerRefusedError(self.status, "no")
+
+
+@pytest.mark.parametrize(("status", "is_final"), [(400, True), (401, False), (500, False)])
+async def test_only_a_refusal_of_the_question_itself_is_remembered(status: int, is_final: bool) -> None:
+    shared = settings()
+    assert await format_probe.format_for(RefusingWorker(status), {}, shared) is None
+    assert bool(shared.formats) == is_final
+
+
+async def test_a_known_format_does_not_wait_while_another_one_is_learned() -> None:
+    shared = settings(formats={"{}": OutputFormat()})
+    async with shared.formats_lock, asyncio.timeout(1):
+        assert await format_probe.format_for(ScriptedWorker(), {}, shared) == OutputFormat()
+
+
+async def test_only_the_newest_formats_are_kept() -> None:
+    shared = settings()
+    for effort in range(10 * format_probe.MAX_FORMATS):
+        await format_probe.format_for(RefusingWorker(400), {"reasoning_effort": effort}, shared)
+    assert (
+        len(shared.formats) == format_probe.MAX_FORMATS and json.dumps({"reasoning_effort": effort}) in shared.formats
+    )

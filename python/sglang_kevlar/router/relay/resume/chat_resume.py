@@ -139,8 +139,8 @@ class ChatResume:
                     raise
                 if attempt and attempt.has_written:
                     # The client has more than the steps expect, and only /generate continues from any place.
-                    can_go_on = isinstance(error, StillReasoningError | InvalidCallError)
-                    steps = [Step(Route.GENERATE, len(choice.pieces)) for each in steps if can_go_on and _is_raw(each)]
+                    may_retry = isinstance(error, StillReasoningError | InvalidCallError)
+                    steps = [Step(Route.GENERATE, len(choice.pieces)) for each in steps if may_retry and _is_raw(each)]
                 elif isinstance(error, StillReasoningError) and not (unseen or choice.reasoning_pieces):
                     unseen.append(Piece(REASONING, ""))
                     steps.insert(0, step)

@@ -31,6 +31,8 @@ MAX_FORMATS = 64
 _PROMPT_END_TOKENS = 6
 #: A model reasons about a greeting for at most this many tokens.
 _GREETING_TOKENS = 1024
+#: With these a worker refuses the question itself. After any other status the next resume asks again.
+_FINAL_STATUSES = (400, 404, 405, 422)
 _THOUGHT, _ANSWER = STAND_INS[REASONING], STAND_INS[CONTENT]
 
 
@@ -38,6 +40,8 @@ async def format_for(worker: Worker, request: Mapping[str, Any], settings: Resum
     """The format of the response to a chat request; None if the worker does not reveal it."""
     options = template_turns.options_of(request)
     key = json.dumps(options, sort_keys=True)
+    if key in settings.formats:  # without the lock, whose holder may wait in the queue of a full worker
+        return settings.formats[key]
     async with settings.formats_lock:  # all streams of a lost worker ask at once
         if key not in settings.formats:
             try:
@@ -45,6 +49,8 @@ async def format_for(worker: Worker, request: Mapping[str, Any], settings: Resum
             except WorkerRefusedError as refused:
                 if refused.is_busy:
                     raise
+                if refused.status not in _FINAL_STATUSES:
+                    return None
                 found = None
             except (AttributeError, LookupError, TypeError, ValueError):  # a worker of any release may respond anything
                 found = None
