@@ -198,7 +198,8 @@ async def test_fault_on_every_worker_ends_the_request_within_its_budget(
         for worker in ours.workers:
             fault(worker)
         assert (await ours.ask(stream)).status == status and sum(ours.tries) == tries
-        assert ours.serving == [0, 1, 2], "nothing shows that a worker is to blame"
+        await eventually(lambda: ours.serving == [0, 1, 2])  # a slow poll makes a worker suspect for a moment
+        assert not ours.failovers, "nothing shows that a worker is to blame"
 
 
 @streamed_or_not
@@ -207,7 +208,8 @@ async def test_worker_is_taken_out_for_its_errors_but_not_for_its_load(fleet, st
     async with fleet(error_budget=3) as ours:
         ours.workers[0].aborts_with = reason
         assert [await ours.ask(stream, 2) for _ in range(8)] == [RIGHT] * 8
-        assert ours.serving == serving and (ours.tries[0] == 3) is (serving == [1])
+        await eventually(lambda: ours.serving == serving)
+        assert (ours.tries[0] == 3) is bool(ours.failovers) is (serving == [1])
 
 
 async def test_failovers_and_resends_share_one_budget(fleet) -> None:
