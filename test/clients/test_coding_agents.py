@@ -1,7 +1,7 @@
 """Codex CLI and OpenCode finish a task through a router in relay mode, although the stream of every turn is cut.
 
-The agents are the real ones from npm, in a network namespace that has only loopback. The model is scripted, and never
-repeats itself (`kevlar_testing.scripted`).
+The agents are the real ones from npm, in a network namespace that has only loopback. The model is scripted, and
+samples its output at random (`kevlar_testing.scripted`).
 """
 
 from __future__ import annotations

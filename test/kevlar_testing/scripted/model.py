@@ -1,4 +1,4 @@
-"""The scripted model. It continues whichever of its possible outputs a prompt ends with, and never repeats itself."""
+"""The scripted model. Of its possible outputs that a prompt ends with, it continues one at random."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass, field
 
 #: Ends the last message of each conversation that a script answers. Any other prompt gets a greeting.
-CUE = "[go on]"
+CUE = "[continue]"
 #: what the model writes after a prompt that ends with none of its outputs
 LOST = "I have lost my place."
 
