@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.shadow_world import LAYOUT, Peer, Proxy, Source, Store
+from kevlar_testing.running_clock import RunningClock
+from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication import counters
 from sglang_kevlar.kv.replication import sender as sender_module
 from sglang_kevlar.kv.replication import server as server_module
@@ -76,6 +78,7 @@ def make_world(transport: str, directory: Any, monkeypatch: pytest.MonkeyPatch) 
         require(transport)
     except TransportError as error:
         pytest.skip(str(error))
+    monkeypatch.setattr(clock, "monotonic", RunningClock())
     monkeypatch.setattr(sender_module, "WINDOW_BYTES", WINDOW)
     monkeypatch.setattr(server_module, "POLL_INTERVAL_MS", 20)
     monkeypatch.setattr(sender_module, "IDLE_POLL_MS", 20)

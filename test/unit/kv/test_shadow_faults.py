@@ -127,6 +127,16 @@ def test_parcel_of_an_older_session_is_ignored(world):
     assert store.has(sequence(2, 4)) == 4 and store.has([b"lie"]) == 0
 
 
+def seconds_until_resyncs(source, target, resyncs):
+    started = time.monotonic()
+    source.to(target)
+    while source.counters.resyncs < resyncs:
+        assert time.monotonic() < started + 30, "the sender has stopped retrying"
+        source.offer(sequence(1, 4))
+        time.sleep(0.002)
+    return time.monotonic() - started
+
+
 def test_repeated_session_failures_are_retried_with_backoff(world, monkeypatch):
     monkeypatch.setattr(sender_module, "RESYNC_BACKOFF_S", 0.2)
     store = world.store()
@@ -134,12 +144,8 @@ def test_repeated_session_failures_are_retried_with_backoff(world, monkeypatch):
     source = world.source()
     harm = PARCEL_FAULTS["a wrong checksum"]
     proxy.harm = lambda message, data: harm(message, data) if isinstance(message, ParcelMessage) else [data]
-    source.to(proxy)
-    end = time.monotonic() + 1
-    while time.monotonic() < end:
-        source.offer(sequence(1, 4))
-        time.sleep(0.002)
-    assert 2 <= source.counters.resyncs <= 6
+    # The first retry is immediate.
+    assert seconds_until_resyncs(source, proxy, 5) >= 3 * 0.2
     assert store.has(sequence(1, 4)) == 0
     proxy.harm = lambda message, data: [data]
     source.send(sequence(1, 4))
@@ -192,12 +198,8 @@ def test_repeated_write_failures_are_retried_with_backoff(world, monkeypatch):
     store, source = world.store(), world.source()
     with monkeypatch.context() as patch:
         patch.setattr(mooncake_module.OutgoingWindow, "push", fail)
-        source.to(store)
-        end = time.monotonic() + 1
-        while time.monotonic() < end:
-            source.offer(sequence(1, 4))
-            time.sleep(0.002)
-    assert 2 <= source.counters.resyncs <= 6 and source.slowest < 0.1
+        assert seconds_until_resyncs(source, store, 4) >= 3 * 0.2
+    assert source.slowest < 0.1
     source.send(sequence(1, 4))
     assert store.has(sequence(1, 4)) == 4
 
