@@ -210,16 +210,10 @@ OTHER_TEST = PROGRAMS / "hold_hosts.py"
 
 
 def other_test(then: str) -> tuple[subprocess.Popen, str, int]:
-    process = subprocess.Popen(
-        [sys.executable, OTHER_TEST, then],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
-    )
+    process = subprocess.Popen([sys.executable, OTHER_TEST, then], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
-    while len(words := process.stdout.readline().split()) != 2:
-        assert process.poll() is None
-    return process, words[0], int(words[1])
+    prefix, wire = process.stdout.readline().split()
+    return process, prefix, int(wire)
 
 
 def left_of(prefix: str) -> list[str]:
