@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import threading
 import time
 from collections import Counter
@@ -16,14 +17,20 @@ from run import Suite, rounds, rows, table
 
 from kevlar_testing.conformance.features import Feature
 from kevlar_testing.conformance.verdict import Verdict
+from kevlar_testing.waiting import eventually
 
 TOKENS = 40
+#: A response with a fault ahead waits for it at this token, which is after the `at` of every test.
+WAITS_AT = 15
+#: far longer than a pause of pytest
+HANG_S = 5.0
 
 
 class Counting(BaseHTTPRequestHandler):
     """Streams consecutive numbers. Once the fault file exists, it acts out the request's ``behaviour``.
 
-    The two baseline responses are fast. Later responses are slow enough for a fault to hit them.
+    The two baseline responses are fast. Later responses wait for the fault, and last long after it. A `fast` response
+    never waits: the file `ended` says that its client has read it.
     """
 
     fault: Path
@@ -43,6 +50,8 @@ class Counting(BaseHTTPRequestHandler):
         ids = []
         for token in range(TOKENS):
             ids.append(token)
+            if is_disturbed and token == WAITS_AT:
+                eventually(self.fault.exists)
             if self.fault.exists():
                 match behaviour:
                     case "cut":
@@ -53,7 +62,7 @@ class Counting(BaseHTTPRequestHandler):
                     case "refuse":
                         return self._event({"error": {"message": "lost"}})
                     case "hang":
-                        return time.sleep(1.0)
+                        return self._wait_until_client_closes()
                     case "skip":
                         ids[-1] = -token
             meta = {"finish_reason": None, "prompt_tokens": 1, "completion_tokens": len(ids)}
@@ -61,6 +70,13 @@ class Counting(BaseHTTPRequestHandler):
             self._event({"text": "." * len(ids), "output_ids": ids, "meta_info": meta})
             time.sleep(0.03 if is_disturbed else 0.001)
         self.wfile.write(b"data: [DONE]\n\n")
+        if behaviour == "fast" and self.asked[behaviour] > 2:
+            self.connection.shutdown(socket.SHUT_WR)
+            self._wait_until_client_closes()
+            self.fault.with_name("ended").touch()
+
+    def _wait_until_client_closes(self) -> None:
+        self.rfile.read()
 
     def _event(self, event: dict[str, Any]) -> None:
         self.wfile.write(f"data: {json.dumps(event)}\n\n".encode())
@@ -83,6 +99,11 @@ def url(tmp_path: Path) -> Iterator[str]:
     thread.join()
 
 
+def after_fast_response(folder: Path) -> str:
+    """A shell command that returns once the client has read a `fast` response."""
+    return f"until rm {folder}/ended; do sleep 0.02; done; sleep 0.1"
+
+
 def test_each_server_behaviour_gets_its_verdict(url: str, tmp_path: Path) -> None:
     wanted = {
         "go on": Verdict.EXACT,
@@ -100,7 +121,7 @@ def test_each_server_behaviour_gets_its_verdict(url: str, tmp_path: Path) -> Non
         fault=f'echo "$KEVLAR_FAULT_FEATURE" >> {log}; touch {tmp_path}/fault',
         recover=f"rm -f {tmp_path}/fault",
         at=3,
-        hang=0.5,
+        hang=HANG_S,
     )
     results = list(suite.run(features))
     assert {r.feature.name: r.verdict for r in results} == {**wanted, "unknown": Verdict.UNSUPPORTED}
@@ -112,19 +133,19 @@ def test_each_server_behaviour_gets_its_verdict(url: str, tmp_path: Path) -> Non
 
 def test_a_fault_that_comes_too_late_is_repeated_and_then_reported(url: str, tmp_path: Path) -> None:
     log = tmp_path / "log"
-    suite = Suite(url, fault=f"sleep 0.4; echo x >> {log}", recover=None, at=8, hang=1.0)
+    suite = Suite(url, fault=f"{after_fast_response(tmp_path)}; echo x >> {log}", recover=None, at=8, hang=HANG_S)
     (result,) = suite.run([Feature("fast", "/generate", {"behaviour": "fast", "stream": True})])
     assert result.verdict == Verdict.NOT_HIT
     assert len(log.read_text().split()) == 4
 
 
 def test_failing_fault_and_recover_commands_are_reported(url: str) -> None:
-    suite = Suite(url, fault="echo nothing runs; exit 3", recover=None, at=3, hang=1.0)
+    suite = Suite(url, fault="echo nothing runs; exit 3", recover=None, at=3, hang=HANG_S)
     (result,) = suite.run([Feature("fast", "/generate", {"behaviour": "fast", "stream": True})])
     assert result.verdict == Verdict.NOT_HIT
     assert "status 3: nothing runs" in result.detail
     with pytest.raises(RuntimeError, match="did not recover"):
-        Suite(url, fault="true", recover="false", at=3, hang=1.0).recover()
+        Suite(url, fault="true", recover="false", at=3, hang=HANG_S).recover()
 
 
 def test_a_request_that_finishes_before_a_shared_fault_is_rerun_alone(url: str, tmp_path: Path) -> None:
@@ -133,8 +154,9 @@ def test_a_request_that_finishes_before_a_shared_fault_is_rerun_alone(url: str, 
     features = [Feature(name, "/generate", {"behaviour": name, "stream": True}) for name in names]
     features.insert(1, Feature("fast", "/generate", {"behaviour": "fast", "stream": True}))
     log = tmp_path / "log"
-    fault = f'echo "$KEVLAR_FAULT_REQUESTS" >> {log}; sleep 0.5; touch {tmp_path}/fault'
-    suite = Suite(url, fault, recover=f"rm -f {tmp_path}/fault", at=3, hang=1.0, together=3)
+    delay = f'case "$KEVLAR_FAULT_FEATURE" in *fast*) {after_fast_response(tmp_path)};; esac'
+    fault = f'echo "$KEVLAR_FAULT_REQUESTS" >> {log}; {delay}; touch {tmp_path}/fault'
+    suite = Suite(url, fault, recover=f"rm -f {tmp_path}/fault", at=3, hang=HANG_S, together=3)
     verdicts = {result.feature.name: result.verdict for result in suite.run(features)}
     assert verdicts == {
         "go on": Verdict.EXACT,
@@ -148,8 +170,8 @@ def test_a_request_that_finishes_before_a_shared_fault_is_rerun_alone(url: str, 
 def test_a_fault_waits_until_all_streams_have_begun(url: str, tmp_path: Path) -> None:
     features = [Feature(name, "/generate", {"behaviour": name, "stream": True}) for name in ("go on", "late")]
     log = tmp_path / "log"
-    fault = f'test -e {tmp_path}/begun && echo "$KEVLAR_FAULT_REQUESTS" >> {log}'
-    suite = Suite(url, fault, recover=None, at=12, hang=1.0, together=2)
+    fault = f'test -e {tmp_path}/begun && echo "$KEVLAR_FAULT_REQUESTS" >> {log}; touch {tmp_path}/fault'
+    suite = Suite(url, fault, recover=None, at=12, hang=HANG_S, together=2)
     assert [result.verdict for result in suite.run(features)] == [Verdict.EXACT] * 2
     assert log.read_text().split() == ["2"]
 
