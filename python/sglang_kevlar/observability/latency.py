@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 #: for how many seconds the numbers are kept
@@ -32,11 +33,15 @@ class _Second:
 
     def count(self) -> None:
         """Put `waits` into their buckets. Doing that for each token would take as long as reading the token."""
-        self.tokens += len(self.waits)
-        self.gap_max = max(self.gap_max, *self.waits, 0.0)
-        for waited in self.waits:
-            self.gaps[bisect_left(BOUNDS, waited)] += 1
-        self.waits.clear()
+        if not (waits := self.waits):
+            return
+        waits.sort()
+        self.tokens += len(waits)
+        self.gap_max = max(self.gap_max, waits[-1])
+        ends = [0, *(bisect_right(waits, bound) for bound in BOUNDS), len(waits)]
+        for bucket, (start, end) in enumerate(pairwise(ends)):
+            self.gaps[bucket] += end - start
+        waits.clear()
 
 
 class RollingLatency:
@@ -68,6 +73,12 @@ class RollingLatency:
             current.gaps[bisect_left(BOUNDS, waited / count)] += count
             if waited / steps > current.gap_max:
                 current.gap_max = waited / steps
+
+    def waits(self, now: float) -> list[float]:
+        """For a caller to which a call of `tokens` costs too much: until this second ends, it may append to the list
+        the ITL of each token that comes alone."""
+        second = int(now)
+        return (self._current if second == self._current.second else self._rotate(second)).waits
 
     def _rotate(self, second: int) -> _Second:
         self._current.count()

@@ -153,7 +153,7 @@ class FastPathStream:
         self._before = before + self._name
         return True
 
-    def write(self, text: str) -> None:
+    def write(self, text: str, now: float) -> None:
         """Write an event with this text, at once if the client reads fast enough. The fast path must be open."""
         cycle = self._cycle
         if not (text or self._tells_all):
@@ -166,14 +166,14 @@ class FastPathStream:
             json = _encode_json(text)
             size = len(self._before) + len(json) + len(self._after)
             cycle.transport.write(b"%x\r\n%b%b%b\r\n" % (size, self._before, json, self._after))
-            self._connection.keep_alive.written_at = clock.monotonic()
+            self._connection.keep_alive.written_at = now
 
     async def _write_later(self) -> None:
         while self._waiting:
             await self._cycle.flow.drain()  # until the client has read what was written, or has left
             text = "".join(self._waiting)
             self._waiting.clear()
-            self.write(text)
+            self.write(text, clock.monotonic())
         self._task = None
 
     def close(self) -> None:
@@ -222,7 +222,7 @@ class FastPathWriter:
                 return False
         self._journal.append_tokens(entry, tokens)
         stream.texts.append(text)
-        stream.write(text)
+        stream.write(text, now)
         self._latency.tokens(now, now - since, new, False, new if request.has_stop_strings else 1)
         request.waits_since = now
         if self._count is not None:

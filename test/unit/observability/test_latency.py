@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from sglang_kevlar.observability.latency import ROLLING, WINDOW_S, RollingLatency
+from sglang_kevlar.observability.latency import BOUNDS, ROLLING, WINDOW_S, RollingLatency
 
 NOTHING = {"p50": None, "p99": None, "max": None}
 
@@ -19,6 +19,17 @@ def test_ttft_and_itl_are_counted_separately() -> None:
     assert (second, tokens, first, longest) == (100, 3, 500.0, 500.0)
     assert p50 == p99 == wait == 20.0
     assert latency.seconds(101.0, 100) == []
+
+
+def test_appending_to_the_waits_of_a_second_counts_as_a_call_for_each_token() -> None:
+    chance, called, appended = random.Random(1), RollingLatency(), RollingLatency()
+    for second in (7, 8):
+        waits = appended.waits(second + 0.1)
+        for waited in (*BOUNDS, 0.0, 100.0, *(chance.lognormvariate(-3.5, 2) for _ in range(500))):
+            called.tokens(second + 0.5, 2 * waited, 2, first=False, steps=2)
+            waits += [waited, waited]
+            appended.rolling(second + 0.5)  # which counts what is in the list so far
+    assert appended.seconds(9.0, -1) == called.seconds(9.0, -1) and len(called.seconds(9.0, -1)) == 2
 
 
 def test_tokens_of_one_chunk_share_its_itl_but_the_longest_wait_is_not_divided() -> None:

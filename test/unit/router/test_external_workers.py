@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import ssl
 import subprocess
 from itertools import pairwise
@@ -23,6 +24,7 @@ from sglang_kevlar.router.token_mode.resume import channel
 from sglang_kevlar.router.token_mode.resume.wire_ids import WireIds
 from sglang_kevlar.router.workers import source, table, tls
 from sglang_kevlar.router.workers.client_request import ClientRequest
+from sglang_kevlar.router.workers.http import ServerConnection
 from sglang_kevlar.router.workers.prefill_throttle import MAX_PREFILL_TOKENS, PrefillThrottle
 
 #: A prompt that starts with this token crashes a worker.
@@ -44,6 +46,43 @@ def test_streams_resume_exactly_when_their_worker_crashes(tmp_path, repeats) -> 
         assert moved, "no request was resumed mid-stream"
 
     play(script, tmp_path, how={"repeats": repeats, "info": {"weight_version": "7"}})
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_reads_that_skip_the_http_parser_and_parsed_reads_form_one_response(tmp_path, monkeypatch, seed) -> None:
+    chance, receive, held, skipped = random.Random(seed), ServerConnection.data_received, {}, []
+
+    def receive_erratically(self: ServerConnection, data: bytes) -> None:
+        """A read is one chunk, several, or part of one."""
+        data = held.pop(self, b"") + data
+        is_token = data.endswith(b"}\n\n\r\n") and b'"finish_reason":null' in data[data.rfind(b"data: ") :]
+        end = chance.choices([len(data), 0, chance.randrange(len(data))], [8, 1, 1])[0] if is_token else len(data)
+        held[self] = data[end:]
+        if (bypass := self.bypass) is not None:
+            self.bypass = lambda read: skipped.append(bypass(read)) or skipped[-1]
+        if end:
+            receive(self, data[:end])
+        self.bypass = bypass
+
+    monkeypatch.setattr(ServerConnection, "data_received", receive_erratically)
+
+    async def script(world: ExternalWorkerWorld, servers) -> None:
+        def write(text: str, tokens: list[int], offset: int) -> bool:
+            if is_next := len(client.tokens) == offset:
+                world.actor.journal.append_tokens(world.actor.journal.get("r"), tokens)
+                client.tokens += tokens
+                client.text += text
+            return is_next
+
+        world.actor.token_sink = lambda *_: SimpleNamespace(write=write)
+        await world.serving(2)
+        client = world.ask("r", [3, 7], 400)
+        await world.until(lambda: len(client.tokens) > 100)
+        await next(server for server in servers if server.asked).die()
+        await world.until(client.ended.is_set)
+        assert right(client, 400) and True in skipped and False in skipped
+
+    play(script, tmp_path, how={"repeats": False})
 
 
 def test_two_routers_share_the_same_workers(tmp_path) -> None:

@@ -74,7 +74,7 @@ class Manager(StubManager):
             if direct is not None and direct.ends is not None and not ends and i != self.back_at:
                 delivered.append(i)
                 direct.texts.append(word)
-                direct.write(word)
+                direct.write(word, 0.0)
                 self.past += 1
                 continue
             if direct is not None:
@@ -203,7 +203,7 @@ def test_token_waits_only_for_earlier_tokens_of_its_own_request() -> None:
     entry = journal.open("r", 3, 9)
     journal.begin_attempt(entry, 0, 1)
     journal.append_tokens(entry, [1, 2])
-    stream = SimpleNamespace(ends=(None, entry), texts=[], write=written.append)
+    stream = SimpleNamespace(ends=(None, entry), texts=[], write=lambda text, now: written.append(text))
     request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), has_stop_strings=False)
     line = FastPathWriter(journal, request, stream, RollingLatency(), None)
     assert not line.write(" d", [4], offset=3)  # the third token is still in flight as a message

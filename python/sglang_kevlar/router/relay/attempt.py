@@ -199,7 +199,6 @@ class RelayAttempt(ChannelTask):
         try:
             await self._worker.give_events(connection, stream.path, consumer, lambda: entry.had_token, open_direct_path)
         finally:
-            connection.bypass = None
             # The transcript of a request that has ended is freed.
             if direct is not None and self._context.failover.journal.get(entry.rid) is entry:
                 direct.flush()

@@ -52,7 +52,9 @@ def _has_json_grammar(sampling: Mapping[str, Any]) -> bool:
 
 def _problems(request: Mapping[str, Any], vocab_size: int | None) -> Iterator[str]:
     for name in _PROMPTS:
-        prompts = _each_prompt(request.get(name))
+        if name not in request:
+            continue
+        prompts = _each_prompt(request[name])
         # A worker refuses a completion itself if all its prompts are empty.
         may_be_empty = any(request.get(other) for other in _OTHER_INPUTS) or (name == "prompt" and not any(prompts))
         for prompt in prompts:

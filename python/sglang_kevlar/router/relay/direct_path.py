@@ -15,13 +15,13 @@ from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
 from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.worker_events import FaultGate
+from sglang_kevlar.router.workers.http import EVENT_AND_CHUNK_END
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel
 
-#: The end of a JSON event, and of its chunk.
-_ALIGNED_END = b"}\n\n\r\n"
 #: How nearly all events of chats and completions end. No such event comes after a fault.
 _CHOICE_ENDS = tuple(
-    b'"finish_reason":null,"matched_stop":null}]%b%b' % (usage, _ALIGNED_END) for usage in (b"", b',"usage":null')
+    b'"finish_reason":null,"matched_stop":null}]%b%b' % (usage, EVENT_AND_CHUNK_END)
+    for usage in (b"", b',"usage":null')
 )
 #: By route and by the length of a read: how the read begins if it is one chunk with a text delta.
 _DELTA_STARTS = {
@@ -50,6 +50,8 @@ class DirectPath:
         "_request",
         "_response",
         "_usual_ends",
+        "_waits",
+        "_waits_end",
     )
 
     def __init__(
@@ -67,7 +69,8 @@ class DirectPath:
         assert request.stream is not None
         #: By these a read is known to report no fault, which is cheaper than a search for the gate's marks.
         self._delta_starts = _DELTA_STARTS.get(request.stream.path)
-        self._usual_ends = _ALIGNED_END if self._delta_starts or request.stream.sends_faults_with_done else _CHOICE_ENDS
+        has_any_end = self._delta_starts or request.stream.sends_faults_with_done
+        self._usual_ends = EVENT_AND_CHUNK_END if has_any_end else _CHOICE_ENDS
         #: whether the last read has ended with an event and its chunk
         self._is_aligned = False
         #: reads that the client has, and that are not recorded yet, with their size
@@ -75,13 +78,16 @@ class DirectPath:
         self._bytes = 0
         #: monotonic times of the last output, and of the next `flush`
         self._copied_at = self._flush_at = 0.0
+        #: `RollingLatency.waits` of the current second, and when that second ends
+        self._waits: list[float] = []
+        self._waits_end = 0.0
 
     def copy(self, data: bytes) -> bool:
         """Send one read to the client. Returns False if the read has to take the usual path."""
         now, was_aligned = clock.monotonic(), self._is_aligned
         self._is_aligned = is_output = data.endswith(self._usual_ends)
         if not is_output or ((starts := self._delta_starts) and not data.startswith(starts.get(len(data), b"\0"))):
-            self._is_aligned = is_output = data.endswith(_ALIGNED_END)
+            self._is_aligned = is_output = data.endswith(EVENT_AND_CHUNK_END)
             for mark in self._gate.marks:
                 if data.find(mark) >= 0:
                     is_output = False
@@ -97,7 +103,9 @@ class DirectPath:
         self._copied.append(data)
         self._copied_at = now
         self._bytes += len(data)
-        self._latency.tokens(now, waited, 1, False)
+        if now >= self._waits_end:
+            self._waits, self._waits_end = self._latency.waits(now), int(now) + 1.0
+        self._waits.append(waited)
         if now >= self._flush_at or self._bytes >= FLUSH_BYTES:
             self.flush()
         return True

@@ -31,6 +31,8 @@ MAX_IDLE_CONNECTIONS = 1000
 #: SGLang sends neither status. A proxy does when the worker behind it is gone.
 BAD_GATEWAY = (502, 504)
 JSON_HEADER = b"Content-Type: application/json\r\n"
+#: The end of a JSON event, and of the HTTP chunk that carries it.
+EVENT_AND_CHUNK_END = b"}\n\n\r\n"
 #: The admin routes that a router calls on its workers.
 _ADMIN_PATHS = (b"/flush_cache", b"/abort_request")
 
@@ -50,7 +52,7 @@ class ServerConnection(asyncio.Protocol):
         self._began: asyncio.Future[int]
         self._ended: asyncio.Future[Any]
         self._consumer: Callable[[bytes], object] | None = None
-        #: Is offered each read of a response's body. If it takes one, which must be whole chunks, the parser skips it.
+        #: Is offered each read until `give` returns. If it takes one, which must be whole chunks, the parser skips it.
         self.bypass: Callable[[bytes], bool] | None = None
         #: The response's headers, with their names in lower case.
         self.headers: list[tuple[bytes, bytes]] = []
@@ -98,7 +100,7 @@ class ServerConnection(asyncio.Protocol):
             result: T | None = await self._ended
             return result
         finally:
-            self._consumer = _ignore
+            self._consumer, self.bypass = _ignore, None
 
     async def read(self) -> bytes:
         """The whole response body. Raises ConnectionError."""

@@ -41,7 +41,7 @@ from sglang_kevlar.router.token_mode.resume.wire_ids import WireIds
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.client_request import ClientRequest
 from sglang_kevlar.router.workers.faults import FaultError, ResendError
-from sglang_kevlar.router.workers.http import JSON_HEADER, ServerConnection, message_of, parsed
+from sglang_kevlar.router.workers.http import EVENT_AND_CHUNK_END, JSON_HEADER, ServerConnection, message_of, parsed
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel, WorkerEpoch
 from sglang_kevlar.runtime.monitor.loads import together
@@ -231,12 +231,26 @@ class ExternalWorkerChannel(WorkerChannel):
         """Returns whether the whole response has finished, or the worker's error or abort, which is not yet handled."""
         rid = response.message.rid
         sink: TokenSink | None = None
+        #: whether the last read has ended with an event and its HTTP chunk
+        is_aligned = False
+
+        def take_text_event(data: bytes) -> bool:
+            if sink is None or (event := reader.plain(data)) is None or not response.give(event, sink):
+                return False
+            reader.passed(event)
+            self.tokens += len(event.output_ids)
+            return True
+
+        def take_read(read: bytes) -> bool:
+            """Nearly every read is one chunk with the next tokens, which needs no HTTP parser. Several chunks are no
+            valid JSON."""
+            nonlocal is_aligned
+            was_aligned, is_aligned = is_aligned, read.endswith(EVENT_AND_CHUNK_END)
+            return was_aligned and is_aligned and take_text_event(read[read.find(b"\n") + 1 : -2])
 
         def take(data: bytes) -> bool | Event | Failed | None:
             nonlocal sink
-            if sink is not None and (text_event := reader.plain(data)) is not None and response.give(text_event, sink):
-                reader.passed(text_event)
-                self.tokens += len(text_event.output_ids)
+            if take_text_event(data):
                 return None
             for event in reader.feed(data):
                 sink = sink or self.token_sink(rid)
@@ -267,6 +281,7 @@ class ExternalWorkerChannel(WorkerChannel):
             with self.partial_events.buffer() as partial_event:
                 reader = EventReader(partial_event)
                 if body["stream"]:
+                    connection.bypass = take_read
                     ended = await connection.give(take)
                 else:
                     ended = take(b"data: " + await connection.read() + b"\n\n")
