@@ -10,6 +10,9 @@ import pytest
 
 from kevlar_testing.e2e.cases import LONG_PROMPT, native
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.speculation import command_line
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.e2e.token_requests import flush, request, tokens
 
 #: SGLang's metrics that follow the time and memory of a process, or this test's own HTTP requests
 NO_TRAFFIC = re.compile(
@@ -66,3 +69,26 @@ def test_probes_sleep_crashes_and_unknown_paths_leave_no_trace_in_the_metrics(mo
         assert server.get("/no-such-path").status_code == 404
         metrics = server.get("/metrics", timeout=60).text
         assert "no-such-path" not in metrics and 'endpoint="unmatched"' in metrics
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_an_audit_that_shares_a_clients_batches_adds_no_tokens_drafts_or_flops(models: Path, tmp_path: Path) -> None:
+    flags = ("--enable-metrics", "--enable-mfu-metrics", *command_line(models, "STANDALONE"))
+    case, names = request(tokens(40, 1), 400), ("realtime_tokens", "spec_verify_calls", "estimated_flops")
+    with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1) as server:
+
+        def counted_for_one_request(with_audit: bool) -> dict[str, float]:
+            flush(server)
+            before, streams = traffic(server), Streams(server, [case])
+            if with_audit:
+                streams.wait(1)
+                assert "healthy" in {row["result"] for row in post(server, "/kevlar/audit").json()["audits"]}
+                assert streams.token_counts()[0] < 400, "the audit has not run beside the request"
+            streams.answers()
+            flush(server)  # the last batch has been reported
+            now = {name: value for name, value in traffic(server).items() if any(part in name for part in names)}
+            assert all(any(part in name for name in now) for part in names)
+            return {name: float(value) - float(before.get(name, 0)) for name, value in now.items()}
+
+        assert counted_for_one_request(with_audit=True) == pytest.approx(counted_for_one_request(with_audit=False))

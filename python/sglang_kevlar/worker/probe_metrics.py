@@ -1,7 +1,8 @@
 """Keeps the server's own requests out of the metrics of SGLang's scheduler: health probes, audits and warm-up.
 
 SGLang's scheduler counts every request. An idle server would show traffic, and audits, which read long cached prefixes
-on purpose, would raise the cache hit rate. Metrics of the time and memory that a rank uses still include probes.
+on purpose, would raise the cache hit rate. Only what a rank measures about itself, its time and its memory,
+includes probes: a forward pass that they share with clients cannot be divided.
 """
 
 from __future__ import annotations
@@ -51,37 +52,87 @@ class ProbeMetrics:
                     _subtract(stats, ("log_hit_tokens",), batch.prefix_lens[row])
                     _subtract(stats, _HITS_BY_TIER, batch.prefix_lens[row])
 
-    def around_result(self, batch: ScheduleBatch) -> AbstractContextManager[None]:
-        """The context in which SGLang processes the result of ``batch``, and reports the batch."""
-        probes = sum(req in batch.reqs for req in self.running)
+    def around_result(self, batch: ScheduleBatch, result: Any) -> AbstractContextManager[None]:
+        """The context in which SGLang processes the ``result`` of ``batch``, and reports the batch."""
+        probe_rows = {row for row, req in enumerate(batch.reqs) if req in self.running}
         for req in [req for req in self.running if req.finished() and req not in batch.reqs]:
             self.running.remove(req)
-        decoded = probes if batch.forward_mode.is_decode() else 0
-        self._reporter.num_generated_tokens -= decoded  # SGLang is about to add them, for its throughput
-        if probes and probes == len(batch.reqs):
-            return self.muted()
-        return self._without_decode_tokens(decoded) if decoded else nullcontext()
+        if not probe_rows:
+            return nullcontext()
+        return self.muted() if len(probe_rows) == len(batch.reqs) else self._without_rows(probe_rows, result)
 
     @contextmanager
     def muted(self) -> Iterator[None]:
         """The scheduler records no metric in this context."""
-        collector = self._reporter.metrics_collector
+        reporter, collector = self._reporter, self._reporter.metrics_collector
         recorders = [name for name in dir(collector) if name.startswith(("increment_", "observe_"))]
+        # A decode step does not count at all, so that each interval of SGLang's averages has only clients' steps.
+        counts = {name: getattr(reporter, name) for name in ("num_generated_tokens", "forward_ct_decode")}
+        decode_reports = dict.fromkeys(("report_decode_stats", "update_spec_metrics"), _ignore)
         # The flag covers gauges and the reporter's own statistics, but not every counter.
         with (
-            _replaced(self._reporter, {"current_scheduler_metrics_enabled": False}),
-            _replaced(collector, dict.fromkeys(recorders, lambda *_, **__: None)),
+            _replaced(reporter, {"current_scheduler_metrics_enabled": False, **counts, **decode_reports}),
+            _replaced(collector, dict.fromkeys(recorders, _ignore)),
         ):
             yield
 
-    def _without_decode_tokens(self, count: int) -> AbstractContextManager[None]:
-        collector = self._reporter.metrics_collector
-        increment = collector.increment_realtime_tokens
+    def _without_rows(self, rows: set[int], result: Any) -> AbstractContextManager[None]:
+        """In this context SGLang reports a batch as if it lacked ``rows``. It fills in ``result`` before it reports."""
+        reporter = self._reporter
+        report_prefill, report_decode = reporter.report_prefill_stats, reporter.report_decode_stats
+        update_spec = reporter.update_spec_metrics
 
-        def increment_less(*, decode_tokens: int = 0, **others: Any) -> None:
-            increment(decode_tokens=max(0, decode_tokens - count), **others)
+        def of_rows(counts: Any) -> int:
+            return 0 if counts is None else sum(int(counts[row]) for row in rows)
 
-        return _replaced(collector, {"increment_realtime_tokens": increment_less})
+        def tokens() -> int:
+            return of_rows(result.num_correct_drafts_per_req_cpu) + len(rows) * int(result.num_non_draft_tokens_per_req)
+
+        def report_prefill_stats(batch: ScheduleBatch, **others: Any) -> None:
+            report_prefill(batch=_BatchWithout(batch, rows), **others)
+
+        def report_decode_stats(ran_graph: bool, running_batch: ScheduleBatch, num_generated_tokens: int) -> None:
+            reporter.num_generated_tokens -= tokens()  # SGLang has just added them, for its throughput
+            report_decode(ran_graph, _BatchWithout(running_batch, rows), num_generated_tokens - tokens())
+
+        def update_spec_metrics(
+            size: int, drafts: int, num_accept_tokens: int, num_block_accept_tokens: int, num_cap_tokens: int
+        ) -> None:
+            update_spec(
+                size - len(rows),
+                drafts - of_rows(result.num_correct_drafts_per_req_cpu),
+                num_accept_tokens - tokens(),
+                num_block_accept_tokens - of_rows(result.block_accept_lens),
+                num_cap_tokens - of_rows(result.cap_lens),
+            )
+
+        reports = (report_prefill_stats, report_decode_stats, update_spec_metrics)
+        return _replaced(reporter, {report.__name__: report for report in reports})
+
+
+class _BatchWithout:
+    """A batch as SGLang's reporter reads it, without some of its rows."""
+
+    def __init__(self, batch: ScheduleBatch, rows: set[int]) -> None:
+        self._batch, self._kept = batch, [row for row in range(len(batch.reqs)) if row not in rows]
+        self.reqs, self.prefix_lens, self.extend_lens = (
+            [value for row, value in enumerate(values or ()) if row not in rows]
+            for values in (batch.reqs, batch.prefix_lens, batch.extend_lens)
+        )
+
+    @property
+    def seq_lens_cpu(self) -> Any:
+        return None if (lengths := self._batch.seq_lens_cpu) is None else lengths[self._kept]
+
+    def batch_size(self) -> int:
+        return len(self.reqs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._batch, name)
+
+
+def _ignore(*_: Any, **__: Any) -> None:
+    pass
 
 
 @contextmanager

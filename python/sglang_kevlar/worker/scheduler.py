@@ -500,7 +500,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         for connector in self._connectors:
             connector.before_result(batch, result)
         if self._probe_metrics is not None and self._probe_metrics.running:
-            with self._probe_metrics.around_result(batch):
+            with self._probe_metrics.around_result(batch, result):
                 super().process_batch_result(batch, result)
         else:
             super().process_batch_result(batch, result)
