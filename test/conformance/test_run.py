@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 import threading
 import time
 from collections import Counter
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import run
 from run import Suite, rounds, rows, table
 
 from kevlar_testing.conformance.features import Feature
@@ -69,11 +69,9 @@ class Counting(BaseHTTPRequestHandler):
             meta["finish_reason"] = "length" if len(ids) == TOKENS else None
             self._event({"text": "." * len(ids), "output_ids": ids, "meta_info": meta})
             time.sleep(0.03 if is_disturbed else 0.001)
-        self.wfile.write(b"data: [DONE]\n\n")
         if behaviour == "fast" and self.asked[behaviour] > 2:
-            self.connection.shutdown(socket.SHUT_WR)
-            self._wait_until_client_closes()
-            self.fault.with_name("ended").touch()
+            self.fault.with_name("sent").touch()
+        self.wfile.write(b"data: [DONE]\n\n")
 
     def _wait_until_client_closes(self) -> None:
         self.rfile.read()
@@ -86,7 +84,16 @@ class Counting(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def url(tmp_path: Path) -> Iterator[str]:
+def url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    ask = run.ask
+
+    def ask_and_report(url: str, endpoint: str, body: dict[str, Any], *others: Any) -> Any:
+        answer = ask(url, endpoint, body, *others)
+        if body.get("behaviour") == "fast" and (sent := tmp_path / "sent").exists():
+            sent.rename(tmp_path / "ended")
+        return answer
+
+    monkeypatch.setattr(run, "ask", ask_and_report)
     server = ThreadingHTTPServer(
         ("127.0.0.1", 0), type("Server", (Counting,), {"fault": tmp_path / "fault", "asked": Counter()})
     )
@@ -101,7 +108,7 @@ def url(tmp_path: Path) -> Iterator[str]:
 
 def after_fast_response(folder: Path) -> str:
     """A shell command that returns once the client has read a `fast` response."""
-    return f"until rm {folder}/ended; do sleep 0.02; done; sleep 0.1"
+    return f"until rm {folder}/ended; do sleep 0.02; done"
 
 
 def test_each_server_behaviour_gets_its_verdict(url: str, tmp_path: Path) -> None:
