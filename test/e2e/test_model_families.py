@@ -55,7 +55,7 @@ def test_each_cut_ends_with_the_right_message(servers: ScriptedServers, name: st
     with servers.serve(name) as server:
         cuts, family = Cuts(server), server.family
         tallies = {}
-        for path in [CHAT] if family.is_tekken else APIS:
+        for path in [CHAT] if name == "mistral-tekken" else APIS:
             resumes = coverage(cuts.settings)[path]
             if (name, path) == ("gpt-oss", RESPONSES):
                 assert set(resumes.values()) == {"replay"}

@@ -281,6 +281,9 @@ FAMILIES = {
     "mistral-tekken": replace(
         _MISTRAL, template=None, calls=None, thinking={"skip_special_tokens": False}, is_tekken=True
     ),
+    "mistral-tekken-instruct": replace(
+        _MISTRAL, template=None, reasoning_parser=None, text="{content}", calls=None, thinking={}, is_tekken=True
+    ),
     "muse": Family(
         *("muse-glimmer", "muse", "muse"),
         " to=self<|message|>{reasoning}<|eom|><|start|>assistant to=user<|message|>{content}",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Literal, TypeAlias
 
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
 from sglang_kevlar.router.relay.resume.event_replay import Event
@@ -25,6 +25,8 @@ _KNOWN_FIELDS = frozenset((*_SAME_FIELDS, *_TRANSLATED_FIELDS, "stream", "metada
 #: by the field of a chat's delta; a block keeps its text in the field that is named like its type
 BLOCK_TYPES = {REASONING: "thinking", CONTENT: "text"}
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
+#: Where a chat has earlier thinking: in the content between these markers, in ``reasoning_content``, or nowhere.
+ThinkingPlacement: TypeAlias = ReasoningMarkers | Literal["field", "dropped"]
 
 
 def chat_requests(request: Mapping[str, Any], facts: ServerFacts, settings: ResumeSettings) -> Iterator[Event]:
@@ -34,13 +36,18 @@ def chat_requests(request: Mapping[str, Any], facts: ServerFacts, settings: Resu
     chat |= _output_fields(request, facts) | _tool_fields(request, facts)
     blocks = (block for each in request["messages"] if isinstance(each["content"], list) for block in each["content"])
     # SGLang puts earlier thinking into the content, with its markers, unless the chat template has a place for it.
-    wrappers: list[ReasoningMarkers | None] = [None]
-    if settings.reasoning_markers and any(block["type"] == "thinking" for block in blocks):
+    # Without a reasoning parser it knows no markers, and drops the thinking.
+    placements: list[ThinkingPlacement] = ["field"]
+    if any(block["type"] == "thinking" for block in blocks):
         has_place = settings.output_format is None or settings.output_format.shows_reasoning
-        wrappers.insert(has_place, settings.reasoning_markers)
+        if settings.reasoning_markers:
+            placements.insert(has_place, settings.reasoning_markers)
+        elif not facts.info.get("reasoning_parser"):
+            placements.insert(0, "dropped")
     has_system_turn = any(message["role"] == "system" for message in request["messages"])
-    for wrapper, is_inline in itertools.product(wrappers, inline_system_options(facts) if has_system_turn else [True]):
-        yield chat | {"messages": _chat_messages(request, is_inline, wrapper)}
+    inline_options = inline_system_options(facts) if has_system_turn else (True,)
+    for placement, is_inline in itertools.product(placements, inline_options):
+        yield chat | {"messages": _chat_messages(request, is_inline, placement)}
 
 
 def _output_fields(request: Mapping[str, Any], facts: ServerFacts) -> Event:
@@ -95,7 +102,7 @@ def _texts(content: str | list[Event] | None) -> list[str]:
     return [block["text"] for block in content]
 
 
-def _chat_messages(request: Mapping[str, Any], is_inline: bool, wrapper: ReasoningMarkers | None) -> list[Event]:
+def _chat_messages(request: Mapping[str, Any], is_inline: bool, placement: ThinkingPlacement) -> list[Event]:
     """``is_inline``: whether the chat template takes a system message anywhere."""
     turns = request["messages"]
     last_user = max((at for at, turn in enumerate(turns) if turn["role"] == "user"), default=-1)
@@ -104,7 +111,7 @@ def _chat_messages(request: Mapping[str, Any], is_inline: bool, wrapper: Reasoni
     messages: list[Event] = []
     for turn in turns:
         if turn["role"] != "system" or is_inline:
-            messages += _messages_of(turn, wrapper)
+            messages += _messages_of(turn, placement)
         elif text := "\n".join(filter(None, map(str.strip, _texts(turn["content"])))):
             _add_system_note(messages, text) if messages else system.append(text)
     return [{"role": "system", "content": "\n".join(system)}, *messages] if system else messages
@@ -120,12 +127,12 @@ def _add_system_note(messages: list[Event], text: str) -> None:
         last["content"] = "\n\n".join(filter(None, (last["content"], note)))
 
 
-def _messages_of(turn: Event, wrapper: ReasoningMarkers | None) -> Iterator[Event]:
+def _messages_of(turn: Event, placement: ThinkingPlacement) -> Iterator[Event]:
     role, content = turn["role"], turn["content"]
     if isinstance(content, str):
         yield {"role": role, "content": content}
     elif role == "assistant":
-        yield _assistant_message(content, wrapper)
+        yield _assistant_message(content, placement)
     else:
         for is_result, blocks in itertools.groupby(content, lambda block: block["type"] == "tool_result"):
             if not is_result:
@@ -136,13 +143,13 @@ def _messages_of(turn: Event, wrapper: ReasoningMarkers | None) -> Iterator[Even
                 yield {"role": "tool", "tool_call_id": block.get("tool_use_id") or "", "content": result}
 
 
-def _assistant_message(blocks: list[Event], wrapper: ReasoningMarkers | None) -> Event:
+def _assistant_message(blocks: list[Event], placement: ThinkingPlacement) -> Event:
     texts = _texts([block for block in blocks if block["type"] not in ("thinking", "tool_use")])
     message: Event = {"role": "assistant"}
     thoughts = [block["thinking"] for block in blocks if block["type"] == "thinking" and block.get("thinking")]
-    if (thinking := "\n".join(thoughts)) and wrapper:
-        texts.insert(0, f"{wrapper.start}{thinking}\n{wrapper.end}")
-    elif thinking:
+    if (thinking := "\n".join(thoughts)) and isinstance(placement, ReasoningMarkers):
+        texts.insert(0, f"{placement.start}{thinking}\n{placement.end}")
+    elif thinking and placement == "field":
         message[REASONING] = thinking
     message["content"] = text_content(texts)
     for block in blocks:
