@@ -368,6 +368,23 @@ def test_after_a_second_crash_no_step_gives_the_chat_route_a_tool_call_to_contin
     assert steps == [Step(Route.GENERATE, 3), Step(Route.CHAT, 1, is_pinned=True), Step(Route.CHAT, 1)]
 
 
+@pytest.mark.parametrize(
+    ("grammar", "kept"),
+    [
+        ({"regex": "[a-z]+"}, 1),
+        ({"regex": r"<think>[a-z]+<\/think>[a-z]+"}, 0),
+        ({"ebnf": 'root ::= "<think>" [a-z]+ "</think>" [a-z]+'}, 0),
+        ({"response_format": {"type": "structural_tag", "format": {"begin": "<think>", "end": "</think>"}}}, 0),
+    ],
+)
+def test_reasoning_is_not_continued_if_the_grammar_constrains_it(grammar: Json, kept: int) -> None:
+    choice = DeliveredChoice(0, {}, has_started=True)
+    choice.add_piece(Piece(REASONING, "so"))
+    steps = chat_plan.steps(CHAT | grammar, choice, facts(), settings(), EarlierAttempts())
+    assert max(step.kept for step in steps) == kept
+    assert chat_plan.needs_luck(CHAT | grammar, facts(), settings(holds_structured_output=True)) == (not kept)
+
+
 def test_generate_does_not_continue_a_value_under_a_grammar() -> None:
     with pytest.raises(CannotResumeError, match="in the middle of a value"):
         RawChat(ScriptedWorker(), CHAT | {"regex": "a+"}, OutputFormat(), [Piece(CONTENT, "a")], {})

@@ -51,10 +51,13 @@ class EarlierAttempts(NamedTuple):
 
 def may_continue(request: Request, facts: ServerFacts, settings: ResumeSettings) -> bool:
     """Whether delivered text may go into a prompt."""
+    markers = settings.reasoning_markers
     return (
         not settings.exact_only
         and chat_request.can_tokenize_chats(facts)
         and not chat_request.needs_whole_response(request, facts)
+        # Such a grammar also constrains the reasoning, and a worker cannot enter it in its middle.
+        and not (markers and chat_request.grammar_spells(request, markers.end.strip()))
     )
 
 

@@ -30,6 +30,14 @@ def has_value_grammar(request: Request) -> bool:
     return bool(has_response_format(request) or request.get("regex") or request.get("ebnf"))
 
 
+def grammar_spells(request: Request, marker: str) -> bool:
+    """Whether ``marker`` is a literal in the request's regex, EBNF or structural tag."""
+    response_format = _object(request, "response_format")
+    tag = response_format if response_format.get("type") == "structural_tag" else None
+    grammars = filter(None, (request.get("regex"), request.get("ebnf"), tag))
+    return any(marker in str(grammar).replace("\\", "") for grammar in grammars)
+
+
 def has_response_format(request: Request) -> bool:
     return _object(request, "response_format").get("type") not in (None, "text")
 
