@@ -40,7 +40,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from kevlar_testing.conformance.client import Answer, ask, send_always
 from kevlar_testing.conformance.features import TOKENS, Feature, features, learn, selected
-from kevlar_testing.conformance.verdict import Verdict, first_difference, judge, unusable
+from kevlar_testing.conformance.verdict import Verdict, first_difference, judge, judge_non_repeatable, unusable
 
 ATTEMPTS = 4
 COMMAND_TIMEOUT = 600.0
@@ -156,7 +156,8 @@ def shell(command: str, environment: dict[str, str]) -> str:
 
 class Suite:
     """``together``: the maximum number of requests that share a fault. ``once``: these requests get only one baseline
-    run, as a batch. ``mixed``: any requests can share a fault, not only similar ones."""
+    run, as a batch. ``mixed``: any requests can share a fault, not only similar ones. ``repeatable``: the
+    engine generates the same output twice, so that a response can be compared with its baseline."""
 
     def __init__(
         self,
@@ -168,9 +169,10 @@ class Suite:
         together: int = 1,
         once: bool = False,
         mixed: bool = False,
+        repeatable: bool = True,
     ) -> None:
         self._url, self._fault, self._recover, self._once, self._mixed = url, fault, recover, once, mixed
-        self._at, self._hang, self._together = at, hang, together
+        self._at, self._hang, self._together, self._repeatable = at, hang, together, repeatable
 
     def run(self, listed: list[Feature]) -> Iterator[Result]:
         """All baselines run first, because a server is not failure-free while one of its workers restarts."""
@@ -242,6 +244,9 @@ class Suite:
             missed = missed or "it began after the fault"
         if missed and not _went_wrong(answer):
             return Result(feature, Verdict.NOT_HIT, missed, expected.answer, answer)
+        if not self._repeatable:
+            judgement = judge_non_repeatable(expected.answer, answer, feature.form)
+            return Result(feature, judgement.verdict, judgement.detail, expected.answer, answer)
         judgement = judge(expected.answer, answer, feature.exact and expected.instability is None)
         note = f"two undisturbed answers differ: {expected.instability}" if expected.instability else ""
         detail = "; ".join(part for part in (judgement.detail, note) if part)
@@ -294,6 +299,9 @@ def main() -> int:
     parser.add_argument("--together", type=int, default=1, help="requests that share a fault; see above")
     parser.add_argument("--once", action="store_true", help="one undisturbed run; see above")
     parser.add_argument("--mixed", action="store_true", help="any requests share a fault; see above")
+    parser.add_argument(
+        "--non-repeatable", action="store_true", help="as on a GPU: responses must be valid, and may differ"
+    )
     parser.add_argument("--tokens", type=int, default=TOKENS, help="of most answers (%(default)s)")
     parser.add_argument("--hang", type=float, default=60.0, help="seconds of silence that count as hung")
     parser.add_argument("--features", nargs="*", default=[], help="only those whose name contains one of these")
@@ -309,7 +317,7 @@ def main() -> int:
 
     if args.header:
         send_always(args.header)
-    how = (args.together, args.once, args.mixed)
+    how = (args.together, args.once, args.mixed, not args.non_repeatable)
     suite = Suite(args.url.rstrip("/"), args.fault, args.recover, args.at, args.hang, *how)
     suite.recover()
     facts = learn(args.url, args.hang, args.eos_id, args.lora, args.image, args.tokens)

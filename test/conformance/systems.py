@@ -27,7 +27,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import version
 from pathlib import Path
 
@@ -73,16 +73,16 @@ def free_port() -> int:
             return port
 
 
-#: A model with random weights would pad its JSON with white space forever without the second flag.
-ANSWERS = ["--enable-deterministic-inference", "--constrained-json-disable-any-whitespace"]
-ANSWERS += ["--served-model-name", "tiny"]
+#: A model with random weights would pad its JSON with white space forever without the first flag.
+USUAL_ANSWERS = ["--constrained-json-disable-any-whitespace", "--served-model-name", "tiny"]
+ANSWERS = ["--enable-deterministic-inference", *USUAL_ANSWERS]
 PARSERS = ["--reasoning-parser", "qwen3", "--tool-call-parser", "qwen"]
 EXACT = ["--dtype", "float32", "--random-seed", "7"]
 
 
 def server_command(models: Path, port: int, *flags: str) -> list[str]:
     command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", str(models / "llama-f32")]
-    return [*command, "--port", str(port), *EXACT, *ANSWERS, *PARSERS, *flags]
+    return [*command, "--port", str(port), *EXACT, *PARSERS, *flags]
 
 
 def adapter(models: Path) -> list[str]:
@@ -164,10 +164,17 @@ class Workers:
         partial.rename(self.file)
 
 
-def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: Path, options: list[str]) -> None:
+def run_system(
+    name: str,
+    models: Path,
+    others: Mapping[str, Path | None],
+    out: Path,
+    options: list[str],
+    answers: Sequence[str] = ANSWERS,
+) -> None:
     """Start a system, run the suite against it, and stop it. The results are written to ``out``.
 
-    ``others``: the virtual environment of each system that is not ours.
+    ``others``: the virtual environment of each system that is not ours. ``answers``: flags of SGLang's servers.
     """
     port = free_port()
     url = f"http://127.0.0.1:{port}"
@@ -178,14 +185,14 @@ def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: 
     try:
         target, options = [], ["--lora", "adapter", *options]
         if name == "sglang-kevlar":
-            processes.start("server", server_command(models, port, *adapter(models), *OUR_FLAGS))
+            processes.start("server", server_command(models, port, *answers, *adapter(models), *OUR_FLAGS))
         elif name == DYNAMO:
             dynamo = DynamoCommands(others[name], models, logs)
             processes.start("frontend", dynamo.frontend(port))
             workers = Workers(logs / "workers.json", lambda name, port: processes.start(name, dynamo.worker(port)).pid)
             options = [*DYNAMO_SESSION, *options]
         else:
-            workers = Workers(logs / "workers.json", functools.partial(start_worker, models, logs))
+            workers = Workers(logs / "workers.json", functools.partial(start_worker, models, logs, answers))
             wait_until_served(workers.urls())
             processes.start("router", router_command(name, port, workers.urls(), others.get(name)))
         if workers is not None:
@@ -197,9 +204,9 @@ def run_system(name: str, models: Path, others: Mapping[str, Path | None], out: 
         processes.stop()
 
 
-def start_worker(models: Path, logs: Path, name: str, port: int) -> int:
+def start_worker(models: Path, logs: Path, answers: Sequence[str], name: str, port: int) -> int:
     """Start an unmodified SGLang server. It is forked, because most of a run would otherwise be SGLang's imports."""
-    flags = [*EXACT, *ANSWERS, *PARSERS, *adapter(models)]
+    flags = [*EXACT, *answers, *PARSERS, *adapter(models)]
     return SglangWorker(models / "llama-f32", port, logs / f"{name}.log", *flags, usual=()).process.pid
 
 

@@ -31,3 +31,25 @@ def test_every_feature_resumes(models: Path, tmp_path: Path, system: str, also_g
     good = (Verdict.EXACT, Verdict.KEPT, *also_good)
     assert [result for result in results if result["verdict"] not in good] == []
     assert len(results) > 40
+
+
+#: Relay mode resumes these only by a plain replay, so it may end them with an error.
+NEED_REPEATABLE_OUTPUT = {
+    ("/generate", "regex"),
+    ("/generate", "JSON schema"),
+    ("/generate", "EBNF"),
+    ("/v1/chat/completions", "reasoning, parsed from text"),
+    ("/v1/chat/completions", "tool call, parsed from text"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(5400)
+@pytest.mark.parametrize("system", ["sglang-kevlar", "launch_router", "relay"])
+def test_responses_stay_valid_if_the_engine_does_not_repeat_itself(models: Path, tmp_path: Path, system: str) -> None:
+    command = [sys.executable, str(HERE / "non_repeatable.py"), "--run", system]
+    subprocess.run([*command, "--models", str(models), "--out", str(tmp_path)], check=True)
+    results = json.loads((tmp_path / f"{system}.json").read_text())
+    failed = {(one["endpoint"], one["feature"], one["verdict"]) for one in results if one["verdict"] != Verdict.KEPT}
+    assert failed <= {(*request, Verdict.REFUSED) for request in NEED_REPEATABLE_OUTPUT if system == "relay"}
+    assert len(results) > 40

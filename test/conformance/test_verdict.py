@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.conformance.client import Answer, Choice
-from kevlar_testing.conformance.verdict import Verdict, first_difference, judge
+from kevlar_testing.conformance.verdict import Verdict, first_difference, judge, judge_non_repeatable
 
 
 def whole(**changes: Any) -> Answer:
@@ -152,3 +152,29 @@ def test_the_approximate_mark_allows_different_text_but_not_missing_tokens(
     assert judge(whole(), disturbed, exact=True).verdict == unmarked
     disturbed.approximate = "it resumed from its text"
     assert judge(whole(), disturbed, exact=True).verdict == marked
+
+
+def one(text: str, finish: str | None, tokens: int = 3, counted: int | None = None, **changes: Any) -> Answer:
+    choice = Choice(text, [*range(tokens)], finish, {}, {}, [4, counted or tokens])
+    return whole(choices=[choice], usage=None, **changes)
+
+
+@pytest.mark.parametrize(
+    "disturbed, verdict",
+    [
+        (one("{cd}", "length"), Verdict.KEPT),
+        (one("{cd", "length"), Verdict.KEPT),
+        (one("{c}", "stop", tokens=2), Verdict.KEPT),
+        (one("{cd", "stop"), Verdict.DIFFERENT),
+        (one("{c{c", "length"), Verdict.DIFFERENT),
+        (one("{cd", "length", tokens=2), Verdict.SILENT),
+        (one("{c}", "stop", counted=4), Verdict.MISCOUNTED),
+        (one("{c}", None), Verdict.SILENT),
+        (one("{c", None, done=False, error="cannot resume"), Verdict.REFUSED),
+        (whole(), Verdict.DIFFERENT),
+    ],
+)
+def test_a_non_repeatable_response_may_differ_but_must_finish_and_obey_its_grammar(
+    disturbed: Answer, verdict: Verdict
+) -> None:
+    assert judge_non_repeatable(one("{ab", "length"), disturbed, {"text": r"\{[a-z]+\}"}).verdict == verdict

@@ -17,7 +17,7 @@ PACKAGE = REPOSITORY / "python" / "sglang_kevlar"
 WITH_THEIR_OWN_CLOCK = {"chaos", "client.py", "ctl", "install_engine"}
 #: Programs that the documentation names.
 COMMANDS = {"sim/campaign.py"} | {
-    f"conformance/{name}.py" for name in ("families", "kill_busiest", "run", "systems", "wait_whole")
+    f"conformance/{name}.py" for name in ("families", "kill_busiest", "non_repeatable", "run", "systems", "wait_whole")
 }
 
 

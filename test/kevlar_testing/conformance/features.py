@@ -7,7 +7,8 @@ import json
 import random
 import struct
 import zlib
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import httpx
@@ -33,6 +34,8 @@ class Feature:
     body: dict[str, Any]
     #: True: the response must equal the baseline. False: no token may be lost, duplicated or retracted.
     exact: bool = True
+    #: What the request's grammar allows: a regex for ``text``, and for each other part of a `Choice` by its name.
+    form: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def stream(self) -> bool:
@@ -150,7 +153,7 @@ def features(facts: Facts) -> list[Feature]:
         _native("output log-probs", return_logprob=True),
         _native("top log-probs", return_logprob=True, top_logprobs_num=3),
         _native("prompt log-probs", return_logprob=True, logprob_start_len=0, top_logprobs_num=2),
-        _native("regex", sampling={"regex": r"([a-z]{1,8} ){200}"}),
+        _native("regex", sampling={"regex": _REGEX}),
         _native("JSON schema", sampling={"json_schema": json.dumps(SCHEMA)}),
         _native("EBNF", sampling={"ebnf": 'root ::= ("red" | "green" | "blue" | " ")+'}),
         _native("n = 2", sampling={"n": 2}),
@@ -188,7 +191,10 @@ def features(facts: Facts) -> list[Feature]:
         listed += _about_images(facts.image)
     # The model name and the token limit are set here, because most features do not depend on them.
     named = {True: {}, False: {"model": facts.model}}
-    return [replace(f, body=_limited(f.body, facts.tokens) | named[f.endpoint == "/generate"]) for f in listed]
+    return [
+        replace(f, body=_limited(f.body, facts.tokens) | named[f.endpoint == "/generate"], form=_FORMS.get(f.name, {}))
+        for f in listed
+    ]
 
 
 def _limited(body: dict[str, Any], tokens: int) -> dict[str, Any]:
@@ -269,6 +275,24 @@ _FIXED_ARGUMENTS = {"type": "object", "const": {"words": [f"word{number}" for nu
 REQUIRED_CALL = {
     "tools": [{"type": "function", "function": {"name": "lookup", "parameters": _FIXED_ARGUMENTS, "strict": True}}],
     "tool_choice": "required",
+}
+_REGEX = r"([a-z]{1,8} ){200}"
+_STRING = r'"([^"\\]|\\.)*"'
+#: At the token limit SGLang closes the open word, the array and the object of a call's arguments.
+_CLOSED = r'(, "w?o?r?d?\d?")?\]\}$'
+_FIRST_WORDS = "".join(f'(, "{word}"|(?={_CLOSED}))' for word in _FIXED_ARGUMENTS["const"]["words"][1:])
+_CALL_NAME, _CALL_ARGUMENTS = "tool call 0 function", "tool call 0 arguments"
+#: `Feature.form`, by the feature's name
+_FORMS = {
+    "regex": {"text": _REGEX},
+    "EBNF": {"text": "(red|green|blue| )+"},
+    "JSON schema": {"text": rf'\{{"size": ?\d{{1,3}}, ?"words": ?\[({_STRING}, ?){{24}}{_STRING}\]\}}'},
+    "tool call, required": {_CALL_NAME: "lookup", _CALL_ARGUMENTS: rf'\{{"words": \["word0"{_FIRST_WORDS}{_CLOSED}'},
+    "tool call, parsed from text": {
+        _CALL_NAME: "lookup",
+        _CALL_ARGUMENTS: r'\{"words": \[("[a-z]{3,8}", ){40}"end"\]\}',
+    },
+    "reasoning, parsed from text": {"reasoning": "[a-z ]{,600}", "text": "[a-z ]{,500}"},
 }
 _MESSAGES = {"messages": CHAT, "temperature": 0, "max_tokens": TOKENS}
 _RESPONSES = {"input": "Sort a list.", "temperature": 0, "max_output_tokens": TOKENS}

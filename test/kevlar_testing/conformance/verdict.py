@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,6 +38,42 @@ class Judgement:
 
 def judge(undisturbed: Answer, disturbed: Answer, exact: bool) -> Judgement:
     """With ``exact``, the response must equal the baseline. Otherwise only its form and length must match."""
+    return _failure(undisturbed, disturbed) or (_judge_exact if exact else _judge_inexact)(undisturbed, disturbed)
+
+
+def judge_non_repeatable(undisturbed: Answer, disturbed: Answer, form: Mapping[str, str]) -> Judgement:
+    """For an engine whose outputs do not repeat: the response must finish, obey its grammar, and count its tokens.
+
+    ``form``: see `Feature.form`.
+    """
+    import regex  # for partial matches; it comes with the engine, which the other verdicts do not need
+
+    if failure := _failure(undisturbed, disturbed):
+        return failure
+    if len(disturbed.choices) != len(undisturbed.choices):
+        return Judgement(Verdict.DIFFERENT, f"{len(disturbed.choices)} sequences, not {len(undisturbed.choices)}")
+    for choice in disturbed.choices:
+        if not choice.finish:
+            return Judgement(Verdict.SILENT, f"no finish reason after {_amount(disturbed)}")
+        if choice.token_ids and choice.usage and len(choice.token_ids) != choice.usage[1]:
+            return Judgement(Verdict.MISCOUNTED, f"{len(choice.token_ids)} tokens are counted as {choice.usage[1]}")
+        for name, pattern in form.items():
+            text = choice.text if name == "text" else choice.parts.get(name, "")
+            if not regex.fullmatch(pattern, text, partial=_is_at_limit(choice)):
+                return Judgement(Verdict.DIFFERENT, f"{name} is against its grammar: {text!r}")
+    # A stop string or the end of a grammar may come at any token, but the token limit is known.
+    if all(map(_is_at_limit, undisturbed.choices + disturbed.choices)):
+        return _miscount(undisturbed, disturbed) or Judgement(Verdict.KEPT)
+    return Judgement(Verdict.KEPT)
+
+
+def _is_at_limit(choice: Choice) -> bool:
+    reason = choice.finish.get("type") if isinstance(choice.finish, dict) else choice.finish
+    return reason in ("length", "max_tokens", "incomplete")
+
+
+def _failure(undisturbed: Answer, disturbed: Answer) -> Judgement | None:
+    """The verdict of a response that has not ended well, whatever its output is."""
     if (problem := unusable(undisturbed)) is not None:
         return Judgement(Verdict.UNSUPPORTED, problem)
     if disturbed.hung:
@@ -55,7 +91,7 @@ def judge(undisturbed: Answer, disturbed: Answer, exact: bool) -> Judgement:
         return Judgement(Verdict.DIFFERENT, f"taken back: {disturbed.retracted}")
     if disturbed.after_end:
         return Judgement(Verdict.DIFFERENT, f"after the end: {disturbed.after_end}")
-    return _judge_exact(undisturbed, disturbed) if exact else _judge_inexact(undisturbed, disturbed)
+    return None
 
 
 def unusable(undisturbed: Answer) -> str | None:
@@ -98,15 +134,19 @@ def _is_shortened(undisturbed: Answer, disturbed: Answer) -> bool:
 
 def _judge_inexact(undisturbed: Answer, disturbed: Answer) -> Judgement:
     """For a feature that generates up to its token limit, so that the number of tokens is known."""
-    expected, got = _tokens(undisturbed), _tokens(disturbed)
     if len(disturbed.choices) != len(undisturbed.choices):
         return Judgement(Verdict.DIFFERENT, f"{len(disturbed.choices)} sequences, not {len(undisturbed.choices)}")
-    if expected != got:
-        verdict = Verdict.SILENT if sum(got) < sum(expected) else Verdict.DIFFERENT
-        return Judgement(verdict, f"tokens: {got}, not {expected}")
+    if miscount := _miscount(undisturbed, disturbed):
+        return miscount
     if finish := _difference([c.finish for c in undisturbed.choices], [c.finish for c in disturbed.choices], "finish"):
         return Judgement(Verdict.DIFFERENT, finish)
     return Judgement(Verdict.KEPT)
+
+
+def _miscount(undisturbed: Answer, disturbed: Answer) -> Judgement | None:
+    expected, got = _tokens(undisturbed), _tokens(disturbed)
+    verdict = Verdict.SILENT if sum(got) < sum(expected) else Verdict.DIFFERENT
+    return None if expected == got else Judgement(verdict, f"tokens: {got}, not {expected}")
 
 
 def _tokens(answer: Answer) -> list[int]:
