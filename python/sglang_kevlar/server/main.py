@@ -121,6 +121,7 @@ def serve(
         probe_paths,
         refused_routes,
         request_ids,
+        tool_call_text,
     )
     from sglang_kevlar.server.engine_launch import GroupsEngine
     from sglang_kevlar.server.fast_path import ClientConnections
@@ -140,6 +141,8 @@ def serve(
         fast_path_hooks.install()
     if contract.holds_or_warn("path-labels"):
         path_labels.install()
+    if contract.holds_or_warn("tool-call-text"):
+        tool_call_text.install()
     middleware.install(app, plugins)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
     endpoints.patch_server_info(app, manager.count_ranks)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 from sglang.srt.entrypoints import engine
@@ -45,6 +46,21 @@ def guard_endpoints() -> None:
         return params
 
     ResponsesRequest.to_sampling_params = to_sampling_params
+
+
+def split_tool_parser_input(split: Callable[[str, str | None], list[str]]) -> None:
+    from sglang.srt.function_call.function_call_parser import FunctionCallParser
+
+    parse = FunctionCallParser.parse_stream_chunk
+    if hasattr(parse, "__wrapped__"):
+        return
+
+    @functools.wraps(parse)
+    def parse_stream_chunk(self: Any, chunk_text: str) -> tuple[str, list[Any]]:
+        parsed = [parse(self, piece) for piece in split(chunk_text, self.detector.bot_token)]
+        return "".join(text or "" for text, _ in parsed), [call for _, calls in parsed for call in calls]
+
+    FunctionCallParser.parse_stream_chunk = parse_stream_chunk
 
 
 def why_too_long(manager: Any, tokens: int, at_least: str) -> str | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from sglang.srt.entrypoints import engine
@@ -69,6 +69,25 @@ def tensor_readers(tp_size: int, pp_size: int) -> int:
 
 def guard_endpoints() -> None:
     """Work around bugs of this release line in its HTTP endpoints. A second call does nothing."""
+
+
+def split_tool_parser_input(split: Callable[[str, str | None], list[str]]) -> None:
+    """Let streaming tool parsers read each chunk in the pieces ``split(chunk, start marker of a call)``.
+
+    A second call does nothing.
+    """
+    from sglang.srt.function_call.function_call_parser import FunctionCallParser
+
+    parse = FunctionCallParser.parse_stream_segments
+    if hasattr(parse, "__wrapped__"):
+        return
+
+    @functools.wraps(parse)
+    def parse_stream_segments(self: Any, chunk_text: str, **ending: Any) -> list[Any]:
+        *pieces, last = split(chunk_text, self.detector.bot_token)
+        return [segment for piece in pieces for segment in parse(self, piece)] + list(parse(self, last, **ending))
+
+    FunctionCallParser.parse_stream_segments = parse_stream_segments
 
 
 def why_too_long(manager: Any, tokens: int, at_least: str) -> str | None:
