@@ -22,6 +22,7 @@ from sglang_cpu import (
     loads_no_model,
     mla_attention,
     non_repeatable,
+    pacing,
     page_hashes,
     seeded_sampling,
     speculation,
@@ -121,9 +122,10 @@ def _replace(module_name: str, name: str, value: object) -> None:
 
 
 def _bind_threads(*, device: str) -> None:
-    """Replaces ``bootstrap._bind_threads_if_cpu``."""
+    """Replaces ``bootstrap._bind_threads_if_cpu``, which each rank calls before it loads its model."""
     from sglang.srt.runtime_context import get_parallel
 
+    pacing.apply()  # not with the other replacements, which SGLang may ask for while it imports the model runner
     parallel = get_parallel()
     threads.bind_rank(
         rank=parallel.pp_rank * parallel.tp_size + parallel.tp_rank, ranks=parallel.tp_size * parallel.pp_size
