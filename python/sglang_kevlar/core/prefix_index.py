@@ -1,12 +1,15 @@
 """Remembers which prompt prefixes were routed to a group or DP rank, in blocks of tokens.
 
-That only approximates its radix cache, but is good enough for routing, and bounded.
+That only approximates its radix cache, but is good enough for routing, and bounded. A block's hash covers all tokens
+before it, so a long prompt needs only some of its blocks in the index: its checkpoints, and its last block, at which
+the next turn of a session continues. A prompt of 100,000 tokens takes about 120 entries.
 """
 
 from __future__ import annotations
 
 import zlib
 from array import array
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
@@ -15,7 +18,10 @@ BLOCK = 64
 #: the estimate for a text that is not tokenized
 BYTES_PER_TOKEN = 4
 #: The capacity of an index. The least recently used blocks are evicted first.
-MAX_BLOCKS = 32_768
+MAX_BLOCKS = 65_536
+#: The lengths, in blocks, of the prefixes that an index keeps: each up to 32, and then 16 for each doubling. So a
+#: match is found to within a sixteenth of its length.
+CHECKPOINTS = (*range(1, 32), *(step << doubling for doubling in range(1, 20) for step in range(16, 32)))
 #: the namespace of prompts without any
 DEFAULT_NAMESPACE = "\0\0"
 
@@ -24,7 +30,13 @@ class PrefixIndex:
     def __init__(self) -> None:
         self.blocks: OrderedDict[int, None] = OrderedDict()
 
-    def remember(self, blocks: Iterable[int]) -> None:
+    def remember(self, blocks: Sequence[int]) -> None:
+        """Add a prompt (`block_hashes`). Its head is evicted last, because the rest is useless without it."""
+        lengths = CHECKPOINTS[: bisect_right(CHECKPOINTS, len(blocks))]
+        self.add([*blocks[-1:], *(blocks[length - 1] for length in reversed(lengths))])
+
+    def add(self, blocks: Iterable[int]) -> None:
+        """Add single blocks, or mark them as used."""
         for block in blocks:
             if block in self.blocks:
                 self.blocks.move_to_end(block)
@@ -35,7 +47,14 @@ class PrefixIndex:
 
     def matched(self, blocks: Sequence[int]) -> int:
         """The length of the longest known prefix of a prompt, in blocks."""
-        return next((at for at, block in enumerate(blocks) if block not in self.blocks), len(blocks))
+        known = 0
+        for length in CHECKPOINTS:
+            if length > len(blocks) or blocks[length - 1] not in self.blocks:
+                break
+            known = length
+        # An earlier prompt may have ended before the next checkpoint.
+        between = range(min(length - 1, len(blocks)), known, -1)
+        return next((end for end in between if blocks[end - 1] in self.blocks), known)
 
 
 def block_hashes(prompt: array[int] | list[int], namespace: str = DEFAULT_NAMESPACE) -> array[int]:

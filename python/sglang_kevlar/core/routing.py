@@ -17,6 +17,8 @@ from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
+#: the policies that follow routing keys
+KEYED_POLICIES = frozenset({"manual", "session_aware"})
 #: how many routing keys are remembered
 MAX_ROUTING_KEYS = 1 << 18
 #: as in sglang-router; otherwise one short system prompt would send all requests to one worker
@@ -107,7 +109,7 @@ class RequestRouter:
         """Route the prefixes of a lost group to ``preferred_group``, which has the replica of its KV."""
         lost = self._loads[group]
         if (inherits := self.with_weights(lost.lifecycle.weights).get(preferred_group)) is not None:
-            inherits.prompts.remember(lost.prompts.blocks)
+            inherits.prompts.add(lost.prompts.blocks)
 
     def with_weights(self, weights: WeightsName, role: PdRole | None = None) -> dict[int, GroupLoad]:
         """The groups that serve ``weights``, and do the work of ``role`` if one is given.
@@ -192,7 +194,7 @@ class RequestRouter:
 
     def of_key(self, key: str | None) -> int | None:
         """The group to which all requests with this routing key go (manual, session_aware), while it serves."""
-        if key is None or self._policy not in ("manual", "session_aware") or not (groups := self.groups):
+        if key is None or self._policy not in KEYED_POLICIES or not (groups := self.groups):
             return None
         group = self._keys.pop(key, -1)
         if group not in groups:

@@ -161,6 +161,39 @@ def test_prefixes_are_forgotten_after_a_weight_update():
     assert r.choose(prompt(3), weights="new") == 0
 
 
+def test_two_hundred_sessions_of_100_000_tokens_keep_their_worker():
+    """They share a system prompt of 20,000 tokens, grow in each turn, and are all on one worker."""
+    r, shared = router(capacity=10**9, worker_groups=0, worker_urls=("http://a",)), 20_000 // BLOCK
+
+    def session(number: int, turn: int) -> array[int]:
+        return array("q", [at + (number << 32) * (at >= shared) for at in range(100_000 // BLOCK + 3 * turn)])
+
+    r.started(0, 1, session(0, 0))
+    for turn in range(4):
+        for number in range(1, 201):
+            blocks = session(number, turn)
+            if turn:
+                assert r.groups[1].prompts.matched(blocks) == len(blocks) - 3 and r.choose(blocks) == 1
+            r.started(1, 1, blocks)
+            r.finished(1, 1, 1)
+
+
+@given(st.integers(0, 5000), st.integers(0, 5000), st.integers(0, 5000))
+def test_a_common_prefix_is_found_to_within_a_sixteenth(common, first, second):
+    index = prefix_index.PrefixIndex()
+    index.remember([*range(common), *range(10_000, 10_000 + first)])
+    matched = index.matched([*range(common), *range(20_000, 20_000 + second)])
+    assert matched == common if common < 32 or not first else common * 16 / 17 <= matched <= common
+
+
+def test_the_head_of_a_prompt_is_evicted_last(monkeypatch):
+    monkeypatch.setattr(prefix_index, "MAX_BLOCKS", 10)
+    index = prefix_index.PrefixIndex()
+    index.remember(prompt(8, seed=1))
+    index.remember(prompt(5, seed=2))
+    assert index.matched(prompt(8, seed=1)) == 5
+
+
 def test_prefix_index_is_bounded_and_evicts_the_least_recently_used(monkeypatch):
     monkeypatch.setattr(prefix_index, "MAX_BLOCKS", 4)
     r = router()

@@ -59,6 +59,13 @@ def test_blocks_of_any_size_are_indexed_and_evicted(size) -> None:
     assert not memory.blocks
 
 
+@pytest.mark.parametrize("size", [48, 256])
+def test_a_long_published_prompt_takes_few_entries_and_is_found(size) -> None:
+    memory, tokens = PrefixIndex(), [*range(98_304)]
+    tell(PublishedPrefixes([memory]), stored(tokens, size))
+    assert memory.matched(block_hashes(tokens)) == len(tokens) // BLOCK and len(memory.blocks) < 130
+
+
 def test_block_stays_while_any_storage_tier_has_it() -> None:
     memory = PrefixIndex()
     published = PublishedPrefixes([memory])

@@ -13,10 +13,11 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from sglang_kevlar.core.prefix_index import BLOCK, MAX_BLOCKS, PrefixIndex, first_hash
+from sglang_kevlar.core.prefix_index import BLOCK, CHECKPOINTS, PrefixIndex, first_hash
 
-#: Tokens tracked for each worker, as many as in `PrefixIndex`. The oldest are dropped first.
-MAX_TRACKED_TOKENS = MAX_BLOCKS * BLOCK
+#: Tokens tracked for each worker. The oldest are dropped first, and remain in the index as an estimate.
+MAX_TRACKED_TOKENS = 1 << 21
+_CHECKPOINTS = frozenset(CHECKPOINTS)
 
 
 class BlockStored(msgspec.Struct, tag=True):
@@ -55,8 +56,8 @@ class _CachedBlock(msgspec.Struct, gc=False):
 
     #: The hash of all tokens up to the end of this block.
     hash: int
-    #: How many of those tokens follow the last complete `PrefixIndex` block.
-    rest: int
+    #: The number of those tokens.
+    end: int
     #: The `PrefixIndex` blocks that end inside this block.
     ours: tuple[int, ...] = ()
     #: Bit mask of the storage tiers that hold the block.
@@ -98,8 +99,10 @@ class PublishedPrefixes:
             if (cached := self._blocks.get(name)) is None:
                 cached = _child_block(parent, tokens[number * event.block_size : (number + 1) * event.block_size])
                 self._blocks[name] = cached
+                lengths = enumerate(cached.ours, parent.end // BLOCK + 1)
+                checkpoints = [block for length, block in lengths if length in _CHECKPOINTS]
                 for index in self._indexes:
-                    index.remember(cached.ours)
+                    index.add(checkpoints)
             cached.media |= self._bit(event.medium)
             parent = cached
         while len(self._blocks) * event.block_size > MAX_TRACKED_TOKENS:
@@ -122,8 +125,8 @@ class PublishedPrefixes:
 
 def _child_block(parent: _CachedBlock, tokens: array[int]) -> _CachedBlock:
     value, begin, ours = parent.hash, 0, []
-    for end in range(BLOCK - parent.rest, len(tokens) + 1, BLOCK):
+    for end in range(BLOCK - parent.end % BLOCK, len(tokens) + 1, BLOCK):
         value = zlib.crc32(tokens[begin:end], value)
         ours.append(value)
         begin = end
-    return _CachedBlock(zlib.crc32(tokens[begin:], value), (parent.rest + len(tokens)) % BLOCK, tuple(ours))
+    return _CachedBlock(zlib.crc32(tokens[begin:], value), parent.end + len(tokens), tuple(ours))
