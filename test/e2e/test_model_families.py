@@ -9,8 +9,11 @@ the table of docs/reference/relay-mode.md:
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
+import httpx
 import pytest
 
 from kevlar_testing.e2e.cut_streams import cut_and_resume
@@ -21,6 +24,7 @@ from kevlar_testing.scripted.conversations import APIS, CHAT, MESSAGES, RESPONSE
 from kevlar_testing.scripted.cuts import Cuts, Tally
 from kevlar_testing.scripted.families import FAMILIES
 from kevlar_testing.scripted.servers import ScriptedServer, ScriptedServers
+from sglang_kevlar.router.relay import prompt_estimate
 from sglang_kevlar.router.relay.resume.coverage import coverage
 
 pytestmark = [only_on("v1_0", "the scripted server replaces parts of SGLang 1.0"), pytest.mark.timeout(900)]
@@ -75,6 +79,33 @@ def test_each_cut_ends_with_the_right_message(servers: ScriptedServers, name: st
 def test_events_of_several_tokens_resume(qwen: ScriptedServer, path: str) -> None:
     request, outputs = conversations.request(path, qwen.family, False), conversations.outputs(qwen.family, False)
     check(path, Cuts(qwen).run(path, request, outputs, every=2, step=3))
+
+
+def tool_outputs() -> dict[str, str]:
+    """What a coding agent reads, from Python's standard library."""
+    library = Path(json.__file__).parents[1]
+    lines = (library / "argparse.py").read_text().splitlines()
+    return {
+        "code": "\n".join(lines),
+        "numbered code": "\n".join(f"{number:6}\t{line}" for number, line in enumerate(lines, 1)),
+        "prose": (library / "pydoc_data" / "topics.py").read_text(),
+        "listing": subprocess.check_output(["ls", "-l", library], text=True),
+        "JSON": json.dumps([{"name": file.name, "bytes": file.stat().st_size} for file in sorted(library.iterdir())]),
+    }
+
+
+@pytest.mark.parametrize("path", APIS)
+def test_the_estimate_of_an_agents_prompt_is_within_a_quarter(qwen: ScriptedServer, path: str) -> None:
+    qwen.set_script([qwen.family.output("A.", "B.")])
+    turn = json.dumps(conversations.request(path, qwen.family, True) | {"stream": False, "stream_options": None})
+    for kind, output in tool_outputs().items():
+        # The first is the result of a tool, and the other the argument of a call, which is JSON inside JSON.
+        result = turn.replace('"Done."', json.dumps(output[:9000]), 1)
+        quoted = json.dumps(output[:9000]) if path == MESSAGES else json.dumps(json.dumps(output[:9000]))[1:-1]
+        for body in (result, turn.replace('"pass"' if path == MESSAGES else '\\"pass\\"', quoted)):
+            usage = httpx.post(qwen.url + path, json=json.loads(body), timeout=60).raise_for_status().json()["usage"]
+            tokens = usage.get("prompt_tokens") or usage["input_tokens"] + (usage.get("cache_read_input_tokens") or 0)
+            assert tokens > 2000 and 0.75 < prompt_estimate.estimate(json.loads(body)).tokens / tokens < 1.25, kind
 
 
 def test_a_literal_start_marker_after_the_cut_stays_in_the_content(qwen: ScriptedServer) -> None:

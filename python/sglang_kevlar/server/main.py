@@ -121,6 +121,7 @@ def serve(
         probe_paths,
         refused_routes,
         request_ids,
+        routing_hints,
         tool_call_text,
     )
     from sglang_kevlar.server.engine_launch import GroupsEngine
@@ -144,6 +145,7 @@ def serve(
     if contract.holds_or_warn("tool-call-text"):
         tool_call_text.install()
     middleware.install(app, plugins)
+    routing_hints.install(app, args)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
     endpoints.patch_server_info(app, manager.count_ranks)
     if not args.only_routes:

@@ -482,7 +482,7 @@ async def test_abort_spares_requests_of_other_routers():
         await exchange.leave()
 
 
-@pytest.mark.parametrize("header", ["x-smg-routing-key", "x-session-id"])
+@pytest.mark.parametrize("header", ["x-smg-routing-key", "x-session-id", "x-claude-code-session-id", "session-id"])
 @pytest.mark.io
 async def test_requests_with_the_same_routing_key_go_to_the_same_worker(header):
     async with worker(respond_json) as one, worker(respond_json) as other:
@@ -532,6 +532,7 @@ async def test_concurrency_limit_and_timeout_apply():
         {"input_ids": [1 << 80]},
         {"prompt": [[1], [2]]},
         {"text": "\ud800"},
+        {"input": [{"output": [{"type": "input_image", "image_url": "x" * 100_000}]}]},
         {"messages": [{"content": [{"image_url": {"url": "x" * 100_000}}]}]},
     ],
 )

@@ -17,10 +17,8 @@ from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.workers.http import parsed
 from sglang_kevlar.server.body_limit import BodyBudget, again, declared_length, memory_for_bodies
 from sglang_kevlar.server.error_formats import refusal
-from sglang_kevlar.server.routing_hints import chosen_group, routing_key
+from sglang_kevlar.server.routing_hints import chosen_group, routing_key, routing_key_in
 
-#: sglang-router's and sgl-router's headers for requests that belong on one worker, in order of precedence
-_ROUTING_KEY_HEADERS = (b"x-smg-routing-key", b"x-session-id")
 #: A health checker may send a small body, which is ignored.
 MAX_IGNORED_BODY_BYTES = 64 << 10
 _AMBIGUOUS_PATH = (
@@ -46,8 +44,7 @@ class RelayMiddleware:
         if scope["type"] != "http" or scope["method"] == "OPTIONS":  # a browser's CORS preflight
             await self.app(scope, receive, send)
             return
-        headers = dict(scope["headers"])
-        routing_key.set(next((headers[key].decode("latin-1") for key in _ROUTING_KEY_HEADERS if key in headers), None))
+        routing_key.set(routing_key_in(scope["headers"]))
         chosen_group.set(None)  # an earlier request on this connection may have left a value
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         if path == "/get_loads":

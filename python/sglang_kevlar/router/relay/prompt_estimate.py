@@ -2,18 +2,30 @@
 
 from __future__ import annotations
 
+import string
 from array import array
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+import msgspec
+
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
-from sglang_kevlar.core.prefix_index import BYTES_PER_TOKEN, block_hashes, text_block_hashes
+from sglang_kevlar.core.prefix_index import block_hashes, text_block_hashes
 
 #: in the order in which they appear in a prompt
-_PROMPT_FIELDS = ("system", "instructions", "messages", "prompt", "text", "input", "input_ids", "query")
+_PROMPT_FIELDS = ("system", "instructions", "tools", "messages", "prompt", "text", "input", "input_ids", "query")
 _LIMIT_FIELDS = ("max_completion_tokens", "max_tokens", "max_output_tokens", "max_new_tokens")
+#: The fields of a message, block or item that a chat template prints, on the chat, Messages and Responses APIs.
+_TEXT_FIELDS = frozenset(
+    {"content", "text", "reasoning_content", "thinking", "summary", "tool_calls", "function", "arguments", "output"}
+)
 #: deep enough for the parts of a tool result in a message
 _MAX_DEPTH = 7
+#: Hundredths of a token for each byte. Fitted to the tokenizers of SmolLM2 and Mistral on code, prose, JSON and logs.
+_WEIGHTS = {string.ascii_letters: 26, " \t": 2, string.digits: 135, string.punctuation + "\n": 60}
+_WEIGHT_OF_BYTE = bytes(next((_WEIGHTS[kind] for kind in _WEIGHTS if chr(byte) in kind), 30) for byte in range(256))
+#: of a longer text, about this many bytes are weighed
+_SAMPLE_BYTES = 8192
 
 
 class PromptEstimate(NamedTuple):
@@ -25,11 +37,22 @@ class PromptEstimate(NamedTuple):
 
 def estimate(request: Mapping[str, Any]) -> PromptEstimate:
     """``request`` is not validated, so any field may have any type."""
-    prompts = [request[name] for name in _PROMPT_FIELDS if request.get(name)]
+    prompts = [_as_text(value) if name == "tools" else value for name in _PROMPT_FIELDS if (value := request.get(name))]
     if (ids := _token_ids(prompts)) is not None:
         return PromptEstimate(len(ids), block_hashes(ids), _max_new_tokens(request))
     text = "\n".join(_texts(prompts, _MAX_DEPTH)).encode(errors="replace")
-    return PromptEstimate(len(text) // BYTES_PER_TOKEN + 1, text_block_hashes(text), _max_new_tokens(request))
+    return PromptEstimate(_count_tokens(text), text_block_hashes(text), _max_new_tokens(request))
+
+
+def _count_tokens(text: bytes) -> int:
+    """A number or a listing has twice as many tokens as prose of the same length."""
+    step = len(text) // _SAMPLE_BYTES | 1  # odd, because the columns of a table often have even widths
+    return sum(text[::step].translate(_WEIGHT_OF_BYTE)) * step // 100 + 1
+
+
+def _as_text(value: Any) -> str:
+    """The schemas of tools and the input of a call are printed as JSON."""
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
 def _token_ids(prompts: list[Any]) -> array[int] | None:
@@ -44,7 +67,11 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict) and depth:
-        yield from _texts(value.get("content") or value.get("text"), depth - 1)
+        for name, each in value.items():
+            if name in _TEXT_FIELDS:
+                yield from _texts(each, depth - 1)
+            elif name == "input":
+                yield _as_text(each)
     elif isinstance(value, list) and depth and value and not isinstance(value[0], int):
         for each in value:
             yield from _texts(each, depth - 1)
