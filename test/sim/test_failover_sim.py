@@ -273,7 +273,7 @@ FAST_PATH_BUGS = {
     "text not written": (
         FastPathWriter,
         "write",
-        "stream.write(text)",
+        "stream.write(text, now)",
         "pass",
         "connection got wrong text|connection lacks text",
     ),
