@@ -19,11 +19,11 @@ from kevlar_testing.fakes.frontend_fakes import (
 )
 from kevlar_testing.sim.failover_world import STEPS, simulate
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
-from sglang_kevlar.core import dispatcher as requests_module
 from sglang_kevlar.core.admission import Held, HoldQueue
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.core.rebalance import Rebalancer
 from sglang_kevlar.kv.disaggregation.handoff import Handoffs
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import FastPathStream, FastPathWriter
@@ -64,6 +64,13 @@ def test_clients_get_exactly_their_responses():
     assert min(tokens["fast"], tokens["router"]) > tokens.total() * 0.1, tokens
     for situation in ("after a failover", "after a drain", "slow client", "client has left", "fenced attempt"):
         assert coverage[situation] >= 5, coverage
+
+
+def test_at_full_load_no_request_is_queued_beside_a_free_place():
+    coverage: Counter[str] = Counter()
+    for seed in (0, 1, 2, 4, 6, 16):  # seeds 3, 7 and so on have a prefill group, which takes no decode
+        coverage += simulate(seed, is_full=True).coverage
+    assert min(coverage["moved stream"], coverage["moved request"]) >= 10, coverage
 
 
 def test_a_seed_replays():
@@ -160,7 +167,7 @@ def test_a_message_overtaken_by_a_failover_is_noticed(monkeypatch):
                         await self.outputs.handle(channel, message)
                         self.dispatcher.pump()
 
-    caught("other t", TakesFirst)
+    caught("other t|connection got wrong text", TakesFirst)
 
 
 def test_text_that_is_delivered_twice_is_noticed(monkeypatch):
@@ -170,7 +177,7 @@ def test_text_that_is_delivered_twice_is_noticed(monkeypatch):
 
 def test_dispatching_new_requests_before_migrated_ones_is_noticed(monkeypatch):
     def first(self: HoldQueue, served: Any) -> Any:
-        everybody = (held for queue in self._queues.values() for held in queue.values())
+        everybody = (held for queue in self._queues.values() for held in queue.values() if served(held.rid))
         return max(everybody, key=lambda held: held.place, default=None)
 
     monkeypatch.setattr(HoldQueue, "first", first)
@@ -178,8 +185,18 @@ def test_dispatching_new_requests_before_migrated_ones_is_noticed(monkeypatch):
 
 
 def test_new_requests_that_overtake_a_mass_migration_are_noticed(monkeypatch):
-    monkeypatch.setattr(requests_module, "must_wait", lambda room, degraded, waiting: degraded and not room)
+    monkeypatch.setattr(Dispatcher, "_waiting", lambda self, weights: 0)
     caught("goes before redirected")
+
+
+def test_a_placement_that_is_final_is_noticed(monkeypatch):
+    monkeypatch.setattr(Rebalancer, "_is_unbalanced", lambda self: False)
+    assert_bug_is_detected(partial(simulate, is_full=True), "queued beside a free place", first=16)
+
+
+def test_a_move_that_leaks_its_load_is_noticed(monkeypatch):
+    mutate(monkeypatch, Dispatcher, "move", "self._groups.router.finished", "max")
+    assert_bug_is_detected(partial(simulate, is_full=True), "has another load")
 
 
 def test_a_migration_that_stops_after_one_chunk_is_noticed(monkeypatch):
@@ -234,7 +251,7 @@ def test_a_batch_with_mixed_weight_versions_is_noticed(monkeypatch):
         real(self, message, outcome, pinned_group, None)
 
     monkeypatch.setattr(SglangFailover, "submit", submit)
-    caught("parts of a batch|its client has gone", first=1, often={"weights group by group": 8.0})
+    caught("parts of a batch|its client has gone", first=12, often={"weights group by group": 8.0})
 
 
 def test_requests_that_begin_with_unserved_weights_are_noticed(monkeypatch):
@@ -277,7 +294,13 @@ FAST_PATH_BUGS = {
         "pass",
         "connection got wrong text|connection lacks text",
     ),
-    "close drops text": (FastPathStream, "close", "state.append_text(text)", "pass", "SGLang's text differs"),
+    "close drops text": (
+        FastPathStream,
+        "close",
+        "state.append_text(text)",
+        "pass",
+        "SGLang's text differs|wrong text",
+    ),
     "close drops token ids": (FastPathStream, "close", "state.output_ids.extend", "list", "token ids differ"),
     "endpoint repeats text": (
         FastPathStream,

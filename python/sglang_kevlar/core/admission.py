@@ -1,4 +1,4 @@
-"""Admission: the hold queue for requests that no group can take now, and the trials of suspected poison requests."""
+"""Admission: the hold queue for requests that no group serves now, and the trials of suspected poison requests."""
 
 from __future__ import annotations
 
@@ -94,16 +94,6 @@ class HoldQueue:
         for held in over:
             self.remove(held.rid)
         return over
-
-
-def must_wait(router_has_room: bool, degraded: bool, waiting: int) -> bool:
-    """Whether a new request has to be held although a group serves.
-
-    A new request never overtakes a held one. With all groups up, requests are held only for moments, and queue in the
-    schedulers as in SGLang. After a group is lost, new requests must not evict the KV of migrated requests from the
-    other groups, so they wait for capacity.
-    """
-    return waiting > 0 or (degraded and not router_has_room)
 
 
 #: how long the suspects of a first crash are dispatched one at a time

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from sglang_kevlar.core.group_lifecycle import choose_serving
-from sglang_kevlar.core.group_messages import WEIGHTS_NAME
+from sglang_kevlar.core.group_messages import REQUEST_PLACES, WEIGHTS_NAME
 from sglang_kevlar.core.group_source import Channel, ChannelFullError
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.interfaces import GroupMetrics, RequestHooks
@@ -42,7 +42,8 @@ class ConnectedGroups:
         assert group not in self.channels, f"group {group} is attached twice"
         channel = self.channels[group] = self._groups.open(ready)
         pool_tokens = int(ready.init_info.get("max_total_num_tokens") or 0)  # type: ignore[call-overload]
-        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens)
+        places = int(ready.init_info.get(REQUEST_PLACES) or 0)  # type: ignore[call-overload]
+        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places)
         ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
         for hook in self._hooks:
             hook.on_group_connected(channel, ready)
@@ -89,10 +90,6 @@ class ConnectedGroups:
             if lifecycle.serves != served:
                 self._metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
         self.notify_hooks()
-
-    def is_degraded(self, weights: WeightsName) -> bool:
-        """Whether fewer groups serve these weights than should, so that capacity is lost."""
-        return len(self.router.with_weights(weights)) < self._groups.active
 
     def set_weights(self, channels: Iterable[Channel], weights: WeightsName) -> None:
         """Note the weights that these groups serve from now on. With `CHANGING` they exchange no KV."""

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.admission import HoldQueue, SuspectTrials, must_wait
+from sglang_kevlar.core.admission import HoldQueue, SuspectTrials
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.failure import RETRY_AFTER_S as RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
@@ -25,6 +25,7 @@ from sglang_kevlar.core.interfaces import Abort, Clients, MakeAbort, RequestEven
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.poison_cache import PoisonCache
+from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import WeightsName
@@ -132,9 +133,8 @@ class Dispatcher(Generic[RequestT]):
             self._dispatch(request, entry.bound_to)
         elif pinned_group is not None and pinned_group in self._groups.router.groups:
             self._dispatch(request, pinned_group)
-        elif self.is_served(entry) and not must_wait(
-            self._has_capacity(entry), self._is_degraded(entry), self._waiting(self.weights_for(entry))
-        ):
+        elif self.is_served(entry) and not self._waiting(self.weights_for(entry)):
+            # Even if the group is full: its queue has SGLang's priorities, limits and metrics (`core.rebalance`).
             self._dispatch(request, self._choose(request))
         elif not self.hold.hold(entry.rid, clock.monotonic(), redirected=False, begun=bool(call and call.requests)):
             full = f"request {entry.rid}: the hold queue is full ({self._args.hold_queue} requests)"
@@ -192,6 +192,10 @@ class Dispatcher(Generic[RequestT]):
         wanted = not request.ended and not request.abort_requested
         return wanted and self.journal.is_migratable(request.entry)
 
+    def may_move(self, request: RequestT) -> bool:
+        """Whether a request that has no output from its group yet can go to another one instead."""
+        return request.may_be_sent_again and self.may_migrate(request)
+
     # ---- the weights that a request needs ------------------------------------------------------------------------
 
     def weights_for(self, entry: Entry) -> WeightsName:
@@ -201,12 +205,6 @@ class Dispatcher(Generic[RequestT]):
     def is_served(self, entry: Entry) -> bool:
         """Whether a group with the right weights for this request serves."""
         return bool(self._groups.router.with_weights(self.weights_for(entry)))
-
-    def _is_degraded(self, entry: Entry) -> bool:
-        return self._groups.is_degraded(self.weights_for(entry))
-
-    def _has_capacity(self, entry: Entry) -> bool:
-        return self._groups.router.has_capacity(entry.reserved_tokens, self.weights_for(entry), role_for(entry))
 
     def switch_weights(self, weights: WeightsName) -> None:
         """Let requests begin with these weights from now on, also those that are held and have not begun."""
@@ -242,7 +240,7 @@ class Dispatcher(Generic[RequestT]):
         return int(self.hold.first(lambda rid: self.weights_for(self.in_flight[rid].entry) == weights) is not None)
 
     def pump(self) -> None:
-        """Dispatch held requests until none is left or new ones find no capacity. Many are dispatched in portions."""
+        """Dispatch held requests until none is left that a group serves. Many are dispatched in portions."""
         if not self._pumping and self._pump_some():
             self._pumping = True
             self._spawn(self._pump_rest())
@@ -258,9 +256,6 @@ class Dispatcher(Generic[RequestT]):
     def _pump_some(self) -> bool:
         """Dispatch one portion. Returns whether more requests could be dispatched."""
         budget = DISPATCH_TOKENS_PER_ITERATION
-        #: names of the weights whose groups have no capacity
-        full: set[str] = set()
-
         now = clock.monotonic()
         #: Whether another suspect may go. `_all_have_resumed` scans all migrated requests, so it is called once, and
         #: seldom.
@@ -272,7 +267,7 @@ class Dispatcher(Generic[RequestT]):
             nonlocal settled
             entry = self.in_flight[rid].entry
             if (weights := self.weights_for(entry)) not in served:
-                served[weights] = weights not in full and self.is_served(entry)
+                served[weights] = self.is_served(entry)
             if not served[weights]:
                 return False
             if entry.suspect and settled is None:
@@ -286,11 +281,6 @@ class Dispatcher(Generic[RequestT]):
                 return False
             request = self.in_flight[held.rid]
             redirected = request.entry.redirects > 0
-            if not redirected and self._is_degraded(request.entry) and not self._has_capacity(request.entry):
-                if self.journal.other_weights is None:
-                    return False
-                full.add(self.weights_for(request.entry))
-                continue
             self._release(held.rid)
             if redirected and not request.entry.suspect:
                 settled = False
@@ -350,22 +340,40 @@ class Dispatcher(Generic[RequestT]):
         self._dispatch(request, group)
         request.is_handed_off = True
 
+    def move(self, request: RequestT, group: int) -> None:
+        """Take a request out of its group's queue, and send it to ``group``."""
+        entry, attempt = request.entry, request.entry.attempt
+        assert attempt is not None
+        self.abort_attempt(request)
+        self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
+        self.journal.withdraw(entry)
+        request.preferred_group = None
+        self._events.moved(entry.rid, from_group=attempt.group, group=group, epoch=self._groups.channels[group].epoch)
+        self._send(request, group)
+
     def _dispatch(self, request: RequestT, group: int) -> None:
+        entry = request.entry
+        if entry.redirects:
+            self.redirected.add(entry.rid)
+            epoch = self._groups.channels[group].epoch
+            self._events.redirected(entry.rid, group=group, epoch=epoch, delivered_tokens=request.delivered_tokens)
+        elif not entry.handoffs:
+            self._events.dispatched(entry.rid)
+        self._send(request, group)
+
+    def _send(self, request: RequestT, group: int) -> None:
         entry = request.entry
         channel = self._groups.channels[group]
         request.is_handed_off = False
         if request.call is not None:
             request.call.begun = True
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
+        # The group that a migrated request prefers has the replica of its KV.
+        has_replica = entry.redirects and request.preferred_group == group
+        cached = entry.context_tokens if has_replica else BLOCK * channel.lifecycle.prompts.matched(request.blocks)
+        request.cached_tokens_on_group = cached
         self._groups.router.started(group, attempt.reserved_tokens, request.blocks)
         self.trials.begin(entry)
-        if entry.redirects:
-            self.redirected.add(entry.rid)
-            self._events.redirected(
-                entry.rid, group=group, epoch=channel.epoch, delivered_tokens=request.delivered_tokens
-            )
-        elif not entry.handoffs:
-            self._events.dispatched(entry.rid)
         try:
             message = request.for_attempt(attempt, channel.remote)
             for hook in () if request.is_relayed else self._hooks:
@@ -374,7 +382,7 @@ class Dispatcher(Generic[RequestT]):
         except CannotSendError as reason:
             why = f"request {entry.rid}: {reason}"
             # A request that another group had accepted is no mistake of its client.
-            accepted = entry.redirects or entry.handoffs
+            accepted = entry.was_accepted
             failure = Failure(500, why, "not_continuable") if accepted else Failure(400, why, "invalid")
             self._refuse_soon(request, failure)
 

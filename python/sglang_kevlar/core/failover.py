@@ -36,6 +36,7 @@ from sglang_kevlar.core.kv_discards import KvDiscards
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.core.outages import Outages
+from sglang_kevlar.core.rebalance import Rebalancer
 from sglang_kevlar.core.retry import Retries
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.ticks import until_next
@@ -96,6 +97,7 @@ class Failover(ABC, Generic[RequestT]):
             settings, journal, self.groups, clients, events, self.hooks, make_abort, self.spawn
         )
         self.drainer = Drainer(groups, self.groups, self.dispatcher, self.lock, settings.hang_timeout)
+        self.rebalancer = Rebalancer(self.groups, self.dispatcher, self.lock)
         self.discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
         self.retries = Retries(groups, self.groups.router, self.dispatcher, self.discards)
 
@@ -130,6 +132,7 @@ class Failover(ABC, Generic[RequestT]):
                 await asyncio.sleep(0)  # hundreds of groups may become suspect at once, and each takes some ms
             await self.drainer.poll()
             self.dispatcher.expire()
+            await self.rebalancer.poll()
             if len(self.dispatcher.hold) and not self.groups.router.any_serves():
                 self.worker_groups.skip_backoff()
             for hook in self.hooks:

@@ -56,6 +56,8 @@ class GroupLifecycle:
         self.has_all_updates = False
         #: how many requests of other frontends or clients the group reports
         self.foreign_requests = 0
+        #: of an external worker: how many requests it reports as queued while its KV cache is nearly full
+        self.queued_requests = 0
         #: whether the group is being drained for a rolling weight update
         self.is_updating_weights = False
         #: the group that had the shadow of this epoch's KV when the epoch ended

@@ -86,6 +86,8 @@ class InFlight(ABC):
         #: where the next attempt goes if that group has capacity: the group with a replica of the KV, the group of the
         #: routing key, or the target of a retry
         self.preferred_group: int | None = None
+        #: the tokens of its context for which the current attempt's group probably had KV
+        self.cached_tokens_on_group = 0
         #: whether the last output has come; from then on the client may reuse the request's id
         self.ended = False
         #: when the client got its last token, or submitted the request (monotonic time); None for a health probe
@@ -113,6 +115,11 @@ class InFlight(ABC):
         """Whether a migration keeps the request's progress. A drain lets other requests finish where they are."""
         # A request that cannot be resumed may report nothing before its end.
         return not (self.entry.started and self.entry.non_resumable_reason is not None)
+
+    @property
+    def may_be_sent_again(self) -> bool:
+        """Whether an attempt without output may be replaced by one on another group."""
+        return True
 
     @property
     @abstractmethod

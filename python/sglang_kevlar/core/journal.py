@@ -2,7 +2,7 @@
 
 The journal is the truth, and KV only a cache of it. A request is always in one of two places:
 
-* **held**: on no group, because it is migrating or waits for a suspect's trial, or no group is ready or has capacity;
+* **held**: on no group, because it is migrating or waits for a suspect's trial, or no group is ready;
 * **in an attempt**: on one epoch of one group, under a wire id that no other attempt has.
 
 An attempt ends with the request, or by `fence` when its group is lost. After that the journal no longer knows the wire
@@ -105,6 +105,8 @@ class Entry:
     resends: int = 0
     #: handoffs from a prefill group to a decode group, which do not count as ``redirects``
     handoffs: int = 0
+    #: moves from one group's queue to another group (`core.rebalance`), which do not count either
+    moves: int = 0
     #: tokens that were recomputed because of migrations, as the resuming groups reported
     recomputed_tokens: int = 0
     #: why the response may differ from a failure-free one; empty if it is exact
@@ -131,6 +133,11 @@ class Entry:
     @property
     def context_tokens(self) -> int:
         return self.prompt_tokens + len(self.delivered)
+
+    @property
+    def was_accepted(self) -> bool:
+        """Whether the request was on a group before, so that the next one must not shed it."""
+        return bool(self.redirects or self.handoffs or self.moves)
 
     @property
     def reserved_tokens(self) -> int:
@@ -207,7 +214,7 @@ class Journal:
         assert not entry.delivered or entry.weights == has, f"request {entry.rid} continues with other weights"
         self._next_attempt += 1
         # SGLang aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
-        end = MIGRATED_SUFFIX if entry.redirects or entry.handoffs else ";"
+        end = MIGRATED_SUFFIX if entry.was_accepted else ";"
         wire_rid = f"{self.mark}{entry.rid}{WIRE_SEPARATOR}{self._incarnation}.{self._next_attempt}{end}"
         entry.started = entry.had_token = entry.is_progress_presumed = False
         entry.attempt = Attempt(wire_rid, group, epoch, entry.reserved_tokens, now)
@@ -333,6 +340,12 @@ class Journal:
         entry.redirects += 1
         entry.uncounted_migrations += 1
         entry.ever_started |= entry.started
+
+    def withdraw(self, entry: Entry) -> None:
+        """End an attempt that only waits in its group's queue. The request moves to another group."""
+        assert entry.attempt is not None and self.is_migratable(entry)
+        self._end_attempt(entry)
+        entry.moves += 1
 
     def hand_off(self, entry: Entry) -> None:
         """End an attempt whose prefill is done. The request resumes on a decode group."""

@@ -114,7 +114,7 @@ class Retries:
             0 if request.is_probe else dispatcher.journal.attempts_left(entry),
             why_final,
             # The relay can give a new request the worker's own refusal.
-            waits_for_capacity=not request.is_relayed or bool(has_run),
+            waits_for_capacity=not request.is_relayed or bool(has_run or entry.moves),
         )
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:

@@ -23,6 +23,8 @@ KEYED_POLICIES = frozenset({"manual", "session_aware"})
 MAX_ROUTING_KEYS = 1 << 18
 #: as in sglang-router; otherwise one short system prompt would send all requests to one worker
 ROUTER_CACHE_THRESHOLD = 0.3
+#: for comparing a worker that does not report the size of its KV cache
+ASSUMED_CAPACITY_TOKENS = 500_000
 
 
 #: A request that may generate fewer tokens than this finishes on its prefill group.
@@ -39,6 +41,8 @@ class GroupLoad:
     lifecycle: GroupLifecycle
     #: how many tokens of KV the group can hold (SGLang's max_total_num_tokens)
     capacity_tokens: int
+    #: how many requests the group runs at once (--max-running-requests); 0 if that is unknown
+    places: int = 0
     requests: int = 0
     tokens: int = 0
 
@@ -51,9 +55,27 @@ class GroupLoad:
         """Including the requests of other frontends and clients."""
         return self.requests + self.lifecycle.foreign_requests
 
-    def fits(self, tokens: int) -> bool:
+    @property
+    def has_place(self) -> bool:
+        return not self.places or self.all_requests < self.places
+
+    @property
+    def requests_without_place(self) -> int:
+        return max(0, self.all_requests - self.places) if self.places else 0
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether one of the group's limits may keep requests waiting."""
+        lacks_kv = self.tokens > self.capacity_tokens > 0
+        return self.requests_without_place > 0 or lacks_kv or self.lifecycle.queued_requests > 0
+
+    def has_kv_for(self, tokens: int) -> bool:
         """Whether the group can hold ``tokens`` more without evicting KV that it uses."""
         return self.tokens + tokens <= self.capacity_tokens
+
+    def fits(self, tokens: int) -> bool:
+        """Whether the group can run a request of ``tokens`` at once."""
+        return self.has_place and self.has_kv_for(tokens)
 
     def takes(self, tokens: int) -> bool:
         """An idle group takes any request: one that is larger than every group would wait for ever otherwise."""
@@ -98,9 +120,9 @@ class RequestRouter:
     def _serves(self, lifecycle: GroupLifecycle) -> bool:
         return lifecycle.serves and (lifecycle.known.worker_type == "prefill") == self._is_prefill
 
-    def add(self, lifecycle: GroupLifecycle, capacity_tokens: int) -> None:
+    def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0) -> None:
         assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
-        self._loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens)
+        self._loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens, places)
 
     def remove(self, group: int) -> None:
         del self._loads[group]
@@ -227,12 +249,15 @@ class RequestRouter:
         self._loads[group].prompts.blocks.clear()
 
     def has_capacity(self, tokens: int, weights: WeightsName = CHANGING, role: PdRole | None = None) -> bool:
-        """Whether a group with ``weights`` can hold ``tokens`` more without evicting KV that it uses."""
+        """Whether a group with ``weights`` can run a request of ``tokens`` at once."""
         return any(load.takes(tokens) for load in self.with_weights(weights, role).values())
 
-    def _busy(self, group: int) -> tuple[float, int, int]:
+    def _busy(self, group: int) -> tuple[float, float, int, int]:
+        """A group with a free place comes first, and then the one with the smallest share of its KV in use."""
         load = self._loads[group]
-        return (load.tokens + load.lifecycle.foreign_requests * self._mean_tokens, load.all_requests, group)
+        tokens = load.tokens + load.lifecycle.foreign_requests * self._mean_tokens
+        crowding = 0.0 if load.has_place else load.all_requests / load.places
+        return (crowding, tokens / (load.capacity_tokens or ASSUMED_CAPACITY_TOKENS), load.all_requests, group)
 
     def _only_fits(self, group: int, other: int, tokens: int) -> bool:
         return self._loads[group].fits(tokens) and not self._loads[other].fits(tokens)

@@ -164,6 +164,13 @@ class FailoverEvents:
             delivered_tokens=delivered_tokens,
         )
 
+    def moved(self, rid: str, *, from_group: int, group: int, epoch: int) -> None:
+        """A request that was queued on ``from_group`` was sent to a group with capacity."""
+        if rid in self._sent_to:
+            self._sent_to[rid] = (group, epoch)
+        self._metrics.queue_move(from_group)
+        log_event(logging.INFO, event="queue_move", rid=rid, from_group=from_group, group=group, epoch=epoch)
+
     def approximate(self, rid: str, why: str, first: bool) -> None:
         """A request has resumed, but not exactly. ``first``: its response was exact until now."""
         if first:

@@ -95,6 +95,9 @@ class NoMetrics:
     def redirect(self, group: int) -> None:
         """A request was taken from ``group``, which was lost."""
 
+    def queue_move(self, group: int) -> None:
+        """A request that was queued on ``group`` was moved to a group with capacity."""
+
     def resumed(self, stall_s: float, recomputed_tokens: int, restored_tokens: int) -> None:
         """A migrated request has its next token, ``stall_s`` seconds after its group was lost."""
 
@@ -176,6 +179,9 @@ class PrometheusMetrics(NoMetrics):
 
         self._failovers = counter("failovers_total", "Worker groups lost.", ("group", "cause"))
         self._redirects = counter("redirects_total", "Requests migrated from a lost worker group.", ("group",))
+        self._queue_moves = counter(
+            "queue_moves_total", "Requests moved from the queue of a full worker group.", ("group",)
+        )
         self._approximate = counter("approximate_answers_total", "Migrated requests that resumed, but not exactly.")
         self._recomputed = counter("recomputed_tokens_total", "Tokens recomputed for migrated requests.")
         self._restored = counter(
@@ -306,6 +312,9 @@ class PrometheusMetrics(NoMetrics):
 
     def redirect(self, group: int) -> None:
         self._redirects.labels(group).inc()
+
+    def queue_move(self, group: int) -> None:
+        self._queue_moves.labels(group).inc()
 
     def resumed(self, stall_s: float, recomputed_tokens: int, restored_tokens: int) -> None:
         self._stall.observe(stall_s)

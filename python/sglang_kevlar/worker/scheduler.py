@@ -27,6 +27,7 @@ from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOu
 from sglang.srt.runtime_context import get_exec, get_parallel
 from sglang.srt.server_args import PortArgs, ServerArgs
 
+from sglang_kevlar.core.group_messages import REQUEST_PLACES
 from sglang_kevlar.core.resumability import non_resumable_reason
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.upstream import contract
@@ -237,7 +238,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         return ForcedOutputStreamer
 
     def get_init_info(self) -> dict[str, Any]:
-        info = dict(super().get_init_info())
+        info = {**super().get_init_info(), REQUEST_PLACES: self.max_running_requests}
         for feature in self._features:
             feature.add_init_info(info)
         return info

@@ -22,7 +22,7 @@ from kevlar_testing.fakes.lifecycles import begin
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_messages import COPIES_KV, KV_SOURCE
+from sglang_kevlar.core.group_messages import COPIES_KV, KV_SOURCE, REQUEST_PLACES
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.kv.messages import ShadowPlanReq
@@ -123,9 +123,10 @@ class World(ResponseSink):
 
     # -- what tests do
 
-    async def ready(self, *groups: int, epoch: int = 1, capacity: int = 10_000) -> None:
+    async def ready(self, *groups: int, epoch: int = 1, capacity: int = 10_000, places: int = 0) -> None:
         for group in groups:
             said: dict[str, object] = {"max_total_num_tokens": capacity, COPIES_KV: self.copies_kv}
+            said[REQUEST_PLACES] = places
             if self.transfers:
                 said[KV_SOURCE] = "" if group else "host:1"
             self.actor.on_event(GroupReady(begin(self.known[group], epoch), said))

@@ -16,7 +16,7 @@ from kevlar_testing.fakes.frontend_fakes import (
     tokens_of,
 )
 from kevlar_testing.sim.failover_weights import Roll, Rolled
-from sglang_kevlar.core.group_messages import COPIES_KV, GroupReportMessage, ProcessRef
+from sglang_kevlar.core.group_messages import COPIES_KV, REQUEST_PLACES, GroupReportMessage, ProcessRef
 from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
@@ -103,6 +103,8 @@ class SimGroup:
 
     def clear(self) -> None:
         self.runs: dict[str, Run] = {}
+        #: requests without a place, with the weights that each expects and the time of its arrival
+        self.queue: list[tuple[Any, str, float]] = []
         self.readers: dict[str, Reader] = {}
         self.input: deque[tuple[Any, str]] = deque()
         self.output: deque[tuple[float, Any]] = deque()
@@ -124,7 +126,8 @@ class SimGroup:
         members = [] if phase == "down" else [ProcessRef("rank0", 2, self.epoch)]
         report = GroupReportMessage(
             group=self.id, epoch=self.epoch, phase=phase, supervisor=ProcessRef("supervisor", 1, 1), members=members,
-            init_info={"max_total_num_tokens": CAPACITY, COPIES_KV: True}, cause="sim",
+            init_info={"max_total_num_tokens": self.sim.capacity, COPIES_KV: True, REQUEST_PLACES: self.sim.places},
+            cause="sim",
         )  # fmt: skip
         self.sim.dispatch(self.sim.membership.on_report(report, self.sim.loop.now))
 
@@ -152,6 +155,7 @@ class SimGroup:
                 self.deaf -= 1
             else:
                 self.read()
+            self.start_queued()
             if self.phase == "ready":
                 self.generate()
         self.slow = max(0, self.slow - 1)
@@ -174,10 +178,15 @@ class SimGroup:
                 for run in [r for r in self.runs.values() if message.abort_all or r.wire.startswith(message.rid)]:
                     del self.runs[run.wire]
                     self.send(AbortReq(rid=run.wire))
+                for queued in [each for each in self.queue if message.abort_all or each[0].rid.startswith(message.rid)]:
+                    self.queue.remove(queued)
+                    self.send(AbortReq(rid=queued[0].rid))
             elif isinstance(message, CopyKvEarlyReq):
                 lacks = self.sim.faults.should_inject("KV cannot be copied", 0.1)
                 self.send(CopiedKvOutput(rid=message.rid, missing=1000 * lacks))
             elif isinstance(message, tuple):
+                while self.queue:  # an update waits for the requests before it
+                    self.take(*self.queue.pop(0)[:2])
                 self.weights = message[1]
             elif isinstance(message, Roll):
                 assert not self.runs, f"group {self.id} gets other weights while it runs {list(self.runs)}"
@@ -188,8 +197,16 @@ class SimGroup:
                 assert message.content in ("", str(self.weights)), f"group {self.id} is told of other weights"
                 assert message.target is None or message.target.name != str(self.id)
                 self.plan = message
+            elif self.sim.places:
+                self.queue.append((message, weights, self.sim.loop.now))
             else:
                 self.take(message, weights)
+
+    def start_queued(self) -> None:
+        """As in our scheduler, resumed requests are at the front."""
+        self.queue.sort(key=lambda queued: not isinstance(queued[0], ResumedGenerateReqInput))
+        while self.queue and len(self.runs) < self.sim.places:
+            self.take(*self.queue.pop(0)[:2])
 
     def take(self, message: Any, weights: str) -> None:
         assert str(self.weights) == weights, f"group {self.id} serves {self.weights}, a request expects {weights}"
@@ -211,7 +228,7 @@ class SimGroup:
     def generate(self) -> None:
         rows = []
         for run in list(self.runs.values()):
-            if self.slow or self.sim.faults.chance(0.3):
+            if self.slow or self.sim.faults.chance(self.sim.idle_share):
                 continue
             first = run.position
             run.position = min(run.client.max_new, first + self.sim.random.randrange(1, 4))

@@ -30,7 +30,7 @@ from kevlar_testing.fakes.frontend_fakes import (
     tokens_of,
 )
 from kevlar_testing.invariants import check_invariants
-from kevlar_testing.sim.failover_groups import BASE, MAKER, Client, SimGroup, oracle
+from kevlar_testing.sim.failover_groups import BASE, CAPACITY, MAKER, Client, SimGroup, oracle
 from kevlar_testing.sim.failover_streams import ObservedFastPathWriter, ResponseState, Stream
 from kevlar_testing.sim.failover_weights import Rolled, SimWeights
 from kevlar_testing.sim.faults import Faults, known
@@ -40,6 +40,7 @@ from sglang_kevlar.core.admission import Held, HoldQueue
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import Event, GroupMembership
+from sglang_kevlar.core.rebalance import MIN_WAIT_S
 from sglang_kevlar.observability.events import FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server import output_processor as outputs_module
@@ -76,6 +77,10 @@ class CheckedEvents(FailoverEvents):
         waiting = [held for held in alike if self.sim.served(held) and held not in requests.trials]
         assert not waiting, f"new request {rid} goes before redirected {waiting}"
         super().dispatched(rid)
+
+    def moved(self, rid: str, **where: int) -> None:
+        self.sim.coverage["moved stream" if self.sim.open[rid].tokens else "moved request"] += 1
+        super().moved(rid, **where)
 
     def weights(self, rid: str) -> str:
         return self.sim.failover.dispatcher.weights_for(self.sim.failover.dispatcher.in_flight[rid].entry)
@@ -131,6 +136,12 @@ class Sim(ResponseSink):
         self.ends: dict[str, int] = {}
         self._actor = actor
         self.steps = STEPS
+        #: of each group; with 0 places, a group runs all its requests at once
+        self.capacity, self.places = CAPACITY, 0
+        #: the share of its steps in which a running request gets no token
+        self.idle_share = 0.3
+        #: by wire id, since when a request is queued while another group could run it
+        self.passed_over: dict[str, float] = {}
         #: seconds until the next step
         self.pause = 0.0
 
@@ -472,8 +483,24 @@ class Sim(ResponseSink):
         if actor.groups.router.groups and not actor.dispatcher._pumping and now - self.tried_at > 0.5:
             waiting = [rid for rid in moved if self.served(rid)]
             assert not waiting, f"redirected {waiting} wait while a group serves"
-            if self.control.rolling is None and len(actor.groups.router.groups) >= actor.worker_groups.active:
-                assert not new, "a request waits while all groups serve"
+            if self.control.rolling is None:
+                assert not new, "a request waits while a group serves"
+        self.check_queues(now)
+
+    def check_queues(self, now: float) -> None:
+        """No request waits while a group could run it. This looks at the groups, and not at what the actor knows."""
+        serving, requests = self.failover.groups.router.groups, self.failover.dispatcher
+        groups = [group for group in self.groups if group.id in serving]
+        idle = [group for group in groups if len(group.runs) + len(group.queue) + len(group.input) < self.places]
+        before, self.passed_over = self.passed_over, {}
+        if not idle or self.control.rolling is not None or now - max(self.well_since, self.tried_at) < 1:
+            return
+        for wire in (message.rid for group in groups for message, *_ in group.queue):
+            entry = self.failover.journal.running(wire)
+            if entry is not None and requests.in_flight[entry.rid].retry is None and not entry.suspect:
+                since = self.passed_over[wire] = before.get(wire, now)
+                # Outputs are delayed by up to a second, so the actor learns late of a free place.
+                assert now - since < 1.5 + MIN_WAIT_S * 2**entry.moves, f"{entry.rid} is queued beside a free place"
 
     def check_bounds(self, now: float) -> None:
         actor = self.failover
@@ -482,8 +509,8 @@ class Sim(ResponseSink):
         # Tasks of channels that were just closed may still be finishing.
         assert len(actor._tasks) <= 20 * len(self.groups), "tasks pile up"
         assert actor._inbox.qsize() <= 100, "events pile up"
-        if self.control.rolling is not None:
-            # Some may wait for a group with the old weights; `quiet` checks that none waits for ever.
+        if self.control.rolling is not None or self.places:
+            # Some wait for a place, or for a group with the old weights; `quiet` checks that none waits for ever.
             self.served_since = now
         elif actor.groups.router.groups:
             since = max(self.well_since, self.served_since)
@@ -561,11 +588,17 @@ class Sim(ResponseSink):
 
 
 def simulate(
-    seed: int, only: frozenset[str] | None = None, steps: int = STEPS, actor: type[SglangFailover] = SglangFailover
+    seed: int,
+    only: frozenset[str] | None = None,
+    steps: int = STEPS,
+    actor: type[SglangFailover] = SglangFailover,
+    is_full: bool = False,
 ) -> Sim:
-    """Raises AssertionError, with the world in the error's ``world``."""
+    """Raises AssertionError, with the world in the error's ``world``. ``is_full``: requests queue for a few places."""
     sim = Sim(seed, actor, only)
     sim.steps = steps
+    if is_full:
+        sim.capacity, sim.places, sim.idle_share = 100 * CAPACITY, 6, 0.8
     with (
         patch.object(outputs_module, "FastPathWriter", partial(ObservedFastPathWriter, sim)),
         patch.object(requests_module, "DISPATCH_TOKENS_PER_ITERATION", requests_module.REQUEST_COST * (1 + seed % 3)),

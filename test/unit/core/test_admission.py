@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.admission import HoldQueue, must_wait
+from sglang_kevlar.core.admission import HoldQueue
 
 ARGS = KevlarArgs(hold_queue=2, hold_timeout=10.0)
 
@@ -32,21 +32,6 @@ def test_only_the_head_of_each_queue_key_is_examined():
     queue.queue_key_changed(["c", "a", "x"])
     left = [held.rid for _ in range(4) if (held := queue.first()) is not None and queue.remove(held.rid)]
     assert left == ["d", "a", "b", "c"] and not len(queue)
-
-
-@pytest.mark.parametrize(
-    ("room", "degraded", "waiting", "waits"),
-    [
-        (True, False, 0, False),
-        (False, False, 0, False),  # with all groups up, requests wait in the groups' own queues, as in SGLang
-        (True, False, 3, True),  # while many held requests are being dispatched
-        (True, True, 0, False),
-        (False, True, 0, True),
-        (True, True, 1, True),  # no request overtakes the held ones
-    ],
-)
-def test_new_request_waits_behind_held_requests_or_for_capacity_while_degraded(room, degraded, waiting, waits):
-    assert must_wait(room, degraded, waiting) is waits
 
 
 @settings(max_examples=60, deadline=None)

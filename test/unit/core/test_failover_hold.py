@@ -65,16 +65,14 @@ def test_held_request_is_refused_after_the_hold_timeout(noise):
     play(script)
 
 
-def test_after_a_crash_new_requests_wait_for_capacity_behind_migrated_ones():
+@pytest.mark.parametrize("is_drained", [False, True], ids=["down", "drained"])
+def test_with_a_group_out_new_requests_queue_in_the_other_as_in_sglang(is_drained):
     async def script(w: World) -> None:
-        await w.ready(0, capacity=60)
-        w.submit("a", prompt=30, max_new_tokens=10)
-        w.submit("b", prompt=30, max_new_tokens=10)  # degraded: one of two groups
-        assert w.requests(0) == [w.wire("a")] and "b" in w.actor.dispatcher.hold
-        w.submit("small", prompt=1, max_new_tokens=1)  # there is capacity, but b is held
-        assert "small" in w.actor.dispatcher.hold
-        await w.output(0, (w.wire("a"), [1], "x", LENGTH))
-        assert [rid.split("~")[0] for rid in w.requests(0)] == ["a", "b", "small"]
+        w.drain(*[1] * is_drained)
+        await w.ready(*range(1 + is_drained), capacity=60, places=1)
+        for rid in "abcd":
+            w.submit(rid, prompt=30, max_new_tokens=10)
+        assert w.requests(0) == [*map(w.wire, "abcd")] and not len(w.actor.dispatcher.hold)
 
     play(script)
 
@@ -88,18 +86,13 @@ def test_idle_group_takes_a_request_larger_than_its_capacity():
     play(script)
 
 
-def test_freed_capacity_dispatches_held_requests():
+def test_held_requests_go_to_the_first_group_in_order_even_beyond_its_capacity():
     async def script(w: World) -> None:
-        await w.ready(0, capacity=60)
-        for rid, prompt in (("a", 40), ("b", 40), ("c", 5)):
+        for rid, prompt in (("a", 40), ("b", 40), ("c", 40), ("d", 5)):
             w.submit(rid, prompt=prompt, max_new_tokens=10)
-        w.actor.abort(AbortReq(rid="b"))  # the request at the head of the queue leaves
-        await asyncio.sleep(0.01)
-        w.submit("d", prompt=30, max_new_tokens=10)
-        assert [rid.split("~")[0] for rid in w.requests(0)] == ["a"] and "c" in w.actor.dispatcher.hold
-        w.actor.groups.channels[0].put(AbortReq(rid=w.wire("a")))  # aborted in the group's own queue: no output
-        await asyncio.sleep(0.01)
-        assert [rid.split("~")[0] for rid in w.requests(0)] == ["a", "c", "d"]
+        w.actor.abort(AbortReq(rid="a"))  # the request at the head of the queue leaves
+        await w.ready(0, capacity=60)
+        assert w.requests(0) == [*map(w.wire, "bcd")]
 
     play(script, KevlarArgs(worker_groups=2))
 
@@ -195,6 +188,8 @@ def test_abort_all_reaches_groups_that_serve_and_the_hold_queue():
     async def script(w: World) -> None:
         await w.ready(0, capacity=20)
         w.submit("a")
+        w.drain(0)
+        w.actor.route()
         w.submit("b")
         assert "b" in w.actor.dispatcher.hold
         w.actor.on_event(GroupReady(begin(w.known[1], 1), {}))

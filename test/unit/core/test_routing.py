@@ -194,6 +194,23 @@ def test_the_head_of_a_prompt_is_evicted_last(monkeypatch):
     assert index.matched(prompt(8, seed=1)) == 5
 
 
+def test_a_group_without_a_free_place_is_passed_over_even_with_the_prefix():
+    r = router(groups=0)
+    r.add(lifecycle(0, 1, "serving"), 10_000, places=1)
+    r.add(lifecycle(1, 1, "serving"), 10_000, places=2)
+    r.started(0, 10, prompt(3))
+    r.started(1, 5000, [])
+    assert r.choose(prompt(3), 10) == r.choose([], 10, spread=True) == 1
+
+
+def test_load_counts_relative_to_each_groups_capacity():
+    r = router(groups=1, capacity=1000)
+    r.add(lifecycle(1, 1, "serving"), 4000)
+    r.started(0, 300, [])
+    r.started(1, 1000, [])
+    assert r.choose([], 10) == 1
+
+
 def test_prefix_index_is_bounded_and_evicts_the_least_recently_used(monkeypatch):
     monkeypatch.setattr(prefix_index, "MAX_BLOCKS", 4)
     r = router()

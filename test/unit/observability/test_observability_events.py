@@ -214,3 +214,13 @@ def test_a_clients_request_id_cannot_forge_or_flood_lines(
     world.events.refused(rid, "no_group", "r")
     assert len(lines("refused")[0]["rid"]) == 128
     assert all("\n" not in record.getMessage() and len(record.getMessage()) < 1000 for record in caplog.records)
+
+
+def test_a_queue_move_is_no_second_migration_but_changes_where_the_request_resumes(world: World) -> None:
+    world.metrics.queue_move = lambda group: world.metrics.calls.append(("queue_move", group))
+    world.lose("a")
+    world.events.redirected("a", group=1, epoch=1, delivered_tokens=5)
+    world.events.moved("a", from_group=1, group=0, epoch=4)
+    redirect = world.events.resumed("a", 0, 0)
+    assert (redirect.to_group, redirect.to_epoch) == (0, 4) and world.events.history()[0]["redirected"] == 1
+    assert world.metrics.of("queue_move") == [(1,)] and world.metrics.of("redirect") == [(0,)]

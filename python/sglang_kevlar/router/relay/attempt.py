@@ -102,7 +102,8 @@ class RelayAttempt(ChannelTask):
         """Returns when the request has ended. If it leaves this worker, the task is cancelled."""
         channel, request = self._channel, self._request
         while self._is_current():
-            self._worker.has_earlier_try = self._entry.resends > 0 and channel.group in request.sent_to
+            is_repeated = self._entry.resends > 0 or self._entry.moves > 0
+            self._worker.has_earlier_try = is_repeated and channel.group in request.sent_to
             request.sent_to.add(channel.group)
             try:
                 return await (self._resume() if self._response.has_started else self._forward())

@@ -84,6 +84,12 @@ class RelayedRequest(InFlight):
             return self.stream is not None and self.stream.is_recorded and self.stream.resumes_exactly_at_once
         return self.job.is_idempotent and not self.entry.had_token
 
+    @property
+    def may_be_sent_again(self) -> bool:
+        if self.response.has_started:
+            return self.stream is not None and self.stream.is_recorded
+        return self.job.is_idempotent and not self.job.http.fields.get("previous_response_id")
+
     def digest(self) -> bytes:
         return hashlib.sha256(self.job.http.target + b"\n" + self.job.http.body).digest()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
@@ -42,6 +43,8 @@ class ServerFacts:
     json_flags: Mapping[str, Any] = field(default_factory=dict)
     #: The number of DP ranks that schedule their own requests.
     ranks: int = 1
+    #: How many requests the worker runs at once; 0 if it does not say.
+    places: int = 0
     #: The KV event publisher; empty if there is none.
     publisher: Mapping[str, Any] = field(default_factory=dict)
     worker_type: WorkerType = ""
@@ -96,6 +99,7 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
         reads_ebnf=info.get("grammar_backend") in (None, "xgrammar"),
         json_flags=flags,
         ranks=ranks,
+        places=_places(info, ranks),
         publisher=events if isinstance(events := info.get("kv_events"), dict) else {},
         worker_type=cast(WorkerType, "" if mode == "null" else mode),
         bootstrap_port=info.get("disaggregation_bootstrap_port") or 0,
@@ -108,6 +112,14 @@ def _ranks(info: Mapping[str, Any]) -> int:
     sizes = (info.get("dp_size"), info.get("attn_dp_size"))
     # SGLang 0.5 gives the ranks of DP attention as ``dp_size``, and 1.0 lets only one of the two exceed 1.
     return max([1, *(size for size in sizes if isinstance(size, int))])
+
+
+def _places(info: Mapping[str, Any], ranks: int) -> int:
+    """SGLang derives the limit if --max-running-requests is not given, and may lower a given one."""
+    with suppress(LookupError, TypeError, ValueError):
+        return int(info["internal_states"][0]["effective_max_running_requests_per_dp"]) * ranks
+    given = info.get("max_running_requests")
+    return given if isinstance(given, int) and ranks == 1 else 0
 
 
 def fields_of(schema: Any) -> Fields:

@@ -43,6 +43,7 @@ class RankLoad(msgspec.Struct):
     num_waiting_uncached_tokens: int | None = None
     num_used_tokens: int = 0
     num_total_tokens: int = 0
+    token_usage: float = 0.0
     total_prefill_uncached_tokens: int = 0
 
     @property

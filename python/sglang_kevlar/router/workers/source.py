@@ -57,6 +57,10 @@ from sglang_kevlar.router.workers.worker_channel import WorkerChannel, WorkerEpo
 
 logger = logging.getLogger(__name__)
 
+#: Beyond this share of its KV cache in use, a worker's queue is taken to wait for KV. SGLang reserves the rest for the
+#: tokens that running requests will generate.
+FULL_KV_SHARE = 0.6
+
 #: Interval between two polls of a responsive worker.
 POLL_INTERVAL_S = 1.0
 #: Interval between two polls of an unresponsive worker.
@@ -271,7 +275,7 @@ class ExternalWorkers(GroupSource):
         state = self._states[g.id] = _EpochState(facts, http, WorkerSilence(self._args), ranks)
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
         began = clock.monotonic()
-        self.act(self.table.answers(g, facts.capacity, began, facts.worker_type))
+        self.act(self.table.answers(g, facts.capacity, began, facts.worker_type, facts.places))
         lifecycle = g.lifecycle
         detectors = (
             wait_for_exit(http, idle),
@@ -360,6 +364,9 @@ class ExternalWorkers(GroupSource):
                 channel.set_loads([])  # older releases lack this route, or ask the scheduler
         requests = sum(load.requests for load in channel.loads)
         g.lifecycle.foreign_requests = max(0, requests - max(mine, channel.running))
+        # Requests also wait for a moment while others are prefilled, which is no reason to move them.
+        full = (load for load in channel.loads if load.token_usage > FULL_KV_SHARE)
+        g.lifecycle.queued_requests = sum(load.num_waiting_reqs for load in full)
         waiting = sum(load.prefill_backlog for load in channel.loads)
         # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
         # clients' prompts are unknown.

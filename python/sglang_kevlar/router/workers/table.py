@@ -14,6 +14,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup, WorkerType
+from sglang_kevlar.core.group_messages import REQUEST_PLACES
 from sglang_kevlar.core.membership import Event, GroupTable
 
 #: At this limit, a new worker evicts the one that has been unreachable for longest.
@@ -93,11 +94,13 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         self._epochs[g.id] = g.epoch
         return events
 
-    def answers(self, g: ExternalWorker, capacity: int, now: float, worker_type: WorkerType = "") -> list[Event]:
-        """Begin an epoch for a worker that passed its probe. ``capacity``: the size of its KV cache in tokens."""
+    def answers(
+        self, g: ExternalWorker, capacity: int, now: float, worker_type: WorkerType = "", places: int = 0
+    ) -> list[Event]:
+        """Begin an epoch for a worker that passed its probe. ``capacity``, ``places``: see `ServerFacts`."""
         g.role, g.worker_type = "active", worker_type
         g.unreachable_since, g.unfit, g.needs_token_check = None, "", False
-        return self.begins(g, {"max_total_num_tokens": capacity}, now)
+        return self.begins(g, {"max_total_num_tokens": capacity, REQUEST_PLACES: places}, now)
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
         """Record that the worker is unreachable."""

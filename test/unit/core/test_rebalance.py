@@ -1,0 +1,155 @@
+"""Requests that are queued on a full group move to a group with capacity."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
+from kevlar_testing.fakes.frontend_fakes import AbortReq
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.rebalance import MIN_WAIT_S, PREFILL_TOKENS_PER_S
+from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
+from sglang_kevlar.worker.messages import StartedReqOutput
+
+
+async def start(w: World, *rids: str) -> None:
+    for rid in rids:
+        w.actor.groups.channels[w.attempt(rid).group].put(StartedReqOutput(rid=w.wire(rid), recomputed_tokens=0))
+    await asyncio.sleep(0.01)
+
+
+def on_group(w: World, group: int) -> str:
+    return "".join(rid for rid in w.actor.dispatcher.in_flight if w.attempt(rid).group == group)
+
+
+def test_queued_requests_move_to_a_group_that_joins_until_it_is_full():
+    async def script(w: World) -> None:
+        await w.ready(0, places=2)
+        for rid in "abcde":
+            w.submit(rid)
+        await start(w, "a", "b")
+        queued = [w.wire("c"), w.wire("d")]
+        await w.ready(1, places=2)
+        await asyncio.sleep(MIN_WAIT_S)
+        assert (on_group(w, 0), on_group(w, 1)) == ("abe", "cd")
+        assert [abort.rid for abort in w.inputs[0] if isinstance(abort, AbortReq) and abort.rid] == queued
+
+        entry = w.actor.dispatcher.in_flight["c"].entry
+        assert not entry.redirects and not entry.suspect and not w.actor.events.history()
+        assert w.wire("c").endswith(MIGRATED_SUFFIX), "--max-queued-requests would refuse it"
+        await w.output(0, (queued[0], [1], "late", None))
+        await w.output(1, (w.wire("c"), [1], "x", LENGTH))
+        await asyncio.sleep(MIN_WAIT_S)
+        assert w.text["c"] == "x" and on_group(w, 1) == "de"
+
+    play(script, KevlarArgs(worker_groups=2, max_redirects=1))
+
+
+def test_after_a_restart_the_streams_that_have_begun_get_the_free_places():
+    async def script(w: World) -> None:
+        await w.ready(0, 1, places=2)
+        for rid in "abcd":
+            w.submit(rid)
+        for rid in "abcd":
+            await w.output(w.attempt(rid).group, (w.wire(rid), [1], "x", None))
+        w.submit("e")
+        w.submit("f")
+        begun = on_group(w, 1)[:2]
+        w.lose(1)
+        await w.ready(1, epoch=2, places=2)
+        await asyncio.sleep(MIN_WAIT_S)
+        assert on_group(w, 1) == begun
+        assert [message.resume.output_ids.tolist() for message in w.inputs[1][-2:]] == [[1], [1]]
+
+    play(script)
+
+
+def test_nothing_moves_from_a_group_whose_limits_keep_no_request_waiting():
+    async def script(w: World) -> None:
+        await w.ready(0, places=4)
+        for rid in "abcd":
+            w.submit(rid)
+        await w.ready(1, places=4)
+        await asyncio.sleep(10)
+        assert on_group(w, 0) == "abcd"
+
+    play(script)
+
+
+def test_requests_that_wait_for_kv_move_although_their_shared_prompt_seems_to_fill_both_groups():
+    async def script(w: World) -> None:
+        await w.ready(0, capacity=1000)
+        for rid in "abcdef":
+            w.submit(rid, prompt=600)
+        await start(w, "a", "b")
+        await w.ready(1, capacity=1000)
+        await asyncio.sleep(10)
+        assert (on_group(w, 0), on_group(w, 1)) == ("abf", "cde")
+
+    play(script)
+
+
+def test_a_request_waits_for_its_cached_prefix_as_long_as_a_prefill_would_take():
+    async def script(w: World) -> None:
+        await w.ready(0, capacity=10**6, places=1)
+        for rid in "ab":
+            w.submit(rid, prompt=5 * PREFILL_TOKENS_PER_S)
+        await start(w, "a")
+        await w.ready(1, capacity=10**6, places=1)
+        await asyncio.sleep(4)
+        assert on_group(w, 0) == "ab"
+        await asyncio.sleep(2)
+        assert on_group(w, 1) == "b"
+
+    play(script)
+
+
+@pytest.mark.parametrize(("foreign", "moved"), [(0, "ce"), (5, "e")])
+def test_of_an_external_worker_the_newest_requests_without_output_are_taken_to_be_queued(foreign, moved):
+    async def script(w: World) -> None:
+        await w.ready(0, places=3 + foreign)
+        w.actor.groups.channels[0].reports_progress = False
+        w.known[0].lifecycle.foreign_requests = foreign
+        for rid in "abcde":
+            w.submit(rid)
+        await w.output(0, (w.wire("d"), [1], "x", None))
+        await w.ready(1, places=10)
+        await asyncio.sleep(10)
+        assert on_group(w, 1) == moved
+
+    play(script)
+
+
+def test_an_aborted_request_stays_in_its_queue():
+    async def script(w: World) -> None:
+        await w.ready(0, places=1)
+        for rid in "ab":
+            w.submit(rid)
+        await start(w, "a")
+        w.actor.abort(AbortReq(rid="b"))
+        await w.ready(1, places=1)
+        await asyncio.sleep(10)
+        assert on_group(w, 0) == "ab"
+
+    play(script)
+
+
+def test_thousands_of_requests_move_over_several_loop_iterations():
+    async def script(w: World) -> None:
+        w.drain(1)
+        await w.ready(0, 1, capacity=10**7, places=1000)
+        for number in range(2000):
+            w.submit(str(number))
+        w.drain()
+        w.actor.route()
+        w.loop.now += MIN_WAIT_S
+        moved = 0
+        for _ in range(200):
+            await asyncio.sleep(0)
+            assert w.actor.groups.router.requests_on(1) - moved < 100
+            moved = w.actor.groups.router.requests_on(1)
+        assert moved == 1000
+
+    play(script)
