@@ -105,8 +105,7 @@ def test_an_output_does_not_scan_all_streams_for_each_suspect() -> None:
 
 
 def test_an_output_or_a_new_request_does_not_scan_all_held_requests() -> None:
-    """During a rolling update each weight version has too few groups, and thousands of requests may wait for
-    capacity."""
+    """During a rolling update one weight version may have no group, while the other serves."""
 
     def message(held: int) -> int:
         costs = []
@@ -114,12 +113,13 @@ def test_an_output_or_a_new_request_does_not_scan_all_held_requests() -> None:
         async def script(world: World) -> None:
             await world.ready(0, 1, capacity=1000)
             journal = world.actor.journal
-            journal.other_weights = world.actor.groups.channels[1].lifecycle.weights = WeightsName("new")
-            for number in range(held):
+            world.submit("running")
+            journal.other_weights, journal.weights = journal.weights, WeightsName("new")
+            for number in range(held - 1):
                 world.submit(str(number), prompt=400)
-            assert len(world.actor.dispatcher.hold) > held - 3
+            assert len(world.actor.dispatcher.hold) == held - 1
             with Steps() as one:
-                await world.output(0, (world.wire("0"), [5], "x", None))
+                await world.output(0, (world.wire("running"), [5], "x", None))
                 world.submit("one more")
             costs.append(one.count)
 

@@ -206,6 +206,11 @@ class Dispatcher(Generic[RequestT]):
         """Whether a group with the right weights for this request serves."""
         return bool(self._groups.router.with_weights(self.weights_for(entry)))
 
+    def may_switch_weights(self, request: RequestT) -> bool:
+        """Whether a queued request may begin with the current weights instead. The requests of a batch share theirs."""
+        entry, call = request.entry, request.call
+        return not entry.delivered and (call is None or (call.requests == [entry.rid] and not call.has_constraint))
+
     def switch_weights(self, weights: WeightsName) -> None:
         """Let requests begin with these weights from now on, also those that are held and have not begun."""
         changed = []
@@ -348,6 +353,8 @@ class Dispatcher(Generic[RequestT]):
         self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
         self.journal.withdraw(entry)
         request.preferred_group = None
+        if request.call is not None:  # during a rolling update, the group may have newer weights
+            request.call.weights = self._groups.channels[group].lifecycle.weights
         self._events.moved(entry.rid, from_group=attempt.group, group=group, epoch=self._groups.channels[group].epoch)
         self._send(request, group)
 

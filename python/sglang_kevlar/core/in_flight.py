@@ -31,6 +31,8 @@ class Call:
 
     #: None until the first request is submitted
     weights: WeightsName | None = None
+    #: whether the client has asked for certain weights, so that a queued request must not switch to newer ones
+    has_constraint: bool = False
     #: whether any of its requests was dispatched
     begun: bool = False
     #: whether the client has got any output; all requests of the call were submitted before that

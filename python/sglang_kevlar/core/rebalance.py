@@ -86,6 +86,8 @@ class Rebalancer:
         if (overdue_s := now - entry.attempt.sent_at - MIN_WAIT_S * 2**entry.moves) < 0:
             return
         able = self._groups.router.with_weights(dispatcher.weights_for(entry), role_for(entry))
+        if dispatcher.journal.other_weights is not None and dispatcher.may_switch_weights(request):
+            able |= self._groups.router.with_weights(dispatcher.journal.weights, role_for(entry))
         for load in free:
             group = load.lifecycle.group
             # A request that one group has accepted may not be fit for another kind of group, or for a network.

@@ -266,6 +266,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         if outcome is not None and outcome.kept is not None:
             outcome.kept.name(obj)
         call = self.calls.begins(obj.rid)
+        call.has_constraint = bool(checks)
         _current_call.set(call)
         stream = super().generate_request(obj, request)
         if outcome is not None and outcome.kept is not None:

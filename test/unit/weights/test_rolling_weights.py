@@ -45,22 +45,27 @@ def roll() -> Callable[..., None]:
     return run
 
 
-def test_requests_held_for_one_version_do_not_block_the_other(roll: Any) -> None:
+def test_requests_queued_for_the_old_version_move_to_the_new_one_unless_they_have_begun(roll: Any) -> None:
     async def script(w: World, control: Control, driver: RollingUpdater) -> None:
         for i in range(4):
             ask(w, f"r{i}", 300)
+            await w.output(w.attempt(f"r{i}").group, (w.wire(f"r{i}"), [7], "x", None))
         driver.start(Update(), "v1", 600.0)  # type: ignore[arg-type]
         await asyncio.sleep(0.5)
-        for i in range(3):
-            ask(w, f"held{i}", 300)
-        assert len(w.actor.dispatcher.hold) == 3, "half of the capacity is away"
+        ask(w, "of a batch", 300, call=Call(requests=["of a batch", "its sibling"]))
+        ask(w, "exact version", 300, call=Call(requests=["exact version"], has_constraint=True))
+        calls = [Call(requests=[f"queued{i}"]) for i in range(2)]
+        for call in calls:
+            ask(w, call.requests[0], 300, call=call)
+        assert w.actor.groups.router.requests_on(1) == 8, "half of the capacity is away"
         await asyncio.sleep(5)
         assert driver.status()["switched"]  # type: ignore[index]
         ask(w, "fresh")
         await asyncio.sleep(1)
-        begun = [w.actor.dispatcher.in_flight[rid].entry for rid in ("held0", "held1", "fresh")]
-        assert {(entry.attempt.group, entry.weights) for entry in begun if entry.attempt} == {(0, "new")}
-        assert all(w.attempt(f"r{i}").group == 1 for i in range(4))
+        begun = [w.actor.dispatcher.in_flight[rid].entry for rid in ("queued0", "queued1", "fresh")]
+        assert {(entry.attempt.group, entry.weights) for entry in begun} == {(0, "new")}
+        assert {call.weights for call in calls} == {"new"}
+        assert all(w.attempt(rid).group == 1 for rid in ("r0", "r1", "r2", "r3", "of a batch", "exact version"))
 
     roll(script, capacity=1000, hold_timeout=60.0)
 
