@@ -18,8 +18,6 @@ from typing import Any
 VARIABLE = "SGLANG_CPU_PACE"
 #: the folder in which each rank counts its passes, for `count_passes`
 REPORT_VARIABLE = "SGLANG_CPU_PACE_REPORTS"
-#: A run is invalid if real compute took longer than the simulated pass in more than this share of its passes.
-MAX_OVERRUN_SHARE = 0.01
 
 
 @dataclasses.dataclass(frozen=True)

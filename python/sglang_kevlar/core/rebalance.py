@@ -20,7 +20,7 @@ from sglang_kevlar.core.routing import GroupLoad, role_for
 
 #: How long a request waits before its first move. Each further move takes twice as long, so none moves for ever.
 MIN_WAIT_S = 0.5
-#: converts the KV that a move gives up into time; about one H100 with a model of 20B parameters
+#: converts the KV that a move gives up into time; assumed, and not measured on the hardware
 PREFILL_TOKENS_PER_S = 10_000
 
 

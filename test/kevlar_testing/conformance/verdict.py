@@ -41,17 +41,17 @@ def judge(undisturbed: Answer, disturbed: Answer, exact: bool) -> Judgement:
     return _failure(undisturbed, disturbed) or (_judge_exact if exact else _judge_inexact)(undisturbed, disturbed)
 
 
-def judge_non_repeatable(undisturbed: Answer, disturbed: Answer, form: Mapping[str, str]) -> Judgement:
+def judge_non_repeatable(baseline: Answer, disturbed: Answer, form: Mapping[str, str]) -> Judgement:
     """For an engine whose outputs do not repeat: the response must finish, obey its grammar, and count its tokens.
 
     ``form``: see `Feature.form`.
     """
     import regex  # for partial matches; it comes with the engine, which the other verdicts do not need
 
-    if failure := _failure(undisturbed, disturbed):
+    if failure := _failure(baseline, disturbed):
         return failure
-    if len(disturbed.choices) != len(undisturbed.choices):
-        return Judgement(Verdict.DIFFERENT, f"{len(disturbed.choices)} sequences, not {len(undisturbed.choices)}")
+    if len(disturbed.choices) != len(baseline.choices):
+        return Judgement(Verdict.DIFFERENT, f"{len(disturbed.choices)} sequences, not {len(baseline.choices)}")
     for choice in disturbed.choices:
         if not choice.finish:
             return Judgement(Verdict.SILENT, f"no finish reason after {_amount(disturbed)}")
@@ -62,8 +62,8 @@ def judge_non_repeatable(undisturbed: Answer, disturbed: Answer, form: Mapping[s
             if not regex.fullmatch(pattern, text, partial=_is_at_limit(choice)):
                 return Judgement(Verdict.DIFFERENT, f"{name} is against its grammar: {text!r}")
     # A stop string or the end of a grammar may come at any token, but the token limit is known.
-    if all(map(_is_at_limit, undisturbed.choices + disturbed.choices)):
-        return _miscount(undisturbed, disturbed) or Judgement(Verdict.KEPT)
+    if all(map(_is_at_limit, baseline.choices + disturbed.choices)):
+        return _miscount(baseline, disturbed) or Judgement(Verdict.KEPT)
     return Judgement(Verdict.KEPT)
 
 
@@ -72,9 +72,9 @@ def _is_at_limit(choice: Choice) -> bool:
     return reason in ("length", "max_tokens", "incomplete")
 
 
-def _failure(undisturbed: Answer, disturbed: Answer) -> Judgement | None:
+def _failure(baseline: Answer, disturbed: Answer) -> Judgement | None:
     """The verdict of a response that has not ended well, whatever its output is."""
-    if (problem := unusable(undisturbed)) is not None:
+    if (problem := unusable(baseline)) is not None:
         return Judgement(Verdict.UNSUPPORTED, problem)
     if disturbed.hung:
         return Judgement(Verdict.HUNG, f"silent after {_amount(disturbed)}")
@@ -143,8 +143,8 @@ def _judge_inexact(undisturbed: Answer, disturbed: Answer) -> Judgement:
     return Judgement(Verdict.KEPT)
 
 
-def _miscount(undisturbed: Answer, disturbed: Answer) -> Judgement | None:
-    expected, got = _tokens(undisturbed), _tokens(disturbed)
+def _miscount(baseline: Answer, disturbed: Answer) -> Judgement | None:
+    expected, got = _tokens(baseline), _tokens(disturbed)
     verdict = Verdict.SILENT if sum(got) < sum(expected) else Verdict.DIFFERENT
     return None if expected == got else Judgement(verdict, f"tokens: {got}, not {expected}")
 
