@@ -55,7 +55,7 @@ jobs:
   disturbed:
     name: Default tier with pauses and a busy loop
     runs-on: ubuntu-24.04
-    timeout-minutes: 100
+    timeout-minutes: 160
     container:
       image: buildpack-deps:bookworm
       # As in test.yml.
