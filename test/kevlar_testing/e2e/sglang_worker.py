@@ -43,14 +43,11 @@ class SglangWorker:
         self.log = log
         arguments = ["--model-path", str(model), "--port", str(port), "--dtype", dtype, *usual, *flags]
         environment = {"OMP_NUM_THREADS": "1", **env}
-        self._asked = {"log": str(log), "arguments": arguments, "environment": environment}
+        self._fork = functools.partial(fork_stock_server, arguments, log, environment)
         self.start()
 
     def start(self) -> None:
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(_origin())
-            connection.sendall(json.dumps(self._asked).encode() + b"\n")
-            self.process = psutil.Process(int(connection.recv(16)))
+        self.process = self._fork()
 
     def is_alive(self) -> bool:
         return self.process.is_running() and self.process.status() != psutil.STATUS_ZOMBIE
@@ -82,6 +79,14 @@ class SglangWorker:
         psutil.wait_procs([self.process], 30)
 
 
+def fork_stock_server(arguments: Sequence[str], log: Path, environment: Mapping[str, str]) -> psutil.Process:
+    asked = {"log": str(log), "arguments": [*arguments], "environment": {**environment}}
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(_origin())
+        connection.sendall(json.dumps(asked).encode() + b"\n")
+        return psutil.Process(int(connection.recv(16)))
+
+
 @functools.cache
 def _origin() -> str:
     """The socket of the process from which the servers are forked. That process exits with pytest."""
@@ -90,7 +95,9 @@ def _origin() -> str:
     address, log = f"{directory}/socket", Path(directory) / "log"
     environment = {name: value for name, value in os.environ.items() if name != "SGLANG_KEVLAR"}
     with log.open("wb") as file:
-        process = warm.start_python(_ORIGIN, address, env=environment, stdout=file.fileno(), stderr=file.fileno())
+        process = warm.start_python(
+            _ORIGIN, address, str(os.getpid()), env=environment, stdout=file.fileno(), stderr=file.fileno()
+        )
     atexit.register(process.kill)
     while not os.path.exists(address):
         assert process.poll() is None, log.read_text(errors="replace")[-5000:]

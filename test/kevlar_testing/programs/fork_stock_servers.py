@@ -4,6 +4,8 @@ import json
 import multiprocessing
 import os
 import runpy
+import select
+import shutil
 import signal
 import socket
 import sys
@@ -22,7 +24,7 @@ from kevlar_testing.plugins import lockstep
 
 
 def main() -> None:
-    address = sys.argv[1]
+    address, pytest_exit = sys.argv[1], os.pidfd_open(int(sys.argv[2]))
     lockstep.install(sglang.srt.managers.scheduler.Scheduler)
     start_method = multiprocessing.set_start_method
     multiprocessing.set_start_method = lambda method, force=False: start_method("fork", force=True)
@@ -31,7 +33,8 @@ def main() -> None:
     listener.bind(address + ".new")
     listener.listen()
     os.rename(address + ".new", address)
-    while True:
+    # pytest-xdist kills a worker that is slow to exit, whose exit handlers then do not run.
+    while pytest_exit not in select.select([listener, pytest_exit], [], [])[0]:
         connection, _ = listener.accept()
         asked = json.loads(connection.makefile().readline())
         pid = os.fork()
@@ -53,6 +56,7 @@ def main() -> None:
                 os._exit(1)
         connection.sendall(str(pid).encode())
         connection.close()
+    shutil.rmtree(os.path.dirname(address), ignore_errors=True)
 
 
 if __name__ == "__main__":
