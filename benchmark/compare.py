@@ -21,6 +21,7 @@ import datetime
 import importlib.metadata
 import importlib.util
 import math
+import os
 import random
 import shlex
 import socket
@@ -28,16 +29,19 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import report
-from experiment import summary
+import servers as launches
+from experiment import outage, summary
 from experiment.driver import run_in_batches, run_load
-from experiment.systems import Deployment, Kevlar, SglangRouter, System
+from experiment.systems import Deployment, Kevlar, KevlarRouter, SglangRouter, System
 from experiment.workload import Workload, shared_prefix_workload
 from load import CompactStream
 from options import ROUTER_PYTHON, parse_with_quick
 from servers import TINY_MODEL_FLAGS, exit_on_sigterm, make_model
+from sglang_cpu import pacing
 from sglang_kevlar.config import given_flags
 
 #: Server flags that the benchmark sets itself, or that its clients cannot work with, and what to do instead.
@@ -53,24 +57,96 @@ RESERVED_FLAGS = {
 }
 #: Above this share of one core, the client's own delays show in the latencies.
 CLIENT_CPU_LIMIT = 0.7
+#: Above this share of passes that took longer than on the simulated GPU, a paced run is invalid.
+MAX_OVERRUN_SHARE = 0.01
+#: --load measures a server's capacity with this many times its --max-running-requests.
+CAPACITY_BATCHES = 6
+SYSTEM_NAMES = {"server": "SGLang-Kevlar", "relay": "our router, relay mode", "token": "our router, token mode"}
 
 
-def measure(name: str, system: System, workload: Workload, args: argparse.Namespace) -> summary.SystemResult:
-    """Warm the system up and run the load. The system is stopped on return."""
-    with contextlib.closing(system):
-        _progress(f"{name}: starting {args.replicas} replicas")
-        system.wait_ready()
-        _progress(f"{name}: warming up with {len(workload.warm_up)} requests")
-        asyncio.run(run_in_batches(system.url, workload.warm_up, 2 * args.replicas, args.start_timeout))
-        _progress(f"{name}: {len(workload.specs)} requests in {args.duration:g} s, a kill after {args.kill_at:g} s")
-        began, cpu_before = time.monotonic(), time.thread_time()
-        timeouts = args.drain_timeout, args.client_timeout
-        load = asyncio.run(run_load(system, workload.specs, workload.arrivals, args.kill_at, *timeouts, CompactStream))
-        client_cpu = (time.thread_time() - cpu_before) / (time.monotonic() - began)
-        _progress(f"{name}: stopping")
-    if client_cpu > CLIENT_CPU_LIMIT:
+def make_workload(args: argparse.Namespace, seed: int, requests: int) -> Workload:
+    return shared_prefix_workload(
+        random.Random(seed),
+        requests=requests,
+        duration_s=args.duration,
+        prefixes=args.prefixes,
+        prefix_len=args.prefix_len,
+        input_len=args.input_len,
+        output_len=args.output_len,
+        output_spread=args.output_spread,
+    )
+
+
+def measure_capacity(url: str, args: argparse.Namespace) -> float:
+    """The output tokens per second of one unmodified server that is saturated."""
+    workload = make_workload(args, args.seed + args.seeds, CAPACITY_BATCHES * args.places)
+    _progress(f"measuring the capacity of one server with {len(workload.specs)} requests")
+    asyncio.run(run_in_batches(url, workload.warm_up, args.places, args.start_timeout))
+    streams = asyncio.run(run_in_batches(url, workload.specs, len(workload.specs), args.start_timeout))
+    return outage.saturated_throughput(streams)
+
+
+def measure(name: str, system: System, args: argparse.Namespace, seed: int, restart_s: float) -> summary.SystemResult:
+    """Warm the system up and run the load. ``restart_s``: the shortest outage of a paced replica, or 0."""
+    workload = make_workload(args, seed, max(1, round(args.rate * args.duration)))
+    system.wait_ready()
+    _progress(f"{name}: warming up with {len(workload.warm_up)} requests")
+    asyncio.run(run_in_batches(system.url, workload.warm_up, 2 * args.replicas, args.start_timeout))
+    _progress(f"{name}: {len(workload.specs)} requests in {args.duration:g} s, a kill after {args.kill_at:g} s")
+    if restart_s:
+        pacing.delay_starts(Path(os.environ[pacing.REPORT_VARIABLE]), args.kill_at + restart_s)
+    began, cpu_before = time.monotonic(), time.thread_time()
+    timeouts = args.drain_timeout, args.client_timeout
+    load = asyncio.run(run_load(system, workload.specs, workload.arrivals, args.kill_at, *timeouts, CompactStream))
+    if (client_cpu := (time.thread_time() - cpu_before) / (time.monotonic() - began)) > CLIENT_CPU_LIMIT:
         print(f"Warning: with {name} the client used {client_cpu:.0%} of a core, which adds latency. Lower --rate.")
     return summary.summarize(name, load)
+
+
+def measure_all(
+    args: argparse.Namespace, deployment: Deployment, baseline_name: str, values: list[dict[str, Any]]
+) -> tuple[list[list[summary.SystemResult]], list[str]]:
+    """Each system's runs, the baseline's first, and notes for the report. ``values`` gets each run as it ends."""
+    results: list[list[summary.SystemResult]] = []
+    notes: list[str] = []
+    for kind in ("baseline", *args.systems):
+        name, log_dir = SYSTEM_NAMES.get(kind, baseline_name), deployment.log_dir / kind
+        log_dir.mkdir(exist_ok=True)
+        if args.paced:
+            os.environ.update({pacing.VARIABLE: args.paced, pacing.REPORT_VARIABLE: str(log_dir)})
+        _progress(f"{name}: starting {args.replicas} replicas")
+        with contextlib.closing(start(kind, dataclasses.replace(deployment, log_dir=log_dir), args)) as system:
+            if args.load and isinstance(system, SglangRouter):
+                system.wait_ready()
+                capacity = measure_capacity(system.workers[0].url, args)
+                args.rate = round(args.load * args.replicas * capacity / args.output_len, 3)
+                notes.append(f"One saturated SGLang server generates {capacity:.1f} tokens/s. Load: {args.load:.0%}.")
+            results.append([])
+            for number in range(args.seeds):
+                restart_s = args.restart_time
+                if restart_s and kind == "server":  # it would otherwise save the time of SGLang's own warm-up
+                    restart_s = results[0][number].recovered or restart_s
+                results[-1].append(measure(name, system, args, args.seed + number, restart_s))
+                values.append(dataclasses.asdict(results[-1][-1]))
+            _progress(f"{name}: stopping")
+        if args.paced:
+            notes.append(describe_overruns(name, *pacing.count_passes(log_dir)))
+    return results, notes
+
+
+def start(kind: str, deployment: Deployment, args: argparse.Namespace) -> System:
+    if kind == "baseline":
+        return SglangRouter(deployment, args.router, args.router_flags)
+    if kind != "server":
+        return KevlarRouter(deployment, kind)
+    # On GPUs there is no warm standby by default, and KV does not outlive a crash.
+    return Kevlar(deployment, *(["--next-epoch", "off", "--keep-kv", "off"] if args.restart_time else []))
+
+
+def describe_overruns(name: str, passes: int, overruns: int) -> str:
+    is_valid = passes > 0 and overruns <= MAX_OVERRUN_SHARE * passes
+    verdict = "" if is_valid else " THIS RUN IS INVALID: use CPUs, and raise the slowdown of --paced."
+    return f"Simulated GPUs, {name}: {overruns} of {passes} passes overran.{verdict}"
 
 
 def _progress(text: str) -> None:
@@ -106,20 +182,32 @@ def _parser() -> argparse.ArgumentParser:
     servers.add_argument(
         "--router-flags", type=shlex.split, default=[], metavar="FLAGS", help='as in --router-flags="--policy random"'
     )
+    servers.add_argument(
+        "--systems",
+        nargs="+",
+        choices=SYSTEM_NAMES,
+        default=["server"],
+        help="what to compare with the baseline: our server, or our router in one of its modes (default: server)",
+    )
+    servers.add_argument("--paced", metavar="PACE", help="simulate GPUs on CPUs, as in slowdown=4,load_s=0.1")
+    add(servers, "--restart-time", _number(float, 0), 0, "with --paced: seconds until a killed replica has weights")
     add(servers, "--start-timeout", positive, 1800, "seconds for a server to start")
     servers.add_argument("--port", type=int, default=30600, help="the first of the ports (default: %(default)s)")
     servers.add_argument("flags", nargs="*", help="after --: flags of SGLang, for both systems, and of SGLang-Kevlar")
     load = parser.add_argument_group("load")
     add(load, "--rate", positive, 1.0, "requests per second")
+    load.add_argument("--load", type=positive, metavar="N", help="in place of --rate: a share of the capacity, as 0.9")
     add(load, "--duration", positive, 180, "seconds during which requests arrive")
     add(load, "--kill-at", positive, 45, "seconds until the kill, which then waits for a running stream")
     add(load, "--prefixes", _number(int, 1), 16, "shared prefixes, such as system prompts or documents")
     add(load, "--prefix-len", _number(int, 0), 2048, "tokens of each shared prefix; 0 for none")
     add(load, "--input-len", _number(int, 1), 256, "unique prompt tokens of each request, after its prefix")
     add(load, "--output-len", _number(int, 2), 256, "output tokens of each request")
+    add(load, "--output-spread", _number(int, 0), 0, "output lengths vary by up to so many tokens")
     add(load, "--client-timeout", positive, 60, "seconds without a token after which a client retries")
     add(load, "--drain-timeout", positive, 300, "seconds after the last arrival until clients stop retrying")
     add(load, "--seed", int, 0, "seed of the prompts and the arrival times")
+    add(load, "--seeds", _number(int, 1), 1, "runs of each system, with consecutive seeds")
     target = parser.add_argument_group("latency target")
     add(target, "--ttft-target", positive, 2.0, "seconds to the first token")
     add(target, "--itl-target", positive, 1.0, "seconds between any two tokens of a response")
@@ -170,6 +258,18 @@ def main() -> None:
         parser.error(f"--kill-at must be less than --duration ({args.duration:g}), got {args.kill_at:g}")
     if problem := reserved_flag(args.flags):
         parser.error(problem)
+    places = given_flags.value(given_flags.with_canonical_names(args.flags), "--max-running-requests") or ""
+    args.places = int(places) if places.isdecimal() else None
+    if args.load and not args.places:
+        parser.error("--load needs the server flag --max-running-requests, after the --")
+    if args.output_len - args.output_spread < 2:
+        parser.error(f"--output-spread must be at most {args.output_len - 2}, got {args.output_spread}")
+    if args.restart_time and not args.paced:
+        parser.error("--restart-time needs --paced: a real replica takes its own time")
+    try:
+        pacing.Pace.parse(args.paced or "")
+    except ValueError as error:
+        parser.error(f"--paced: {error}")
     if (version := router_version(args.router)) is None:
         parser.error(f"{args.router} has no sglang-router; install it, or name another interpreter with --router")
     output_dir = report.RESULTS / f"compare-{datetime.datetime.now():%Y%m%d-%H%M%S}"
@@ -182,29 +282,16 @@ def main() -> None:
         parser.error("the plot needs matplotlib: pip install matplotlib")
 
     exit_on_sigterm()
+    if args.restart_time:
+        launches.start_process = launches.start_or_fork
     output_dir.mkdir(parents=True)
-    workload = shared_prefix_workload(
-        random.Random(args.seed),
-        requests=max(1, round(args.rate * args.duration)),
-        duration_s=args.duration,
-        prefixes=args.prefixes,
-        prefix_len=args.prefix_len,
-        input_len=args.input_len,
-        output_len=args.output_len,
-    )
-    systems: dict[str, Callable[[], System]] = {
-        f"SGLang + sglang-router {version}": lambda: SglangRouter(deployment, args.router, args.router_flags),
-        "SGLang-Kevlar": lambda: Kevlar(deployment),
-    }
-    results: list[summary.SystemResult] = []
     values: list[dict[str, Any]] = []
     with report.keeping("compare", args, values) as machine:
-        for name, start in systems.items():
-            try:
-                results.append(measure(name, start(), workload, args))
-            except (RuntimeError, TimeoutError) as error:
-                sys.exit(f"{name}: {str(error) or 'the warm-up timed out'}\nThe logs are in {output_dir}.")
-            values.append(dataclasses.asdict(results[-1]))
+        try:
+            systems, notes = measure_all(args, deployment, f"SGLang + sglang-router {version}", values)
+        except (RuntimeError, TimeoutError) as error:
+            sys.exit(f"{str(error) or 'The warm-up timed out.'}\nThe logs are in {output_dir}.")
+    results = [runs[0] for runs in systems]
 
     from experiment.plots import draw_comparison  # imports matplotlib
 
@@ -213,8 +300,9 @@ def main() -> None:
         f"{report.describe(machine)}\n\n"
         f"SGLang {importlib.metadata.version('sglang')}, {shlex.join([str(model), *flags])}\n\n"
         f"{describe_load(args)}. Latency target: TTFT {target.ttft_s:g} s, every ITL {target.itl_s:g} s.\n\n"
-        f"{summary.table(results, target)}\n"
-    )
+        f"The run with seed {args.seed}:\n\n{summary.table(results, target)}\n\n"
+        f"{outage.table(systems, args.replicas, args.places)}\n"
+    ) + "".join(f"\n{note}\n" for note in notes)
     (output_dir / "report.md").write_text(f"{text}\n![The metrics over time](timeline.png)\n")
     print(text)
     draw_comparison(results, target, describe_load(args), output_dir / "timeline.png")

@@ -35,6 +35,34 @@ TINY_MODEL_FLAGS = ("--dtype", "float32", "--random-seed", "7")
 start_process: Callable[..., Any] = subprocess.Popen
 
 
+class ForkedStock:
+    """What `Launch` needs of a ``Popen``, for an unmodified SGLang server that is forked with its imports done."""
+
+    def __init__(self, arguments: Sequence[str], log: Path, environment: Mapping[str, str]) -> None:
+        from kevlar_testing.e2e.sglang_worker import fork_stock_server
+
+        self._process = fork_stock_server(arguments, log, environment)
+        self.pid = self._process.pid
+
+    def poll(self) -> int | None:
+        return None if self._process.is_running() else 1
+
+    def terminate(self) -> None:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            self._process.terminate()
+
+    def wait(self, timeout: float | None = None) -> None:
+        psutil.wait_procs([self._process], timeout)
+
+
+def start_or_fork(command: Sequence[str], **options: Any) -> Any:
+    """A `start_process` for paced servers, whose imports would otherwise take longer than a simulated restart."""
+    if "--stock" not in command:
+        return subprocess.Popen(command, **options)
+    arguments = [each for each in command[3:] if each != "--stock"]
+    return ForkedStock(arguments, Path(options["stdout"].name), options["env"])
+
+
 class Launch:
     """A launcher and its descendants. A context manager."""
 

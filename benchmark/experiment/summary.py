@@ -64,6 +64,8 @@ class SystemResult:
     #: None if the killed replica was not ready again by the end of the run.
     recovered: float | None
     requests: list[RequestTimeline]
+    #: The tokens that arrived while the replica was out, including those that a retry sent again.
+    outage_tokens: int = 0
 
     def token_times(self) -> list[float]:
         return [when for request in self.requests for when in request.tokens]
@@ -72,7 +74,9 @@ class SystemResult:
 def summarize(name: str, load: LoadResult) -> SystemResult:
     assert load.kill is not None
     requests = [_timeline(record, load.kill.at) for record in load.records]
-    return SystemResult(name, load.began - load.kill.at, load.kill.recovered_after, requests)
+    back_at = load.kill.at + (load.kill.recovered_after or 0.0)
+    outage_tokens = sum(load.kill.at < when <= back_at for record in load.records for when in record.token_times())
+    return SystemResult(name, load.began - load.kill.at, load.kill.recovered_after, requests, outage_tokens)
 
 
 def _timeline(record: RequestRecord, killed_at: float) -> RequestTimeline:

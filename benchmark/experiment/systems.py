@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -138,38 +139,39 @@ class RestartedSglang:
         self._worker.close()
 
 
-class SglangRouter:
-    """sglang-router in front of one `RestartedSglang` per replica."""
+class Routed:
+    """A router in front of one `RestartedSglang` per replica."""
 
-    def __init__(self, deployment: Deployment, python: str, router_flags: Sequence[str] = ()) -> None:
-        """``python``: an interpreter that has sglang-router."""
+    def __init__(self, deployment: Deployment, name: str, command: Sequence[str]) -> None:
+        """``command`` starts the router, which takes the flags of sglang-router."""
         self.url = f"http://127.0.0.1:{deployment.port}"
         self._timeout_s = deployment.start_timeout_s
-        self._log = deployment.log_dir / "sglang-router.log"
-        self._workers = [RestartedSglang(deployment, replica) for replica in range(deployment.replicas)]
-        self._killed = self._workers[0]
-        self._command = [python, "-m", "sglang_router.launch_router", "--host", "127.0.0.1"]
-        self._command += ["--port", str(deployment.port), "--prometheus-port", str(deployment.router_metrics_port)]
-        self._command += ["--worker-urls", *(worker.url for worker in self._workers), *router_flags]
+        self._log = deployment.log_dir / f"{name}.log"
+        self.workers = [RestartedSglang(deployment, replica) for replica in range(deployment.replicas)]
+        self._killed = self.workers[0]
+        self._command = [*command, "--host", "127.0.0.1", "--port", str(deployment.port)]
+        self._command += ["--prometheus-port", str(deployment.router_metrics_port)]
+        self._command += ["--worker-urls", *(worker.url for worker in self.workers)]
         self._router: subprocess.Popen[bytes] | None = None
 
     def wait_ready(self) -> None:
-        for worker in self._workers:
-            worker.wait_ready()
-        # Start the router last: it polls workers that are not ready only every 30 s.
-        with self._log.open("wb") as log:
-            self._router = subprocess.Popen(self._command, stdout=log, stderr=subprocess.STDOUT)
+        if self._router is None:
+            for worker in self.workers:
+                worker.wait_ready()
+            # Start the router last: sglang-router polls workers that are not ready only every 30 s.
+            with self._log.open("wb") as log:
+                self._router = subprocess.Popen(self._command, stdout=log, stderr=subprocess.STDOUT)
         _wait(self._routes_to_all_workers, self._timeout_s)
 
     def _routes_to_all_workers(self) -> bool:
         if self._router is not None and self._router.poll() is not None:
-            raise RuntimeError(f"sglang-router exited; the end of {self._log}:\n{self._log.read_text()[-2000:]}")
-        with contextlib.suppress(OSError), urlopen(f"{self.url}/readiness", timeout=5) as response:
-            return json.load(response)["healthy_workers"] >= len(self._workers)
+            raise RuntimeError(f"the router exited; the end of {self._log}:\n{self._log.read_text()[-2000:]}")
+        with contextlib.suppress(OSError), urlopen(f"{self.url}/workers", timeout=5) as response:
+            return sum(worker["is_healthy"] for worker in json.load(response)["workers"]) >= len(self.workers)
         return False
 
     def kill(self) -> None:
-        self._killed = max(self._workers, key=RestartedSglang.running_requests)
+        self._killed = max(self.workers, key=RestartedSglang.running_requests)
         self._killed.kill()
 
     def has_recovered(self) -> bool:
@@ -180,13 +182,28 @@ class SglangRouter:
 
     def close(self) -> None:
         if self._router is not None:
+            self._router.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._router.wait(10)
             self._router.kill()
             self._router.wait()
-        for worker in self._workers:
+        for worker in self.workers:
             worker.close()
 
 
-System = Kevlar | RestartedSglang | SglangRouter
+class SglangRouter(Routed):
+    def __init__(self, deployment: Deployment, python: str, router_flags: Sequence[str] = ()) -> None:
+        """``python``: an interpreter that has sglang-router."""
+        super().__init__(deployment, "sglang-router", [python, "-m", "sglang_router.launch_router", *router_flags])
+
+
+class KevlarRouter(Routed):
+    def __init__(self, deployment: Deployment, mode: str) -> None:
+        command = [sys.executable, "-m", "sglang_kevlar.launch_router", "--router-mode", mode]
+        super().__init__(deployment, f"{mode}-mode", command)
+
+
+System = Kevlar | RestartedSglang | Routed
 
 
 def _wait(is_ready: Callable[[], bool], timeout_s: float) -> None:

@@ -38,15 +38,22 @@ def shared_prefix_workload(
     prefix_len: int,
     input_len: int,
     output_len: int,
+    output_spread: int = 0,
 ) -> Workload:
-    """Each prompt is one of the shared prefixes, followed by ``input_len`` tokens of its own."""
+    """Each prompt is one of the shared prefixes, followed by ``input_len`` tokens of its own.
+
+    Output lengths are uniformly distributed within ``output_spread`` tokens of ``output_len``.
+    """
     shared = [random_prompt(chance, prefix_len, SMALLEST_VOCABULARY) for _ in range(prefixes)]
 
     def spec(prefix: list[int], new_tokens: int) -> RequestSpec:
         return RequestSpec(prefix + random_prompt(chance, input_len, SMALLEST_VOCABULARY), new_tokens)
 
+    def new_tokens() -> int:
+        return output_len + (chance.randint(-output_spread, output_spread) if output_spread else 0)
+
     return Workload(
-        specs=[spec(chance.choice(shared), output_len) for _ in range(requests)],
+        specs=[spec(chance.choice(shared), new_tokens()) for _ in range(requests)],
         # Given their number, the arrivals of a Poisson process are uniformly distributed.
         arrivals=sorted(chance.uniform(0, duration_s) for _ in range(requests)),
         warm_up=[spec(prefix, min(output_len, WARM_UP_OUTPUT_TOKENS)) for prefix in shared],

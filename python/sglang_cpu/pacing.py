@@ -18,6 +18,7 @@ from typing import Any
 VARIABLE = "SGLANG_CPU_PACE"
 #: the folder in which each rank counts its passes, for `count_passes`
 REPORT_VARIABLE = "SGLANG_CPU_PACE_REPORTS"
+_START_FILE = "earliest-start"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -69,6 +70,16 @@ def count_passes(folder: Path) -> tuple[int, int]:
     return sum(int(passes) for passes, _ in counts), sum(int(overruns) for _, overruns in counts)
 
 
+def delay_starts(folder: Path, seconds: float) -> None:
+    """Let no rank that reports to ``folder`` have its weights for so long, so that outages are equal."""
+    (folder / _START_FILE).write_text(str(time.monotonic() + seconds))
+
+
+def throttle(folder: Path, pid: int, factor: float) -> None:
+    """Let the passes of one rank that reports to ``folder`` take ``factor`` times as long, as on a throttled GPU."""
+    (folder / f"{pid}.throttle").write_text(str(factor))
+
+
 class _Report:
     """One rank's counts. They are written after each pass, because the rank may be killed."""
 
@@ -76,6 +87,10 @@ class _Report:
         folder.mkdir(parents=True, exist_ok=True)
         self._file = os.open(folder / f"{os.getpid()}-{time.time_ns()}.passes", os.O_CREAT | os.O_WRONLY, 0o644)
         self._passes = self._overruns = 0
+        self._throttle = folder / f"{os.getpid()}.throttle"
+
+    def throttle_factor(self) -> float:
+        return float(self._throttle.read_text() or 1) if self._throttle.exists() else 1.0
 
     def add(self, has_overrun: bool) -> None:
         self._passes += 1
@@ -108,6 +123,8 @@ def apply() -> None:
     from sglang.srt.model_loader.loader import DefaultModelLoader
 
     pace, folder = Pace.parse(text), os.environ.get(REPORT_VARIABLE)
+    if folder and (start := Path(folder, _START_FILE)).exists():
+        ModelRunner.load_model = _make_delayed(ModelRunner.load_model, float(start.read_text()))
     ModelRunner.forward = _make_forward(ModelRunner.forward, pace, _Report(Path(folder)) if folder else None)
     DefaultModelLoader.load_model = _make_load(DefaultModelLoader.load_model, pace)
 
@@ -117,7 +134,8 @@ def _make_forward(original: Callable[..., Any], pace: Pace, report: _Report | No
     def forward(self: Any, forward_batch: Any, *arguments: Any, **named: Any) -> Any:
         if self.is_draft_worker:
             return original(self, forward_batch, *arguments, **named)
-        end = time.monotonic() + pace.pass_s(_rows(forward_batch), _share())
+        factor = 1.0 if report is None else report.throttle_factor()
+        end = time.monotonic() + factor * pace.pass_s(_rows(forward_batch), _share())
         output = original(self, forward_batch, *arguments, **named)
         left_s = end - time.monotonic()
         if report is not None:
@@ -136,5 +154,14 @@ def _make_load(original: Callable[..., Any], pace: Pace) -> Callable[..., Any]:
         if not model_config.is_draft_model:
             time.sleep(max(0.0, end - time.monotonic()))
         return model
+
+    return load_model
+
+
+def _make_delayed(original: Callable[[Any], None], end: float) -> Callable[[Any], None]:
+    @functools.wraps(original)
+    def load_model(self: Any) -> None:
+        original(self)
+        time.sleep(max(0.0, end - time.monotonic()))
 
     return load_model

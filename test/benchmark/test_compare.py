@@ -18,6 +18,7 @@ from aiohttp import web
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmark"
 MODULES = "compare load retrying_client experiment.driver experiment.summary experiment.systems experiment.workload"
+MODULES += " experiment.outage"
 
 
 @pytest.fixture
@@ -156,6 +157,10 @@ def refusal(bench: Any, arguments: str, monkeypatch: pytest.MonkeyPatch, capsys:
         ("--duration 10 --kill-at 10", "--kill-at must be less than --duration"),
         ("-- --dp 2", "--dp-size cannot be used: use --replicas"),
         ("-- --port=1", "--port cannot be used"),
+        ("--load 0.9", "--load needs the server flag --max-running-requests"),
+        ("--restart-time 60", "--restart-time needs --paced"),
+        ("--paced 4", "slowdown=4"),
+        ("--output-len 10 --output-spread 9", "--output-spread must be at most 8"),
         ("--router /no/python", "/no/python has no sglang-router"),
     ],
 )
@@ -177,3 +182,25 @@ def test_a_port_in_use_is_refused(
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         assert f"port {port} is not available" in refusal(bench, f"--port {port}", monkeypatch, capsys)
+
+
+def test_a_stall_counts_against_a_system_only_while_a_replica_has_a_free_place(bench: Any) -> None:
+    """Two replicas with one place each. The killed one is back after 10 s, and its stream resumes 3 s later."""
+    timeline = bench.summary.RequestTimeline
+    survivor = timeline(-2, [step / 10 for step in range(-10, 200)], [], None, True)
+    migrated, late = timeline(-3, [-1, 13, 14], ["truncated"], 0.1, True), timeline(11, [15, 16], [], None, True)
+    run = bench.summary.SystemResult("system", -3, 10, [survivor, migrated, late], outage_tokens=100)
+    expected = {
+        "streams that had begun and were lost": 2,
+        "longest stall, s": 14,
+        "longest stall beside a free place, s": 3,
+        "TTFT before the kill, mean, s": 1.5,
+        "TTFT once the replica is back, p99, s": 4,
+        "tokens/s generated during the outage": 10,
+    }
+    assert expected.items() <= bench.outage.figures([run, run], replicas=2, places=1).items()
+
+
+def test_a_paced_run_is_invalid_if_more_than_one_percent_of_its_passes_overrun(bench: Any) -> None:
+    verdicts = [bench.compare.describe_overruns("system", *counts) for counts in ((1000, 10), (1000, 11), (0, 0))]
+    assert ["INVALID" in each for each in verdicts] == [False, True, True]
