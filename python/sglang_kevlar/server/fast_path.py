@@ -100,13 +100,29 @@ class ClientConnections:
 class FastPathStream:
     """The client's end of the fast path. It opens when the endpoint has written an event with text."""
 
+    __slots__ = (
+        "_connection",
+        "_cycle",
+        "_name",
+        "_passed",
+        "_seen",
+        "_size",
+        "_task",
+        "_tells_all",
+        "_template",
+        "_waiting",
+        "ends",
+        "texts",
+    )
+
     def __init__(self, connection: ClientConnection, name: bytes) -> None:
         """``name``: the field of an event that has its text."""
         self._connection, self._cycle = connection, connection.cycle
         self._name = b'"%b":' % name
         #: whether the endpoint writes an event for a token without text, too
         self._tells_all = name == b"text"
-        self._before = self._after = b""
+        #: an HTTP chunk with one event, to be formatted with its size and its text; and its size without the text
+        self._template, self._size = b"", 0
         #: SGLang's state of the request and its journal entry; None while the fast path is closed
         self.ends: tuple[ReqState, Entry] | None = None
         #: the text that has taken the fast path since it was opened
@@ -149,8 +165,10 @@ class FastPathStream:
         marked, event = self._name + _encode_json(text), self._connection.last
         if event.count(marked) != 1 or not self._connection.takes_pieces:
             return False
-        before, _, self._after = event.partition(marked)
-        self._before = before + self._name
+        before, _, after = event.partition(marked)
+        before += self._name
+        self._size = len(before) + len(after)
+        self._template = b"%x\r\n" + before.replace(b"%", b"%%") + b"%b" + after.replace(b"%", b"%%") + b"\r\n"
         return True
 
     def write(self, text: str, now: float) -> None:
@@ -164,8 +182,7 @@ class FastPathStream:
                 self._task = asyncio.get_running_loop().create_task(self._write_later())
         elif not cycle.disconnected:
             json = _encode_json(text)
-            size = len(self._before) + len(json) + len(self._after)
-            cycle.transport.write(b"%x\r\n%b%b%b\r\n" % (size, self._before, json, self._after))
+            cycle.transport.write(self._template % (self._size + len(json), json))
             self._connection.keep_alive.written_at = now
 
     async def _write_later(self) -> None:

@@ -24,6 +24,20 @@ _JOINED_BYTES = 4 << 10
 
 
 class ClientResponse:
+    __slots__ = (
+        "_backlog",
+        "_backlog_bytes",
+        "_connection",
+        "_cycle",
+        "_downstream",
+        "_has_news",
+        "_last_direct",
+        "has_ended",
+        "has_started",
+        "is_congested",
+        "on_congestion",
+    )
+
     def __init__(self, downstream: StartedResponse, connection: ClientConnection | None) -> None:
         """``downstream``: the ASGI path to the client. ``connection``: the direct one, if the HTTP server has one."""
         self._downstream = downstream

@@ -46,6 +46,24 @@ class NotHttpError(ConnectionError):
 class ServerConnection(asyncio.Protocol):
     """A keep-alive connection that carries one request at a time."""
 
+    # Each token reads this object, and separate attributes would cost it one more miss in the CPU's cache.
+    __slots__ = (
+        "_began",
+        "_buffered",
+        "_consumer",
+        "_ended",
+        "_has_no_length",
+        "_parser",
+        "_pending_bytes",
+        "_transport",
+        "bypass",
+        "headers",
+        "is_complete",
+        "is_lost",
+        "is_reusable",
+        "on_change",
+    )
+
     def __init__(self) -> None:
         self._transport: Any
         self._parser = httptools.HttpResponseParser(self)

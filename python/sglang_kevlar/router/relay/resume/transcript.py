@@ -52,7 +52,7 @@ class Transcript:
             self._compress()
 
     def _compress(self) -> None:
-        block, budget = b"" if self._lost else zlib.compress(self._recent, 1), self._budget
+        block, budget = b"" if self._lost else _deflate(self._recent), self._budget
         self._recent.clear()
         if not block:
             return
@@ -73,7 +73,7 @@ class Transcript:
         """All events, in blocks of whole events. Yield to the event loop between blocks. Raises TranscriptLostError."""
         if self._lost:
             raise TranscriptLostError(self._lost)
-        yield from map(zlib.decompress, self._blocks)
+        yield from (zlib.decompress(block, -zlib.MAX_WBITS) for block in self._blocks)
         yield bytes(self._recent)
 
     def close(self) -> None:
@@ -81,3 +81,9 @@ class Transcript:
         self._budget.used_bytes -= self._blocks_bytes
         self._blocks, self._blocks_bytes = [], 0
         self._recent.clear()
+
+
+def _deflate(events: bytearray) -> bytes:
+    """Without a checksum and with a small hash table, this takes less than half the time of ``zlib.compress``."""
+    compressor = zlib.compressobj(level=1, wbits=-zlib.MAX_WBITS, memLevel=4)
+    return compressor.compress(events) + compressor.flush()
