@@ -19,6 +19,7 @@ import httpx
 import pytest
 
 from kevlar_testing import monitoring, warm
+from kevlar_testing.cpu_limiter import little_cpu
 from kevlar_testing.e2e.cases import LONG_PROMPT, PROMPT, Answer, native
 from kevlar_testing.e2e.leftovers import Leftovers
 from kevlar_testing.e2e.measured_load import MeasuredLoad
@@ -311,11 +312,9 @@ def test_slowness_and_short_stops_cause_no_false_alarm(server: Server) -> None:
                 native(f"long {i}", prompt=f"# {i}\n{LONG_PROMPT}", sampling={"max_new_tokens": 24}) for i in range(8)
             ]
             running = [pool.submit(case.run, server.url) for case in cases]
-            for _ in range(4):
-                for group in (0, 1):
-                    pid = server.kill(group, "rank", signal.SIGSTOP)
-                    time.sleep(0.05)
-                    os.kill(pid, signal.SIGCONT)
+            for group in (0, 1, 0, 1):
+                with little_cpu(server.pid(group, "rank"), stopped_s=0.05, running_s=600):
+                    pass  # one stop
             answers = [one.result() for one in running]
     finally:
         for hog in hogs:

@@ -20,6 +20,7 @@ import httpx
 import pytest
 
 from kevlar_testing import warm
+from kevlar_testing.cpu_limiter import little_cpu
 from kevlar_testing.debugger import stopped_by_a_debugger
 from kevlar_testing.e2e.cases import native
 from kevlar_testing.e2e.measured_load import MeasuredLoad
@@ -97,27 +98,6 @@ def load(server: OperatedServer) -> Callable[[], MeasuredLoad]:
     version = server.group(0)["weight_version"]
     expected = [(case, {version: case.run(server.url).token_ids}) for case in LOAD]
     return lambda: MeasuredLoad(server, expected)
-
-
-@contextlib.contextmanager
-def little_cpu(*pids: int) -> Iterator[None]:
-    """Let processes run for a fifth of the time, as cpulimit does with one of them, and a cgroup's quota with all."""
-    ending = threading.Event()
-
-    def limit() -> None:
-        while not ending.is_set():
-            for number, seconds in ((signal.SIGSTOP, 0.08), (signal.SIGCONT, 0.02)):
-                for pid in pids:
-                    os.kill(pid, number)
-                time.sleep(seconds)
-
-    thread = threading.Thread(target=limit)
-    thread.start()
-    try:
-        yield
-    finally:
-        ending.set()
-        thread.join()
 
 
 @pytest.mark.timeout(600)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from kevlar_testing.cpu_limiter import little_cpu
 from kevlar_testing.fakes import member_behaviors, supervisor_behaviors
 from kevlar_testing.fakes.supervised_group import LAUNCH_ID, Group, alive, pid_of
 from kevlar_testing.waiting import eventually
@@ -102,15 +103,12 @@ def test_member_that_never_becomes_ready_is_started_again(group: Group) -> None:
 
 
 def test_member_that_is_stopped_during_startup_is_detected(group: Group) -> None:
-    group.configure(stop_grace=0.15)
+    group.configure(stop_grace=0.5)
     group.behave("rank1", member_behaviors.sleep_in_first_epoch, 1000)
     group.start()
     starting = group.report(lambda r: r.phase == "starting" and len(r.members) == 3)
-    for _ in range(25):  # a CPU limiter does this, and the process is slow but has not failed
-        os.kill(pid_of(starting, "rank1"), signal.SIGSTOP)
-        time.sleep(0.095)
-        os.kill(pid_of(starting, "rank1"), signal.SIGCONT)
-        time.sleep(0.005)
+    with little_cpu(pid_of(starting, "rank1"), stopped_s=0.095, running_s=0.005):  # slow, which is no failure
+        time.sleep(2.5)
     assert group.report(lambda r: True).epoch == 1
     os.kill(pid_of(starting, "rank1"), signal.SIGSTOP)
     assert "rank1 stopped (state T)" in group.report(lambda r: r.phase == "down", timeout=10).cause
