@@ -93,6 +93,7 @@ class Rank:
         created: list[KevlarScheduler] = []
 
         def create(server_args: ServerArgs, port_args: PortArgs) -> KevlarScheduler:
+            upstream.Scheduler = original  # `contract.holds` looks the class up by this name
             created.append(_create_scheduler(incarnation, features, server_args, port_args))
             return created[0]
 
