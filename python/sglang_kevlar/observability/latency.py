@@ -17,10 +17,10 @@ BOUNDS = tuple(0.001 * 1.25**i for i in range(50))
 
 
 class _Second:
-    __slots__ = ("first_max", "firsts", "gap_max", "gaps", "second", "tokens", "waits")
+    __slots__ = ("end", "first_max", "firsts", "gap_max", "gaps", "second", "tokens", "waits")
 
     def __init__(self, second: int) -> None:
-        self.second = second
+        self.second, self.end = second, second + 1.0
         self.tokens = 0
         #: the histogram of TTFT
         self.firsts = [0] * (len(BOUNDS) + 1)
@@ -74,11 +74,12 @@ class RollingLatency:
             if waited / steps > current.gap_max:
                 current.gap_max = waited / steps
 
-    def waits(self, now: float) -> list[float]:
-        """For a caller to which a call of `tokens` costs too much: until this second ends, it may append to the list
-        the ITL of each token that comes alone."""
+    def waits(self, now: float) -> tuple[list[float], float]:
+        """For a caller to which a call of `tokens` costs too much: a list to which it may append the ITL of each
+        token that comes alone, and the time until which it may."""
         second = int(now)
-        return (self._current if second == self._current.second else self._rotate(second)).waits
+        current = self._current if second == self._current.second else self._rotate(second)
+        return current.waits, current.end
 
     def _rotate(self, second: int) -> _Second:
         self._current.count()

@@ -24,7 +24,7 @@ def test_ttft_and_itl_are_counted_separately() -> None:
 def test_appending_to_the_waits_of_a_second_counts_as_a_call_for_each_token() -> None:
     chance, called, appended = random.Random(1), RollingLatency(), RollingLatency()
     for second in (7, 8):
-        waits = appended.waits(second + 0.1)
+        waits, _ = appended.waits(second + 0.1)
         for waited in (*BOUNDS, 0.0, 100.0, *(chance.lognormvariate(-3.5, 2) for _ in range(500))):
             called.tokens(second + 0.5, 2 * waited, 2, first=False, steps=2)
             waits += [waited, waited]

@@ -28,10 +28,10 @@ class ClientResponse:
         "_backlog",
         "_backlog_bytes",
         "_connection",
-        "_cycle",
         "_downstream",
         "_has_news",
         "_last_direct",
+        "_transport",
         "has_ended",
         "has_started",
         "is_congested",
@@ -42,8 +42,8 @@ class ClientResponse:
         """``downstream``: the ASGI path to the client. ``connection``: the direct one, if the HTTP server has one."""
         self._downstream = downstream
         self._connection = connection
-        #: uvicorn's request cycle while chunks may be written directly: the response is chunked, and has no backlog
-        self._cycle: Any = None
+        #: the client's transport while chunks may be written directly: the response is chunked, and has no backlog
+        self._transport: Any = None
         #: the last chunks that were written directly, until ``downstream`` knows of them
         self._last_direct = b""
         self._backlog: deque[Message | Failure] = deque()
@@ -66,17 +66,18 @@ class ClientResponse:
 
     def write(self, chunk: bytes, now: float) -> None:
         """``chunk`` is not empty. ``now``: monotonic time."""
-        if self._cycle is not None and self.write_chunks(b"%x\r\n%b\r\n" % (len(chunk), chunk)):
+        if self._transport is not None and self.write_chunks(b"%x\r\n%b\r\n" % (len(chunk), chunk)):
             self.note_written(now)
         else:
             self._queue({"type": "http.response.body", "body": chunk, "more_body": True}, len(chunk))
 
     def write_chunks(self, chunks: bytes) -> bool:
         """Write HTTP chunks, with their framing, straight to the connection. Returns False if that is not possible."""
-        cycle = self._cycle
-        if cycle is None or cycle.flow.write_paused or cycle.disconnected:
+        # uvicorn's request cycle knows this too, but reading it costs each token four misses in the CPU's cache.
+        transport = self._transport
+        if transport is None or transport.is_closing() or transport.get_write_buffer_size() > MAX_BACKLOG_BYTES:
             return False
-        cycle.transport.write(chunks)
+        transport.write(chunks)
         self._last_direct = chunks
         return True
 
@@ -111,7 +112,7 @@ class ClientResponse:
 
     def _stop_direct_writes(self) -> None:
         self._downstream.note_sent(self._last_direct.partition(b"\r\n")[2].removesuffix(b"\r\n"))
-        self._cycle, self._last_direct = None, b""
+        self._transport, self._last_direct = None, b""
 
     # ---- for the request's ASGI task -----------------------------------------------------------------------------
 
@@ -134,7 +135,7 @@ class ClientResponse:
         self._has_news.clear()
         self._backlog_bytes = 0
         if not self.has_ended and self._connection is not None and self._connection.takes_pieces:
-            self._cycle = self._connection.cycle
+            self._transport = self._connection.cycle.transport
         if self.is_congested:
             self.is_congested = False
             self.on_congestion()

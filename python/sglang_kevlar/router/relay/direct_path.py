@@ -28,8 +28,8 @@ _DELTA_STARTS = {
     path: {len(b"%x" % size) + size + 4: b"%x\r\nevent: %b\n" % (size, name) for size in range(64, 512)}
     for path, name in (("/v1/messages", b"content_block_delta"), ("/v1/responses", b"response.output_text.delta"))
 }
-#: Copied reads are recorded at this interval or size.
-FLUSH_INTERVAL_S, FLUSH_BYTES = 1.0, 16 << 10
+#: Copied reads are recorded after each full second, and sooner if they have about this size.
+FLUSH_BYTES = 16 << 10
 
 
 class DirectPath:
@@ -37,12 +37,11 @@ class DirectPath:
 
     __slots__ = (
         "_attempt",
-        "_bytes",
+        "_batch_end",
         "_channel",
         "_copied",
         "_copied_at",
         "_delta_starts",
-        "_flush_at",
         "_gate",
         "_is_aligned",
         "_latency",
@@ -51,7 +50,6 @@ class DirectPath:
         "_response",
         "_usual_ends",
         "_waits",
-        "_waits_end",
     )
 
     def __init__(
@@ -73,14 +71,13 @@ class DirectPath:
         self._usual_ends = EVENT_AND_CHUNK_END if has_any_end else _CHOICE_ENDS
         #: whether the last read has ended with an event and its chunk
         self._is_aligned = False
-        #: reads that the client has, and that are not recorded yet, with their size
+        #: reads that the client has, and that are not recorded yet
         self._copied: list[bytes] = []
-        self._bytes = 0
-        #: monotonic times of the last output, and of the next `flush`
-        self._copied_at = self._flush_at = 0.0
+        #: monotonic time of the last output
+        self._copied_at = 0.0
         #: `RollingLatency.waits` of the current second, and when that second ends
         self._waits: list[float] = []
-        self._waits_end = 0.0
+        self._batch_end = 0.0
 
     def copy(self, data: bytes) -> bool:
         """Send one read to the client. Returns False if the read has to take the usual path."""
@@ -91,6 +88,8 @@ class DirectPath:
             for mark in self._gate.marks:
                 if data.find(mark) >= 0:
                     is_output = False
+        if now >= self._batch_end:
+            self.flush()
         if not (
             was_aligned
             and is_output
@@ -102,11 +101,8 @@ class DirectPath:
             return False
         self._copied.append(data)
         self._copied_at = now
-        self._bytes += len(data)
-        if now >= self._waits_end:
-            self._waits, self._waits_end = self._latency.waits(now), int(now) + 1.0
         self._waits.append(waited)
-        if now >= self._flush_at or self._bytes >= FLUSH_BYTES:
+        if len(self._copied) * len(data) >= FLUSH_BYTES:
             self.flush()
         return True
 
@@ -116,7 +112,8 @@ class DirectPath:
         A fence cancels the attempt, which calls `flush` before the next attempt reads the transcript. So a read that is
         copied in between is still recorded.
         """
-        self._copied_at, self._flush_at = self._request.waits_since or 0.0, now + FLUSH_INTERVAL_S
+        self._copied_at = self._request.waits_since or 0.0
+        self._waits, self._batch_end = self._latency.waits(now)
         entry = self._request.entry
         return entry.attempt is self._attempt and entry.had_token and not self._gate.is_holding
 
@@ -124,7 +121,7 @@ class DirectPath:
         """Record what was copied. Call this before the transcript is read."""
         if not (copied := self._copied):
             return
-        self._copied, self._bytes = [], 0
+        self._copied = []
         chunks = b"".join(copied)
         parts = chunks.split(b"\r\n")  # sizes and contents alternate, unless a proxy has added lines that end in CRLF
         self._record(b"".join(parts[1::2] if len(parts) == 2 * len(copied) + 1 else _contents(chunks)))
