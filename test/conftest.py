@@ -24,6 +24,10 @@ os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.envir
 # Tests start many processes with tiny models, which more than one thread each would only slow down.
 os.environ["OMP_NUM_THREADS"] = "1"
 
+# Tests slow replicas down on purpose, and share two cores, which must not change their routing. The tests of slow
+# replicas turn the detection on.
+os.environ["SGLANG_KEVLAR_DISABLE_SLOW_DETECTION"] = "1"
+
 # SGLang 1.0 then checks in every step that each request is in exactly one of the scheduler's lists.
 os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
 

@@ -34,6 +34,14 @@ groups:
           summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} failed over {{ $value | humanize }} times in 15 minutes"
           description: Failover hides the crashes from clients, but the hardware or the model may be faulty. /kevlar/status has the causes.
 
+      - alert: KevlarGroupSlow
+        expr: sglang_kevlar_group_slowdown > 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} is {{ $value | humanize }} times slower than comparable groups"
+          description: The group gets less traffic, and is not restarted. Check its GPUs for throttling, and its host for other workloads.
+
       - alert: KevlarRequestsRefused
         expr: sum by (instance, kind) (increase(sglang_kevlar_refused_requests_total[5m])) > 0
         labels: {severity: warning}

@@ -1,15 +1,14 @@
-"""After a crash at full load, no stream waits in the survivor's queue once the other replica is back.
+"""Real servers at full load, in the server and behind both router modes: a crash, a restart, and a slow replica.
 
 The engines are paced (`sglang_cpu.pacing`), so the streams outlast a restart.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
-import operator
-import threading
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
@@ -20,74 +19,172 @@ from kevlar_testing.e2e.token_requests import request, tokens
 from kevlar_testing.e2e.worker_pool import WorkerPool
 from kevlar_testing.waiting import eventually
 from sglang_cpu import pacing
+from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
-PLACES, STREAMS = 4, 7
-FLAGS = ("--max-running-requests", str(PLACES), "--max-total-tokens", "200000")
-PACE = {pacing.VARIABLE: "slowdown=3,load_s=0.1"}
+PLACES = 4
+#: With priority scheduling SGLang sorts its queue by arrival before each prefill, which would put resumed streams last.
+FLAGS = ("--max-running-requests", str(PLACES), "--max-total-tokens", "200000", "--enable-priority-scheduling")
+FLAGS += ("--default-priority-value", "0", "--enable-metrics", "--sleep-on-idle")
+PACE = {pacing.VARIABLE: "slowdown=2,load_s=0.1"}
 #: far more than a stream generates during the test, so that no place becomes free by itself
 ENDLESS = 10_000
+TIMEOUT_S = 180
 
 
-def check_all_streams_run_again(server: Server, crash_and_restart: Callable[[int], None]) -> None:
-    prompts, streams = [tokens(30, seed) for seed in range(STREAMS)], [[] for _ in range(STREAMS)]
-    is_done = threading.Event()
+class Stream:
+    """An endless stream. It is read until `close`, and then up to its next token."""
 
-    def read(prompt: list[int], token_ids: list[int]) -> None:
-        with httpx.stream(
-            "POST", f"{server.url}/generate", json=request(prompt, ENDLESS).body, timeout=600
-        ) as response:
+    def __init__(self, server: Server, threads: ThreadPoolExecutor, seed: int) -> None:
+        self.prompt, self.token_ids, self._is_closed = tokens(30, seed), [], False
+        self.reader: Future = threads.submit(self._read, server.url)
+
+    def _read(self, url: str) -> None:
+        body = request(self.prompt, ENDLESS).body
+        with httpx.stream("POST", f"{url}/generate", json=body, timeout=600) as response:
             for line in filter(lambda line: line.startswith("data: "), response.iter_lines()):
-                token_ids[:] = json.loads(line.removeprefix("data: "))["output_ids"]
-                if is_done.is_set():
+                self.token_ids = json.loads(line.removeprefix("data: "))["output_ids"]
+                if self._is_closed:
                     return
+        raise AssertionError(f"the stream has ended with status {response.status_code}")
 
-    def wait_for_tokens(count: int) -> None:
-        wanted = [len(each) + count for each in streams]
-        eventually(lambda: all(map(operator.ge, map(len, streams), wanted)), 90, lambda: [*map(len, streams)])
-
-    with ThreadPoolExecutor(STREAMS) as threads:
-        clients = [threads.submit(read, *pair) for pair in zip(prompts, streams, strict=True)]
-        try:
-            wait_for_tokens(5)
-            crash_and_restart(server.serving_group())
-            wait_for_tokens(10)
-            status = server.status()
-        finally:
-            is_done.set()
-        for client in clients:
-            client.result()
-    assert sorted(group["running"] for group in status["groups"]) == [STREAMS - PLACES, PLACES]
-    assert [record["redirected"] for record in status["failovers"]] == [PLACES], "a move is no failover"
-    shortest = min(streams, key=len)  # it has waited, and moved
-    assert request(prompts[streams.index(shortest)], len(shortest)).run(server.url).token_ids == [shortest]
+    def close(self) -> None:
+        self._is_closed = True
 
 
-def test_queued_streams_move_to_the_restarted_replica(models: Path, tmp_path: Path) -> None:
-    with Server(models / "llama-f32", tmp_path / "log", *FLAGS, env=PACE) as server:
+class Chat(Stream):
+    """Relay mode resumes it from its text. ``token_ids`` has one entry for each event."""
 
-        def crash_and_restart(group: int) -> None:
-            epoch = server.group(group)["epoch"]
-            server.kill(group)
-            # Not `wait_ready`, whose health check would wait for a place.
-            server.wait(
-                lambda s: s["groups"][group]["state"] == "ready" and s["groups"][group]["epoch"] > epoch, "restart"
+    def _read(self, url: str) -> None:
+        body = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": ENDLESS, "ignore_eos": True}
+        with httpx.stream("POST", f"{url}/v1/chat/completions", json=body | {"stream": True}, timeout=600) as response:
+            for line in filter(lambda line: line.startswith("data: "), response.iter_lines()):
+                self.token_ids += json.loads(line.removeprefix("data: "))["choices"]
+                if self._is_closed:
+                    return
+        raise AssertionError(f"the chat has ended with status {response.status_code}")
+
+
+class Deployment:
+    """Two replicas: our server's, or the workers of ``pool`` behind a router."""
+
+    def __init__(self, server: Server, pool: WorkerPool | None, threads: ThreadPoolExecutor) -> None:
+        self.server, self.pool, self._threads = server, pool, threads
+        self.streams: list[Stream] = []
+
+    def requests(self) -> list[int]:
+        return [group["running"] for group in self.server.status()["groups"]]
+
+    def start(self, kind: type[Stream] = Stream) -> tuple[Stream, int]:
+        """A new stream, and its group."""
+        eventually(lambda: sum(self.requests()) == len(self.streams), TIMEOUT_S)  # a health probe may still run
+        before = self.requests()
+        self.streams.append(kind(self.server, self._threads, len(self.streams)))
+        eventually(lambda: sum(self.requests()) > sum(before), TIMEOUT_S)
+        return self.streams[-1], int(self.requests()[1] > before[1])
+
+    @contextlib.contextmanager
+    def outage(self, group: int) -> Iterator[None]:
+        """SIGKILL a replica, which serves again only after the block."""
+        if self.pool is None:
+            # The restart takes a moment only, so a drain keeps the replica out.
+            httpx.post(f"{self.server.url}/kevlar/groups/{group}/drain?grace=600", timeout=60).raise_for_status()
+            self.server.kill(group)
+            yield
+            httpx.post(f"{self.server.url}/kevlar/groups/{group}/undrain", timeout=60).raise_for_status()
+        else:
+            self.pool.kill(group)
+            yield
+            self.pool.wait_ready(group)
+
+    def waiting_by_gauge(self) -> float:
+        lines = self.server.get("/metrics").text.splitlines()
+        return sum(float(line.split()[-1]) for line in lines if 'worker_group="frontend"' in line)
+
+    def assert_exact(self, stream: Stream) -> None:
+        """Ends all streams."""
+        for each in self.streams:
+            each.close()
+        for each in self.streams:
+            each.reader.result(TIMEOUT_S)
+        assert request(stream.prompt, len(stream.token_ids)).run(self.server.url).token_ids == [stream.token_ids]
+
+
+@contextlib.contextmanager
+def deployed(mode: str, models: Path, logs: Path, env: dict[str, str]) -> Iterator[Deployment]:
+    with ThreadPoolExecutor(32) as threads, contextlib.ExitStack() as stack:
+        if mode == "server":
+            flags = *FLAGS, "--audit-share", "0"  # a probe would count as waiting
+            pool, server = None, stack.enter_context(Server(models / "llama-f32", logs / "log", *flags, env=env))
+        else:
+            pool = stack.enter_context(WorkerPool(models / "llama-f32", logs, *FLAGS, usual=(), env=env))
+            # A forked router has prometheus_client in multiprocess mode, which relay mode does not use.
+            server = stack.enter_context(pool.router("--router-mode", mode, "--enable-metrics", cold=mode == "relay"))
+            pool.wait_ready()
+        deployment = Deployment(server, pool, threads)
+        stack.callback(lambda: [each.close() for each in deployment.streams])
+        yield deployment
+
+
+def wait_for_tokens(streams: list[Stream], at_least: int | None = None) -> None:
+    """Wait until all these streams, or so many of them, have got ten more tokens."""
+    wanted = {each: len(each.token_ids) + 10 for each in streams}
+    eventually(
+        lambda: sum(len(each.token_ids) >= wanted[each] for each in streams) >= (at_least or len(streams)),
+        TIMEOUT_S,
+        lambda: [len(each.token_ids) for each in streams],
+    )
+
+
+@pytest.mark.parametrize(
+    "mode", ["server", *(pytest.param(each, marks=pytest.mark.slow) for each in ("relay", "token"))]
+)
+def test_streams_that_have_begun_get_the_next_free_place_and_the_restarted_replica(models, tmp_path, mode) -> None:
+    with deployed(mode, models, tmp_path, PACE) as ours:
+        groups = dict(ours.start() for _ in range(2 * PLACES))
+        wait_for_tokens(ours.streams)
+        survivors, migrated = ([each for each in groups if groups[each] == group] for group in (0, 1))
+        unstarted = [ours.start()[0] for _ in range(2)]
+        with ours.outage(1):
+            if mode != "server":  # the router withdraws its unstarted requests, and reports them as waiting
+                eventually(lambda: ours.waiting_by_gauge() == len(unstarted), TIMEOUT_S)
+            eventually(
+                lambda: (
+                    sum(each["num_waiting_reqs"] for each in ours.server.get("/v1/loads").json()["loads"])
+                    == PLACES + len(unstarted)
+                ),
+                TIMEOUT_S,
             )
+            survivors.pop().close()
+            wait_for_tokens(migrated, at_least=1)
+            assert not any(each.token_ids for each in unstarted)
+        wait_for_tokens([*survivors, *migrated])
+        wait_for_tokens(unstarted, at_least=1)
+        assert [each["redirected"] for each in ours.server.status()["failovers"]] == [PLACES + 1], "a move is none"
+        ours.assert_exact(min(migrated, key=lambda each: len(each.token_ids)))
 
-        check_all_streams_run_again(server, crash_and_restart)
 
-
-@pytest.mark.parametrize("mode", ["relay", "token"])
-def test_queued_streams_move_to_the_restarted_worker(models: Path, tmp_path: Path, mode: str) -> None:
-    with (
-        WorkerPool(models / "llama-f32", tmp_path, *FLAGS, usual=(), env=PACE) as pool,
-        pool.router("--router-mode", mode) as router,
-    ):
-        pool.wait_ready()
-
-        def crash_and_restart(worker: int) -> None:
-            pool.kill(worker)
-            pool.wait_ready(worker)
-
-        check_all_streams_run_again(router, crash_and_restart)
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["server", "relay", "token"])
+def test_a_slow_replica_is_named_and_its_streams_migrate(models, tmp_path, monkeypatch, mode) -> None:
+    monkeypatch.setenv(NO_SLOW_DETECTION_ENVIRONMENT, "0")
+    with deployed(mode, models, tmp_path, PACE | {pacing.REPORT_VARIABLE: str(tmp_path)}) as ours:
+        groups = dict(ours.start(kind) for kind in (Stream, Stream, Chat))
+        assert [*groups.values()] == [0, 1, 0]
+        wait_for_tokens(ours.streams)
+        if ours.pool is None:
+            rank = ours.server.pid(0, "rank")
+        else:
+            children = ours.pool.workers[0].process.children(recursive=True)
+            (rank,) = (child.pid for child in children if "sglang::scheduler" in " ".join(child.cmdline()))
+        pacing.throttle(tmp_path, rank, 5)
+        status = ours.server.wait(lambda status: not status["groups"][0]["running"], "migration", TIMEOUT_S)
+        slow, healthy = (group["slowdown"] for group in status["groups"])
+        assert slow >= 3 and healthy is None and not status["failovers"]
+        metrics = ours.server.get("/metrics").text
+        assert float(metrics.split('sglang_kevlar_group_slowdown{group="0"} ')[1].split()[0]) >= 3
+        assert ours.start()[1] == 1
+        wait_for_tokens(ours.streams)
+        pacing.throttle(tmp_path, rank, 1)
+        ours.assert_exact(next(each for each in groups if groups[each] == 0))

@@ -19,7 +19,7 @@ from kevlar_testing.fakes.frontend_fakes import (
 )
 from kevlar_testing.sim.failover_world import STEPS, simulate
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
-from sglang_kevlar.core.admission import Held, HoldQueue
+from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry, Journal
@@ -147,8 +147,9 @@ def test_a_handoff_that_leaks_its_load_is_noticed(monkeypatch):
 def test_a_forgotten_request_is_noticed(monkeypatch):
     real = HoldQueue.hold
 
-    def hold(self: HoldQueue, rid: str, now: float, redirected: bool, begun: bool = False) -> bool:
-        return True if redirected and rid.endswith("7") else real(self, rid, now, redirected, begun)
+    def hold(self: HoldQueue, rid: str, now: float, redirected: bool, **more: Any) -> None:
+        if not (redirected and rid.endswith("7")):
+            real(self, rid, now, redirected, **more)
 
     monkeypatch.setattr(HoldQueue, "hold", hold)
     caught("are forgotten")
@@ -177,8 +178,7 @@ def test_text_that_is_delivered_twice_is_noticed(monkeypatch):
 
 def test_dispatching_new_requests_before_migrated_ones_is_noticed(monkeypatch):
     def first(self: HoldQueue, served: Any) -> Any:
-        everybody = (held for queue in self._queues.values() for held in queue.values() if served(held.rid))
-        return max(everybody, key=lambda held: held.place, default=None)
+        return max((held for held in self if served(held.rid)), default=None)
 
     monkeypatch.setattr(HoldQueue, "first", first)
     caught("goes before redirected|wait while a group serves")
@@ -195,7 +195,7 @@ def test_a_placement_that_is_final_is_noticed(monkeypatch):
 
 
 def test_a_move_that_leaks_its_load_is_noticed(monkeypatch):
-    mutate(monkeypatch, Dispatcher, "move", "self._groups.router.finished", "max")
+    mutate(monkeypatch, Dispatcher, "_withdraw", "self._groups.router.finished", "max")
     assert_bug_is_detected(partial(simulate, is_full=True), "has another load")
 
 
@@ -224,15 +224,7 @@ def test_a_held_request_that_never_times_out_is_noticed(monkeypatch):
 
 
 def test_a_hold_queue_without_a_bound_is_noticed(monkeypatch):
-    real = HoldQueue.hold
-
-    def hold(self: HoldQueue, rid: str, now: float, redirected: bool, begun: bool = False) -> bool:
-        if real(self, rid, now, redirected, begun):
-            return True
-        self._put(Held(rid, now + 1.0, (True, 0)))
-        return True
-
-    monkeypatch.setattr(HoldQueue, "hold", hold)
+    mutate(monkeypatch, Dispatcher, "_hold_new", "len(self.hold) >= limit", "False")
     caught("too many wait")
 
 

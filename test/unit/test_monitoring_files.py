@@ -147,6 +147,12 @@ def test_an_alert_fires_when_all_workers_of_a_router_were_removed(tmp_path: Path
     check_alerts(tmp_path, series, cases)
 
 
+def test_an_alert_names_a_group_that_stays_slow(tmp_path: Path) -> None:
+    series = [{"series": 'sglang_kevlar_group_slowdown{instance="a",group="1"}', "values": "1x5 4 1x5 9x5"}]
+    cases = [("6m", "KevlarGroupSlow", None), ("17m", "KevlarGroupSlow", {"instance": "a", "group": "1"})]
+    check_alerts(tmp_path, series, cases)
+
+
 def test_first_events_of_a_server_fire_alerts(tmp_path: Path) -> None:
     """Uses a frontend's real metrics, for ten minutes before and ten minutes after the events."""
     (tmp_path / "before").mkdir()

@@ -21,6 +21,8 @@ from sglang_kevlar.core.settings import Policy
 KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
 #: Environment variable that holds the admin key, if no flag gives one. `ctl` reads it too.
 ADMIN_KEY_ENVIRONMENT = "SGLANG_KEVLAR_ADMIN_API_KEY"
+#: Environment variable that turns the detection of slow worker groups off.
+NO_SLOW_DETECTION_ENVIRONMENT = "SGLANG_KEVLAR_DISABLE_SLOW_DETECTION"
 #: Default of --drain-timeout, in seconds.
 DEFAULT_DRAIN_TIMEOUT_S = 60.0
 
@@ -846,6 +848,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     def only_routes(self) -> bool:
         """Whether this launch is a router: only a frontend, with external workers as its groups."""
         return self.worker_groups == 0 and self.listen is None
+
+    @property
+    def detects_slow_groups(self) -> bool:
+        return os.environ.get(NO_SLOW_DETECTION_ENVIRONMENT, "").strip().lower() in ("", "0", "false", "no", "off")
 
     @property
     def waits_for_servers(self) -> bool:

@@ -1,23 +1,27 @@
-"""Admission: the hold queue for requests that no group serves now, and the trials of suspected poison requests."""
+"""Admission: the hold queue for requests that no group takes now, and the trials of suspected poison requests."""
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import takewhile
-from operator import attrgetter
+from typing import NamedTuple
 
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.settings import FailoverSettings
 
 
-@dataclass(frozen=True)
-class Held:
+class Held(NamedTuple):
+    """The smallest leaves first: by priority, then streams, migrated requests and new ones, each by arrival."""
+
+    negated_priority: float
+    is_unstarted: bool
+    is_new: bool
+    arrival: int
     rid: str
     deadline: float
-    #: The smallest leaves first: migrated requests before new ones, and each kind in arrival order.
-    place: tuple[bool, int]
 
 
 class HoldQueue:
@@ -32,65 +36,62 @@ class HoldQueue:
         self._args = args
         self._queue_key = queue_key
         self._count = 0
-        #: by whether the requests are new, and by their queue key
-        self._queues: dict[Hashable, OrderedDict[str, Held]] = {}
-        #: the queue of each request
-        self._names: dict[str, Hashable] = {}
+        #: by the kind of their requests and by queue key; each is sorted, and none is empty
+        self._queues: dict[Hashable, list[Held]] = {}
+        #: Each request with the name of its queue. All have the same timeout, so these are ordered by deadline.
+        self._held: OrderedDict[str, tuple[Held, Hashable]] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._names)
+        return len(self._held)
 
     def __contains__(self, rid: str) -> bool:
-        return rid in self._names
+        return rid in self._held
 
-    def hold(self, rid: str, now: float, redirected: bool, begun: bool = False) -> bool:
-        """Add a request. Returns False if the queue is full.
+    def __iter__(self) -> Iterator[Held]:
+        return (held for held, _ in self._held.values())
 
-        A migrated request is always taken, because it was accepted before; there are never more of those than requests
-        in flight, so the queue stays bounded. The same goes for a request of a call that has ``begun``: a batch may
-        have more prompts than the queue has places, and would fail as a whole.
-        """
+    def hold(self, rid: str, now: float, redirected: bool, priority: float = 0, is_stream: bool = False) -> None:
+        """``redirected``: a group had accepted the request before. ``is_stream``: its client has output already."""
         assert rid not in self, f"request {rid} is already held"
-        if not (redirected or begun) and len(self) >= self._args.hold_queue:
-            return False
         self._count += 1
-        self._put(Held(rid, now + self._args.hold_timeout, (not redirected, self._count)))
-        return True
+        self._put(Held(-priority, not is_stream, not redirected, self._count, rid, now + self._args.hold_timeout))
 
-    def _put(self, held: Held) -> Hashable:
-        name = self._names[held.rid] = held.place[0], self._queue_key(held.rid)
-        self._queues.setdefault(name, OrderedDict())[held.rid] = held
-        return name
+    def _put(self, held: Held) -> None:
+        name = held.is_unstarted, held.is_new, self._queue_key(held.rid)
+        self._held[held.rid] = held, name
+        insort(self._queues.setdefault(name, []), held)
 
-    def queue_key_changed(self, rids: Iterable[str]) -> None:
-        """Move those of these requests that are held to the queues of their new keys."""
-        changed = [held for rid in rids if (held := self.remove(rid)) is not None]
-        for name in {self._put(held) for held in changed}:
-            in_order = sorted(self._queues[name].values(), key=attrgetter("place"))
-            self._queues[name] = OrderedDict((held.rid, held) for held in in_order)
-
-    def first(self, served: Callable[[str], bool] = lambda rid: True) -> Held | None:
-        """The request that may leave next. ``served`` says whether a request may, and with it all of the same key."""
-        firsts = sorted((next(iter(queue.values())) for queue in self._queues.values()), key=attrgetter("place"))
-        return next((held for held in firsts if served(held.rid)), None)
-
-    def remove(self, rid: str) -> Held | None:
-        if rid not in self:
-            return None
-        queue = self._queues[name := self._names.pop(rid)]
-        held = queue.pop(rid)
+    def _take(self, held: Held, name: Hashable) -> Held:
+        queue = self._queues[name]
+        del queue[bisect_left(queue, held)]
         if not queue:
             del self._queues[name]
         return held
 
+    def queue_key_changed(self, rids: Iterable[str]) -> None:
+        """Move those of these requests that are held to the queues of their new keys."""
+        for rid in rids:
+            if rid in self:
+                self._put(self._take(*self._held[rid]))
+
+    def first(self, served: Callable[[str], bool] = lambda rid: True) -> Held | None:
+        """The request that may leave next. If a request is not ``served``, none behind it with the same key is."""
+        return next((held for held in sorted(queue[0] for queue in self._queues.values()) if served(held.rid)), None)
+
+    def highest_priority(self) -> float:
+        return max((-queue[0].negated_priority for queue in self._queues.values()), default=-math.inf)
+
+    def displaced_by(self, priority: float) -> Held | None:
+        """The new request that would leave last, if its priority is lower."""
+        last = max((queue[-1] for queue in self._queues.values() if queue[-1].is_new), default=None)
+        return last if last is not None and -last.negated_priority < priority else None
+
+    def remove(self, rid: str) -> Held | None:
+        return self._take(*self._held.pop(rid)) if rid in self._held else None
+
     def expired(self, now: float) -> list[Held]:
         """Remove the requests that have waited too long, and return them."""
-        # All requests have the same timeout, so each queue is ordered by deadline.
-        over = [
-            held
-            for queue in self._queues.values()
-            for held in takewhile(lambda held: held.deadline <= now, queue.values())
-        ]
+        over = list(takewhile(lambda held: held.deadline <= now, self))
         for held in over:
             self.remove(held.rid)
         return over

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from sglang_kevlar.core.group_lifecycle import choose_serving
-from sglang_kevlar.core.group_messages import REQUEST_PLACES, WEIGHTS_NAME
+from sglang_kevlar.core.group_messages import HARDWARE, QUEUE_RULES, REQUEST_PLACES, WEIGHTS_NAME
 from sglang_kevlar.core.group_source import Channel, ChannelFullError
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.interfaces import GroupMetrics, RequestHooks
 from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
@@ -34,6 +35,8 @@ class ConnectedGroups:
         #: A group has a channel as soon as it is ready, and serves a little later.
         self.channels: dict[int, Channel] = {}
         self.router = RequestRouter(settings)
+        #: those of the group that connected last
+        self.queue_rules = QueueRules()
         #: whether some groups may still have KV from before a flush; no KV may be copied between groups meanwhile
         self.flushing = False
 
@@ -44,6 +47,9 @@ class ConnectedGroups:
         pool_tokens = int(ready.init_info.get("max_total_num_tokens") or 0)  # type: ignore[call-overload]
         places = int(ready.init_info.get(REQUEST_PLACES) or 0)  # type: ignore[call-overload]
         self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places)
+        if isinstance(rules := ready.init_info.get(QUEUE_RULES), list):
+            self.queue_rules = QueueRules(*rules)
+        ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
         ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
         for hook in self._hooks:
             hook.on_group_connected(channel, ready)

@@ -18,6 +18,7 @@ from sglang_kevlar.core.admission import HoldQueue, SuspectTrials
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.failure import RETRY_AFTER_S as RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.in_flight import Call, InFlight
@@ -26,7 +27,9 @@ from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.poison_cache import PoisonCache
 from sglang_kevlar.core.prefix_index import BLOCK
-from sglang_kevlar.core.routing import role_for
+from sglang_kevlar.core.queue_rules import NEVER_QUEUED
+from sglang_kevlar.core.reservations import Reservations
+from sglang_kevlar.core.routing import GroupLoad, role_for
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import WeightsName
 
@@ -41,6 +44,8 @@ DISPATCH_TOKENS_PER_ITERATION = 300_000
 REQUEST_COST = 8192
 #: how many held requests, or sub-requests of a batch, are ended in one loop iteration
 ABORTS_PER_ITERATION = 128
+#: with --hold-timeout 0, how long a request that was held back may take to be dispatched
+MIN_HELD_BACK_GRACE_S = 1.0
 #: an exception's text may repeat a whole prompt
 MAX_MESSAGE_LENGTH = 500
 
@@ -74,6 +79,9 @@ class Dispatcher(Generic[RequestT]):
         self.in_flight: dict[str, RequestT] = {}
         self.hold = HoldQueue(settings, self._queue_key)
         self.trials = SuspectTrials()
+        self.reservations = Reservations()
+        #: when requests were last held back for `reservations`; --hold-timeout counts from then
+        self._held_back_at = float("-inf")
         self.poison_cache: PoisonCache[RequestT] = PoisonCache(lambda request: request.digest())
         #: ids of the requests in flight that have migrated
         self.redirected: set[str] = set()
@@ -133,18 +141,38 @@ class Dispatcher(Generic[RequestT]):
             self._dispatch(request, entry.bound_to)
         elif pinned_group is not None and pinned_group in self._groups.router.groups:
             self._dispatch(request, pinned_group)
-        elif self.is_served(entry) and not self._waiting(self.weights_for(entry)):
+        elif self.is_served(entry) and self._is_next(request) and not self._is_held_back(request):
             # Even if the group is full: its queue has SGLang's priorities, limits and metrics (`core.rebalance`).
             self._dispatch(request, self._choose(request))
-        elif not self.hold.hold(entry.rid, clock.monotonic(), redirected=False, begun=bool(call and call.requests)):
-            full = f"request {entry.rid}: the hold queue is full ({self._args.hold_queue} requests)"
-            self._refuse_soon(request, Failure(503, full, "queue_full", RETRY_AFTER_S))
         else:
-            self._events.held(entry.rid)
+            self._hold_new(request)
+
+    def _hold_new(self, request: RequestT) -> None:
+        """As in SGLang, a full queue refuses the request, or displaces one of lower priority."""
+        rid, limit, flag = request.entry.rid, self._args.hold_queue, "--hold-queue"
+        per_group, serving = self._groups.queue_rules.max_queued, len(self._groups.router.groups)
+        if per_group is not None and serving and self._is_held_back(request) and per_group * serving < limit:
+            limit, flag = per_group * serving, "--max-queued-requests"
+        # A batch may have more prompts than the queue has places, and would fail as a whole.
+        if len(self.hold) >= limit and not (request.call and request.call.requests):
+            displaced = None if request.priority == NEVER_QUEUED else self.hold.displaced_by(request.priority)
+            refused = rid if displaced is None else displaced.rid
+            full = f"request {refused}: the hold queue is full ({limit} requests, see {flag})"
+            self._refuse_soon(self.in_flight[refused], Failure(503, full, "queue_full", RETRY_AFTER_S))
+            if displaced is None:
+                return
+            self._release(refused)
+        self.hold.hold(rid, clock.monotonic(), redirected=False, priority=request.priority)
+        self._events.held(rid)
+
+    def _hold_accepted(self, request: RequestT) -> None:
+        """No limit refuses a request that was accepted before. There are never more of those than were in flight."""
+        rid, is_stream = request.entry.rid, bool(request.delivered_tokens)
+        self.hold.hold(rid, clock.monotonic(), redirected=True, priority=request.priority, is_stream=is_stream)
 
     def place_first(self, request: RequestT) -> None:
         """Dispatch a request ahead of all new ones: a frontend that was lost had accepted it."""
-        self.hold.hold(request.entry.rid, clock.monotonic(), redirected=True)
+        self._hold_accepted(request)
         self.pump()
 
     def migrate_all(
@@ -176,8 +204,7 @@ class Dispatcher(Generic[RequestT]):
         if refusal is not None:
             self.refuse(request, Failure(500, refusal.message, refusal.kind))
             return
-        held = self.hold.hold(entry.rid, clock.monotonic(), redirected=True)
-        assert held, "a redirected request always finds a place"
+        self._hold_accepted(request)
         self.trials.hold(entry)
         if not self.is_served(entry):
             self._events.held(entry.rid)
@@ -195,6 +222,32 @@ class Dispatcher(Generic[RequestT]):
     def may_move(self, request: RequestT) -> bool:
         """Whether a request that has no output from its group yet can go to another one instead."""
         return request.may_be_sent_again and self.may_migrate(request)
+
+    def migrates_safely(self, request: RequestT) -> bool:
+        """Whether a running request keeps its progress in a migration, and risks no error."""
+        assert request.entry.attempt is not None
+        is_on_exact_group = self._groups.channels[request.entry.attempt.group].lifecycle.known.exact
+        is_exact = is_on_exact_group or not self._needs_exact_group(request)
+        return is_exact and request.resumes_reliably and self.may_migrate(request)
+
+    def able_to_take(self, request: RequestT, loads: Sequence[GroupLoad]) -> list[GroupLoad]:
+        """Those of ``loads`` that could run a request in place of its group."""
+        if not loads:
+            return []
+        entry, router, channels = request.entry, self._groups.router, self._groups.channels
+        assert entry.attempt is not None
+        source, able = channels[entry.attempt.group], router.with_weights(self.weights_for(entry), role_for(entry))
+        if self.journal.other_weights is not None and self.may_switch_weights(request):
+            able |= router.with_weights(self.journal.weights, role_for(entry))
+        able.pop(source.group, None)
+        # A request that one group has accepted may not be fit for another kind of group, or for a network.
+        return [
+            load
+            for load in loads
+            if load.lifecycle.group in able
+            and load.lifecycle.known.exact >= source.lifecycle.known.exact
+            and channels[load.lifecycle.group].remote <= source.remote
+        ]
 
     # ---- the weights that a request needs ------------------------------------------------------------------------
 
@@ -244,9 +297,25 @@ class Dispatcher(Generic[RequestT]):
             return len(self.hold) - len(self.trials)
         return int(self.hold.first(lambda rid: self.weights_for(self.in_flight[rid].entry) == weights) is not None)
 
+    def _is_next(self, request: RequestT) -> bool:
+        """Whether no held request goes before this new one."""
+        if not self._waiting(self.weights_for(request.entry)):
+            return True
+        return request.priority > self.hold.highest_priority() and not self.trials.alone(clock.monotonic())
+
+    def _admitting(self, request: RequestT) -> set[GroupLifecycle] | None:
+        """The groups whose places are not reserved against this request; None if it may go to any."""
+        if not self.reservations or request.delivered_tokens:
+            return None
+        loads = self._groups.router.with_weights(self.weights_for(request.entry), role_for(request.entry)).values()
+        return {load.lifecycle for load in loads if self.reservations.admits(load, request.priority)}
+
+    def _is_held_back(self, request: RequestT) -> bool:
+        return (admitting := self._admitting(request)) is not None and not admitting
+
     def pump(self) -> None:
         """Dispatch held requests until none is left that a group serves. Many are dispatched in portions."""
-        if not self._pumping and self._pump_some():
+        if len(self.hold) and not self._pumping and self._pump_some():
             self._pumping = True
             self._spawn(self._pump_rest())
 
@@ -277,7 +346,12 @@ class Dispatcher(Generic[RequestT]):
                 return False
             if entry.suspect and settled is None:
                 settled = not self.trials.is_in_progress(now) and self._all_have_resumed()
-            return self.trials.may_dispatch(entry, not entry.suspect or bool(settled), now)
+            if not self.trials.may_dispatch(entry, not entry.suspect or bool(settled), now):
+                return False
+            if self._is_held_back(self.in_flight[rid]):
+                self._held_back_at = now
+                return False
+            return True
 
         while budget > 0:
             served.clear()
@@ -309,8 +383,12 @@ class Dispatcher(Generic[RequestT]):
         return all(entry.attempt is None or entry.had_token or entry.suspect for entry in entries)
 
     def expire(self) -> None:
-        """Refuse the requests that were held for too long."""
-        for held in self.hold.expired(clock.monotonic()):
+        """Refuse the requests that were held for too long. Waiting behind a stream is queueing, and does not count."""
+        self.pump()
+        now = clock.monotonic()
+        if self._pumping or now - self._held_back_at < max(self._args.hold_timeout, MIN_HELD_BACK_GRACE_S):
+            return
+        for held in self.hold.expired(now):
             self.trials.remove(held.rid)
             waited = f"waited {self._args.hold_timeout:g} s for a worker group to serve it"
             failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
@@ -323,17 +401,24 @@ class Dispatcher(Generic[RequestT]):
         weights = self.weights_for(request.entry)
         router = self._groups.router
         preferred = router.with_weights(weights).get(-1 if request.preferred_group is None else request.preferred_group)
-        # A retry must not go back to the group that failed it, even if only that group has capacity.
-        if preferred is not None and (request.retry is not None or preferred.takes(request.entry.reserved_tokens)):
-            assert request.preferred_group is not None
-            return request.preferred_group
+        among = self._admitting(request)
+        if preferred is not None:
+            lifecycle = preferred.lifecycle
+            # A retry must not go back to the group that failed or refused it, even if only that group has capacity.
+            is_retry = request.retry is not None or request.budget is not None
+            is_open = (among is None or lifecycle in among) and not (spread and lifecycle.is_slow)
+            if is_retry or (is_open and preferred.takes(request.entry.reserved_tokens)):
+                return lifecycle.group
         tokens, role = request.entry.reserved_tokens, role_for(request.entry)
         # A response that has begun resumes on any group with capacity. A prefill waits for the prefill groups.
         anywhere = role == "decode" and not router.has_capacity(tokens, weights, role)
-        exact = not request.is_relayed and any(hook.needs_exact_group(request) for hook in self._hooks)
-        group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact)
+        exact = self._needs_exact_group(request)
+        group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact, among)
         assert group is not None, "asked only while a group serves"
         return group
+
+    def _needs_exact_group(self, request: RequestT) -> bool:
+        return not request.is_relayed and any(hook.needs_exact_group(request) for hook in self._hooks)
 
     def hand_off(self, request: RequestT, group: int) -> None:
         """Hand a request off to a decode group, because its prefill is done."""
@@ -345,18 +430,38 @@ class Dispatcher(Generic[RequestT]):
         self._dispatch(request, group)
         request.is_handed_off = True
 
+    def migrate_to(self, request: RequestT, group: int) -> None:
+        """Migrate a running request although its group stays in service."""
+        self.abort_attempt(request)
+        self.end_for_migration(request.entry)
+        request.preferred_group = None
+        self._dispatch(request, group)
+
     def move(self, request: RequestT, group: int) -> None:
         """Take a request out of its group's queue, and send it to ``group``."""
-        entry, attempt = request.entry, request.entry.attempt
+        channel, from_group = self._groups.channels[group], self._withdraw(request)
+        if request.call is not None:  # during a rolling update, the group may have newer weights
+            request.call.weights = channel.lifecycle.weights
+        self._events.moved(request.entry.rid, from_group=from_group, group=group, epoch=channel.epoch)
+        self._send(request, group)
+
+    def hold_back(self, request: RequestT) -> None:
+        """Take an unstarted request out of its group's queue, and hold it until `reservations` admit it."""
+        self._withdraw(request)
+        if request.budget is not None:
+            request.budget.forget_refusals()
+        self._hold_accepted(request)
+        self._events.held(request.entry.rid)
+
+    def _withdraw(self, request: RequestT) -> int:
+        """Returns the group in whose queue the request was."""
+        attempt = request.entry.attempt
         assert attempt is not None
         self.abort_attempt(request)
         self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
-        self.journal.withdraw(entry)
+        self.journal.withdraw(request.entry)
         request.preferred_group = None
-        if request.call is not None:  # during a rolling update, the group may have newer weights
-            request.call.weights = self._groups.channels[group].lifecycle.weights
-        self._events.moved(entry.rid, from_group=attempt.group, group=group, epoch=self._groups.channels[group].epoch)
-        self._send(request, group)
+        return attempt.group
 
     def _dispatch(self, request: RequestT, group: int) -> None:
         entry = request.entry
@@ -378,9 +483,11 @@ class Dispatcher(Generic[RequestT]):
         # The group that a migrated request prefers has the replica of its KV.
         has_replica = entry.redirects and request.preferred_group == group
         cached = entry.context_tokens if has_replica else BLOCK * channel.lifecycle.prompts.matched(request.blocks)
-        request.cached_tokens_on_group = cached
+        request.cached_tokens_on_group, request.found_group_full = cached, self._groups.router.is_full(group)
         self._groups.router.started(group, attempt.reserved_tokens, request.blocks)
         self.trials.begin(entry)
+        if entry.redirects and request.delivered_tokens and not channel.reports_progress:
+            self.reservations.stream_waits(channel.lifecycle, request.priority)
         try:
             message = request.for_attempt(attempt, channel.remote)
             for hook in () if request.is_relayed else self._hooks:

@@ -39,6 +39,7 @@ from sglang_kevlar.core.outages import Outages
 from sglang_kevlar.core.rebalance import Rebalancer
 from sglang_kevlar.core.retry import Retries
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.slow_groups import SlowGroups
 from sglang_kevlar.core.ticks import until_next
 
 logger = logging.getLogger(__name__)
@@ -98,6 +99,9 @@ class Failover(ABC, Generic[RequestT]):
         )
         self.drainer = Drainer(groups, self.groups, self.dispatcher, self.lock, settings.hang_timeout)
         self.rebalancer = Rebalancer(self.groups, self.dispatcher, self.lock)
+        self._slow_groups = (
+            SlowGroups(self.groups, self.dispatcher, events, self.lock) if settings.detects_slow_groups else None
+        )
         self.discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
         self.retries = Retries(groups, self.groups.router, self.dispatcher, self.discards)
 
@@ -125,14 +129,16 @@ class Failover(ABC, Generic[RequestT]):
 
     async def run(self) -> None:
         """Handle events and deadlines until cancelled. Raises the error of any task that `spawn` started."""
+        if self._slow_groups is not None:
+            self.spawn(self._slow_groups.run())
         while True:
             if (event := await self._next_event()) is not None:
                 async with self.lock:
                     await self._apply(event)
                 await asyncio.sleep(0)  # hundreds of groups may become suspect at once, and each takes some ms
             await self.drainer.poll()
-            self.dispatcher.expire()
             await self.rebalancer.poll()
+            self.dispatcher.expire()
             if len(self.dispatcher.hold) and not self.groups.router.any_serves():
                 self.worker_groups.skip_backoff()
             for hook in self.hooks:
@@ -229,8 +235,11 @@ class Failover(ABC, Generic[RequestT]):
             await self._message_budget.passed()  # under the lock, a loop iteration would handle one message only
             async with self.lock:
                 if not channel.closed:
+                    requests = len(self.journal)
                     await self.handle_message(channel, channel.take())
-                    self.dispatcher.pump()
+                    # Requests that are held back wait for a free place, and a mere token frees none.
+                    if not self.dispatcher.reservations or len(self.journal) != requests:
+                        self.dispatcher.pump()
 
     async def _on_fault(self, channel: Channel, wire_rid: str, fault: Fault) -> Step:
         async with self.lock:

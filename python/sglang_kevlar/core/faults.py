@@ -17,10 +17,12 @@ from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 
 #: How long a request waits at a worker whose queue is full.
 QUEUE_FULL_TIMEOUT_S = 60.0
+#: The same for a stream that has begun. The responses ahead of it may take many minutes.
+STREAM_QUEUE_FULL_TIMEOUT_S = 3600.0
 
 
 class FaultKind(Enum):
-    #: The worker has not run the request.
+    #: The worker has refused the request, or has dropped it from its queue.
     QUEUE_FULL = auto()
     #: The worker has aborted the request without an error. The router reports this only if a pause was the cause.
     ABORT = auto()
@@ -44,6 +46,8 @@ class Fault:
     message: str
     #: whether the fault counts for the worker's --error-budget once another worker has served the request
     blames_worker: bool = False
+    #: whether a `QUEUE_FULL` stands for a missing worker, for which a new request waits too
+    is_outage: bool = False
 
 
 class Step(Enum):
@@ -81,6 +85,8 @@ class Situation(NamedTuple):
     why_final: str | None = None
     #: whether the request waits if all queues are full, where it would otherwise get the worker's refusal
     waits_for_capacity: bool = True
+    #: whether the current attempt has had output
+    was_running: bool = False
 
 
 class _Rule(NamedTuple):
@@ -116,8 +122,7 @@ class AttemptBudget:
     def decide(self, fault: Fault, at: Situation, now: float) -> Decision:
         has_progressed, self._output = at.output > self._output, at.output
         if has_progressed:
-            self._tried.clear()
-            self._waits_since = None
+            self.forget_refusals()
             self._faults = Counter({kind: n for kind, n in self._faults.items() if not _RULES[kind].is_renewed})
         self._tried.add(at.group)
         other = next((group for group in at.others if group not in self._tried), None)
@@ -126,18 +131,25 @@ class AttemptBudget:
         elif other is not None:
             decision = Decision(Step.MIGRATE, other)
         elif fault.kind is FaultKind.QUEUE_FULL and at.waits_for_capacity and at.why_final is None:
-            decision = self._wait(fault, now)
+            # A stream that was preempted needs a new attempt, to count as waiting for a place again.
+            decision = Decision(Step.MIGRATE, at.group) if at.was_running else self._wait(fault, at, now)
         else:
             decision = Decision(Step.PASS_ON)
         self.has_passed_on |= decision.step is Step.PASS_ON
         return decision
 
-    def _wait(self, fault: Fault, now: float) -> Decision:
+    def forget_refusals(self) -> None:
+        """Let the request try every group again, and wait anew."""
+        self._tried.clear()
+        self._waits_since = None
+
+    def _wait(self, fault: Fault, at: Situation, now: float) -> Decision:
         if self._waits_since is None:
             self._waits_since = now
-        if now - self._waits_since <= QUEUE_FULL_TIMEOUT_S:
+        timeout_s = STREAM_QUEUE_FULL_TIMEOUT_S if at.output else QUEUE_FULL_TIMEOUT_S
+        if now - self._waits_since <= timeout_s:
             return Decision(Step.WAIT)
-        why = f"its worker's queue has been full for {QUEUE_FULL_TIMEOUT_S:g} s: {fault.message}"
+        why = f"its worker's queue has been full for {timeout_s:g} s: {fault.message}"
         return Decision(Step.END, failure=Failure(503, why, "queue_full", RETRY_AFTER_S))
 
     def _after_failure(self, fault: Fault, at: Situation, other: int | None, has_progressed: bool) -> Decision:

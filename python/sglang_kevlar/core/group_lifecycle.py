@@ -56,8 +56,16 @@ class GroupLifecycle:
         self.has_all_updates = False
         #: how many requests of other frontends or clients the group reports
         self.foreign_requests = 0
-        #: of an external worker: how many requests it reports as queued while its KV cache is nearly full
+        #: of an external worker: whether it reports that its KV cache is nearly full
+        self.is_kv_full = False
+        #: of an external worker: how many requests wait for its KV cache, or for a place in its queue
         self.queued_requests = 0
+        #: equal for groups that should be equally fast; empty while that is unknown
+        self.hardware = ""
+        #: how many times slower than others the group is (`core.slow_groups`); exactly 1 unless it `is_slow`
+        self.slowdown = 1.0
+        #: whether a slow group may have recovered, which only a request can show
+        self.needs_speed_trial = False
         #: whether the group is being drained for a rolling weight update
         self.is_updating_weights = False
         #: the group that had the shadow of this epoch's KV when the epoch ended
@@ -107,6 +115,10 @@ class GroupLifecycle:
     def is_cordoned(self) -> bool:
         """Whether it gets no new requests: it is drained, withheld, or to get other weights."""
         return self.is_updating_weights or self.known.draining or bool(self.known.withheld)
+
+    @property
+    def is_slow(self) -> bool:
+        return self.slowdown > 1
 
     @property
     def suspicions(self) -> tuple[str, ...]:

@@ -16,6 +16,10 @@ REPORT_INTERVAL_S = 0.5
 #: Keys of the ``init_info`` that ranks report when they are ready:
 #: how many requests a DP rank runs at once, whether --max-running-requests was given or SGLang has derived it
 REQUEST_PLACES = "request_places"
+#: the fields of `core.queue_rules.QueueRules`, as a list
+QUEUE_RULES = "queue_rules"
+#: `GroupLifecycle.hardware`
+HARDWARE = "hardware"
 #: the address at which ranks of other hosts reach the rank's shadow store
 SHADOW_ENDPOINT = "shadow_endpoint"
 #: whether the first rank can copy KV from other groups of its launch

@@ -26,6 +26,7 @@ from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
+from sglang_kevlar.core.step_times import StepCounters
 
 logger = logging.getLogger(__name__)
 
@@ -116,6 +117,10 @@ class Channel:
     def load(self) -> Any:
         """The engine's snapshot of how busy the group is; None if it reports none, or the channel is closed."""
         return None
+
+    def step_counters(self) -> StepCounters | None:
+        """How long the group's forward passes have taken; None if it does not report that."""
+        return None if (load := self.load()) is None else StepCounters.of([load])
 
     def close(self) -> None:
         """Fence this epoch: none of its messages arrives any more."""
@@ -224,6 +229,7 @@ class GroupSource:
                 "epoch": g.epoch,
                 "pids": processes({}),
                 "cause": g.lifecycle.cause or "; ".join(g.lifecycle.suspicions),
+                "slowdown": round(g.lifecycle.slowdown, 1) if g.lifecycle.is_slow else None,
                 "retry_in": 0.0,
                 **self.describe(g),
             }

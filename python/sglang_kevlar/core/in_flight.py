@@ -72,6 +72,8 @@ class PendingRetry:
     output_ids: array[int]
     #: whether the retry has shown that the request was not the cause
     settled: bool = False
+    #: `InFlight.delivered_tokens` at the failure
+    delivered_tokens: int = 0
 
 
 class InFlight(ABC):
@@ -85,11 +87,15 @@ class InFlight(ABC):
         self.outcome = outcome
         self.call: Call | None = None
         self.abort_requested = False
+        #: a higher one goes first (`queue_rules.QueueRules.priority_of`)
+        self.priority: float = 0
         #: where the next attempt goes if that group has capacity: the group with a replica of the KV, the group of the
         #: routing key, or the target of a retry
         self.preferred_group: int | None = None
         #: the tokens of its context for which the current attempt's group probably had KV
         self.cached_tokens_on_group = 0
+        #: whether that group was full when the attempt began; if not, the request has probably started
+        self.found_group_full = False
         #: whether the last output has come; from then on the client may reuse the request's id
         self.ended = False
         #: when the client got its last token, or submitted the request (monotonic time); None for a health probe
@@ -109,6 +115,16 @@ class InFlight(ABC):
         return self.waits_since is None
 
     @property
+    def is_on_retry(self) -> bool:
+        """Whether a group has failed this request, and the retry has no output yet."""
+        return self.retry is not None and self.delivered_tokens <= self.retry.delivered_tokens
+
+    @property
+    def shows_progress(self) -> bool:
+        """False if the request may have been running for long without any output."""
+        return bool(self.delivered_tokens) or self.migrates_without_loss
+
+    @property
     def delivered_tokens(self) -> int:
         return len(self.entry.delivered)
 
@@ -117,6 +133,11 @@ class InFlight(ABC):
         """Whether a migration keeps the request's progress. A drain lets other requests finish where they are."""
         # A request that cannot be resumed may report nothing before its end.
         return not (self.entry.started and self.entry.non_resumable_reason is not None)
+
+    @property
+    def resumes_reliably(self) -> bool:
+        """As `migrates_without_loss`, but the rest of the response may be approximate."""
+        return self.migrates_without_loss
 
     @property
     def may_be_sent_again(self) -> bool:

@@ -72,7 +72,7 @@ class Refusal:
     message: str
 
 
-@dataclass
+@dataclass(slots=True)
 class Entry:
     """A request in flight. ``delivered`` holds all tokens that its client was given, in order."""
 
@@ -332,6 +332,14 @@ class Journal:
             for entry in self._by_wire.values()
             if entry.attempt is not None and (entry.attempt.group, entry.attempt.epoch) == (group, epoch)
         ]
+
+    def without_output(self) -> dict[int, list[Entry]]:
+        """For each group, the requests that have had no output from it, in the order in which they were sent."""
+        found: dict[int, list[Entry]] = {}
+        for entry in self._by_wire.values():
+            if (not entry.had_token or entry.is_progress_presumed) and entry.attempt is not None:
+                found.setdefault(entry.attempt.group, []).append(entry)
+        return found
 
     def end_for_migration(self, entry: Entry) -> None:
         """End an attempt on a healthy group, for a drain or a retry. The request migrates."""

@@ -64,7 +64,7 @@ class Retries:
         dispatcher, entry, attempt = self._dispatcher, request.entry, request.entry.attempt
         assert attempt is not None
         request.budget = request.budget or AttemptBudget()
-        decision = request.budget.decide(fault, self._situation(request, attempt.group), clock.monotonic())
+        decision = request.budget.decide(fault, self._situation(request, attempt.group, fault), clock.monotonic())
         if decision.is_counted:
             dispatcher.journal.count_resend(entry)
             target = attempt.group if decision.group is None else decision.group
@@ -79,7 +79,14 @@ class Retries:
                 reason = {"type": "abort", "status_code": fault.status, "message": fault.message}
                 is_settled = not fault.blames_worker or decision.group == attempt.group
                 request.retry = PendingRetry(
-                    attempt.group, attempt.epoch, reason, not entry.had_token, clock.monotonic(), array("q"), is_settled
+                    attempt.group,
+                    attempt.epoch,
+                    reason,
+                    not entry.had_token,
+                    clock.monotonic(),
+                    array("q"),
+                    is_settled,
+                    request.delivered_tokens,
                 )
             dispatcher.abort_attempt(request)
             dispatcher.end_for_migration(entry)
@@ -102,19 +109,24 @@ class Retries:
         serving = self._router.with_weights(self._dispatcher.weights_for(request.entry))
         return sorted(serving.keys() - {group}, key=lambda other: (serving[other].tokens, other))
 
-    def _situation(self, request: InFlight, group: int) -> Situation:
+    def _situation(self, request: InFlight, group: int, fault: Fault) -> Situation:
         dispatcher, entry = self._dispatcher, request.entry
         may_migrate = not request.is_probe and dispatcher.may_migrate(request)
         why_final = entry.non_resumable_reason if entry.has_begun or entry.delivered else None
         has_run = entry.redirects > entry.uncounted_migrations or entry.resends or request.delivered_tokens
+        others = self.other_groups(request, group) if may_migrate else []
+        if fault.kind is FaultKind.QUEUE_FULL and not request.delivered_tokens:
+            loads = self._router.groups
+            others = [other for other in others if dispatcher.reservations.admits(loads[other], request.priority)]
         return Situation(
             group,
-            self.other_groups(request, group) if may_migrate else (),
+            others,
             request.delivered_tokens,
             0 if request.is_probe else dispatcher.journal.attempts_left(entry),
             why_final,
-            # The relay can give a new request the worker's own refusal.
-            waits_for_capacity=not request.is_relayed or bool(has_run or entry.moves),
+            # A new request gets the worker's own refusal.
+            waits_for_capacity=bool(has_run or entry.moves or fault.is_outage),
+            was_running=may_migrate and entry.had_token and not entry.is_progress_presumed,
         )
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
@@ -136,7 +148,13 @@ class Retries:
         logger.warning(said, entry.rid, attempt.group, target, how, reason and reason.get("message"))
         before_first_token = not (entry.had_token or tokens)
         request.retry = PendingRetry(
-            attempt.group, attempt.epoch, reason, before_first_token, clock.monotonic(), entry.delivered + tokens
+            attempt.group,
+            attempt.epoch,
+            reason,
+            before_first_token,
+            clock.monotonic(),
+            entry.delivered + tokens,
+            delivered_tokens=request.delivered_tokens,
         )
         self._dispatcher.end_for_migration(entry)
         self._dispatcher.migrate(request, target)

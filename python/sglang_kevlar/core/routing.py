@@ -5,9 +5,9 @@ By default that is the group that has the prompt's prefix cached, unless it is f
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from typing import Literal
 
@@ -25,7 +25,8 @@ MAX_ROUTING_KEYS = 1 << 18
 ROUTER_CACHE_THRESHOLD = 0.3
 #: for comparing a worker that does not report the size of its KV cache
 ASSUMED_CAPACITY_TOKENS = 500_000
-
+#: A group that is this many times slower than others gets only the requests for which they have no capacity.
+VERY_SLOW_FACTOR = 3.0
 
 #: A request that may generate fewer tokens than this finishes on its prefill group.
 MIN_DECODE_TOKENS = 16
@@ -45,6 +46,8 @@ class GroupLoad:
     places: int = 0
     requests: int = 0
     tokens: int = 0
+    #: ``requests`` at the last polls, because a group's load report is as old as that
+    recent_requests: deque[int] = field(default_factory=lambda: deque(maxlen=4))
 
     @property
     def prompts(self) -> PrefixIndex:
@@ -68,6 +71,17 @@ class GroupLoad:
         """Whether one of the group's limits may keep requests waiting."""
         lacks_kv = self.tokens > self.capacity_tokens > 0
         return self.requests_without_place > 0 or lacks_kv or self.lifecycle.queued_requests > 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether one more request would have to wait. Our count of tokens does not decide that alone, because it has
+        a shared prefix once for each request."""
+        lacks_kv = self.lifecycle.is_kv_full and self.tokens > self.capacity_tokens
+        return not self.has_place or lacks_kv or self.lifecycle.queued_requests > 0
+
+    @property
+    def kv_share(self) -> float:
+        return self.tokens / (self.capacity_tokens or ASSUMED_CAPACITY_TOKENS)
 
     def has_kv_for(self, tokens: int) -> bool:
         """Whether the group can hold ``tokens`` more without evicting KV that it uses."""
@@ -113,6 +127,9 @@ class RequestRouter:
         """How many of this frontend's requests a group has, whether or not it gets new ones."""
         load = self._loads.get(group)
         return 0 if load is None else load.requests
+
+    def is_full(self, group: int) -> bool:
+        return self._loads[group].is_full
 
     def any_serves(self) -> bool:
         return any(self._serves(load.lifecycle) for load in self._loads.values())
@@ -168,8 +185,9 @@ class RequestRouter:
                 group: load for group, load in groups.items() if load.lifecycle.known.exact and load.takes(tokens)
             }
             groups = better or groups
-        if not groups:
-            return None
+        if len(groups) < 2:
+            return next(iter(groups), None)
+        groups = without_slow(groups, may_try=not spread)
         if any(load.lifecycle.foreign_requests for load in groups.values()):
             ours = sum(load.requests for load in groups.values())
             self._mean_tokens = sum(load.tokens for load in groups.values()) / ours if ours else 1.0
@@ -212,14 +230,15 @@ class RequestRouter:
         """The group for a request of which only the routing key is known; None: any that is little busy."""
         if (group := self.of_key(key)) is not None:
             return group
-        return self._without_prefix(groups) if (groups := self.groups) else None
+        return self._without_prefix(without_slow(groups)) if (groups := self.groups) else None
 
     def of_key(self, key: str | None) -> int | None:
         """The group to which all requests with this routing key go (manual, session_aware), while it serves."""
         if key is None or self._policy not in KEYED_POLICIES or not (groups := self.groups):
             return None
         group = self._keys.pop(key, -1)
-        if group not in groups:
+        if group not in without_slow(groups, may_try=False):
+            groups = without_slow(groups)
             group = self._random.choice([*groups]) if self._policy == "manual" else self._less_busy_of_two(groups)
         self._keys[key] = group
         if len(self._keys) > MAX_ROUTING_KEYS:
@@ -230,6 +249,7 @@ class RequestRouter:
         load = self._loads[group]
         load.requests += 1
         load.tokens += tokens
+        load.lifecycle.needs_speed_trial = False
         # A decode worker gets the KV of all prompts from prefill workers.
         if load.lifecycle.known.worker_type != "decode":
             load.prompts.remember(blocks)
@@ -269,6 +289,26 @@ class RequestRouter:
 def much_busier(busy: int, idle: int, args: FailoverSettings) -> bool:
     """Whether one group or rank has so many more requests than another that a cached prefix does not count."""
     return busy - idle > args.balance_abs_threshold and busy > args.balance_rel_threshold * idle
+
+
+def without_slow(groups: dict[int, GroupLoad], may_try: bool = True) -> dict[int, GroupLoad]:
+    """The candidates for a request. A slow group's share of the requests shrinks with its speed, while others have
+    capacity. ``may_try``: the request may serve to find out whether an idle group is still slow."""
+    if not (slow := {group: load for group, load in groups.items() if load.lifecycle.is_slow}):
+        return groups
+    if may_try:
+        for group, load in slow.items():
+            if load.lifecycle.needs_speed_trial and not load.all_requests:
+                return {group: load}
+    fast = {group: load for group, load in groups.items() if group not in slow}
+    # If these lack KV after all, `core.rebalance` moves what is queued to the slow group.
+    if not (free := [load.all_requests for load in fast.values() if not load.is_full]):
+        return groups
+    return fast | {
+        group: load
+        for group, load in slow.items()
+        if load.lifecycle.slowdown < VERY_SLOW_FACTOR and (load.all_requests + 1) * load.lifecycle.slowdown <= min(free)
+    }
 
 
 def fit_for(role: PdRole, groups: Mapping[int, GroupLoad], roles: Mapping[int, PdRole]) -> dict[int, GroupLoad]:

@@ -72,6 +72,8 @@ def _group(group: Json) -> list[str]:
     state = _cell(group.get("state"))
     if (left := group.get("grace_left_s")) is not None:
         state += f" (migrates in {_seconds(left)})" if left else " (migrating)"
+    if group.get("slowdown"):
+        state += f" ({_cell(group['slowdown'])}x slower)"
     lag = f"{_cell(shadow['lag_tokens'])} tok" if shadow.get("lag_tokens") is not None else "-"
     name = _cell(group.get("id"))
     if group.get("name") not in (None, str(group.get("id"))):

@@ -150,9 +150,10 @@ class FailoverEvents:
         record = self._record(rid)
         if record is None:
             return
-        record.redirected += 1
+        if rid not in self._sent_to:  # a request that is refused or withdrawn is sent again
+            record.redirected += 1
+            self._metrics.redirect(record.group)
         self._sent_to[rid] = (group, epoch)
-        self._metrics.redirect(record.group)
         log_event(
             logging.INFO,
             event="redirect",
@@ -170,6 +171,16 @@ class FailoverEvents:
             self._sent_to[rid] = (group, epoch)
         self._metrics.queue_move(from_group)
         log_event(logging.INFO, event="queue_move", rid=rid, from_group=from_group, group=group, epoch=epoch)
+
+    def slowdown(self, group: int, epoch: int, factor: float, is_new_verdict: bool) -> None:
+        """See `GroupLifecycle.slowdown`. ``is_new_verdict``: the group has become slow, or is slow no longer."""
+        self._metrics.slowdown(group, factor)
+        if is_new_verdict:
+            level = logging.WARNING if factor > 1 else logging.INFO
+            log_event(level, event="slowdown", group=group, epoch=epoch, factor=round(factor, 1))
+
+    def left_slow_group(self, rid: str, *, from_group: int, group: int) -> None:
+        log_event(logging.INFO, event="slow_migration", rid=rid, from_group=from_group, group=group)
 
     def approximate(self, rid: str, why: str, first: bool) -> None:
         """A request has resumed, but not exactly. ``first``: its response was exact until now."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import socket
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from itertools import product
@@ -76,6 +77,8 @@ LOAD_GAUGES = {
     "token_usage": "token_usage",
     "gen_throughput": "gen_throughput",
 }
+#: the ``worker_group`` under which ``sglang:num_queue_reqs`` has the requests that a frontend holds
+FRONTEND_LABEL = "frontend"
 
 
 def shadow_gauges(status: dict[str, Any]) -> dict[str, float]:
@@ -128,6 +131,12 @@ class NoMetrics:
 
     def held(self, requests: int) -> None:
         """So many requests are held now."""
+
+    def frontend_queue(self, model: str, requests: int, frontend: int = 0) -> None:
+        """Show held requests in SGLang's queue gauge. ``frontend``: the index among those that share a port."""
+
+    def slowdown(self, group: int, factor: float) -> None:
+        """See `GroupLifecycle.slowdown`."""
 
     def group(self, group: int, *, ready: bool, epoch: int) -> None: ...
 
@@ -211,6 +220,8 @@ class PrometheusMetrics(NoMetrics):
         self._ready = gauge("group_ready", "1 while the worker group serves.", ("group",), "livemax")
         epoch = "Epoch of the worker group, which grows at every start."
         self._epoch = gauge("group_epoch", epoch, ("group",), "livemax")
+        slowdown = "How many times slower than comparable worker groups this one decodes; 1 unless it is slow."
+        self._slowdown = gauge("group_slowdown", slowdown, ("group",), "livemax")
         having = "Requests that the worker group has, including those relayed to an external worker."
         self._requests = gauge("group_requests", having, ("group",), "livesum")
         wanted = "Worker groups that should serve: as many as did at once, without those that left on purpose."
@@ -226,6 +237,7 @@ class PrometheusMetrics(NoMetrics):
             )
             for name in LOAD_GAUGES
         }
+        self._queue_gauge: Any = None
         self._kv = {name: gauge(name, text, ("group",)) for name, text in KV_GAUGES.items()}
         self._detection = histogram("detection_seconds", "From the failure to its detection.", DETECTION_BUCKETS)
         self._stall = histogram(
@@ -295,6 +307,7 @@ class PrometheusMetrics(NoMetrics):
         self._known.add(group)
         self._ready.labels(group).set(0)
         self._epoch.labels(group).set(0)
+        self._slowdown.labels(group).set(1)
         self._redirects.labels(group)
         self._hand_overs.labels(group)
         for cause in get_args(LossKind):
@@ -341,6 +354,17 @@ class PrometheusMetrics(NoMetrics):
     def held(self, requests: int) -> None:
         self._held.set(requests)
 
+    def frontend_queue(self, model: str, requests: int, frontend: int = 0) -> None:
+        if self._queue_gauge is not None:  # a router's workers may serve another model by now
+            self._queue_gauge.set(0)
+        if requests:
+            name = f"{socket.gethostname()}/{frontend}"
+            self._queue_gauge = self._load["num_queue_reqs"].labels(model, FRONTEND_LABEL, name)
+            self._queue_gauge.set(requests)
+
+    def slowdown(self, group: int, factor: float) -> None:
+        self._slowdown.labels(group).set(factor)
+
     def group(self, group: int, *, ready: bool, epoch: int) -> None:
         self._introduce(group)
         self._ready.labels(group).set(int(ready))
@@ -363,10 +387,15 @@ class PrometheusMetrics(NoMetrics):
         self._shown = {*groups}
 
     def _of_known(self, metrics: Iterable[Any]) -> Iterator[Any]:
-        shown = None if self._shown is None else {None, *map(str, self._shown)}
+        shown = None if self._shown is None else {None, FRONTEND_LABEL, *map(str, self._shown)}
         for metric in metrics:
             if shown is not None:
                 metric.samples = [one for one in metric.samples if _group_of(metric.name, one.labels) in shown]
+            if metric.name == "sglang:num_queue_reqs":
+                # Some gateways read only one series of this gauge, so a frontend's is shown only while it has requests.
+                metric.samples = [
+                    s for s in metric.samples if s.value or s.labels.get("worker_group") != FRONTEND_LABEL
+                ]
             yield metric
 
     def load(self, group: int, name: str, model: str, load: Any) -> None:

@@ -77,6 +77,7 @@ class SglangFailover(Failover[SglangRequest]):
         )
         request = SglangRequest(entry, message, outcome, self.plan.kevlar.journal_interval)
         request.call = call
+        request.priority = self.groups.queue_rules.priority_of(message.priority)
         request.preferred_group = chosen_group.get()
         if request.preferred_group is None:
             key = message.routing_key if generates else None

@@ -194,9 +194,12 @@ def serve(
 
 
 def count_requests(manager: KevlarTokenizerManager) -> None:
-    """Update the gauge of how many requests each worker group has."""
+    """Update the gauges of how many requests each worker group has, and how many wait in this frontend."""
     router = manager.failover.groups.router
     manager.metrics.requests({group: router.requests_on(group) for group in manager.groups.ids()})
+    manager.metrics.frontend_queue(
+        manager.served_model_name, len(manager.failover.dispatcher.hold), manager.paths.frontend
+    )
 
 
 def skip_warmup(server_args: ServerArgs) -> bool:

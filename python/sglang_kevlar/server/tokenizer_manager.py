@@ -190,7 +190,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.failover = SglangFailover(self, self.groups, plan, journal, FailoverEvents(metrics), metrics, hooks)
         self.admin = GroupAdmin(self.failover, self.failover.events, self.failover.outputs.stalls.record)
         self.history = History(self.failover.outputs.latency, self.groups.states)
-        self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels)
+        self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.failover.dispatcher.hold)
 
     def init_communicators(self) -> None:
         super().init_communicators()

@@ -43,6 +43,7 @@ OPTIONAL = {
     "profiler-guard": "A profile that fails crashes its worker group",
     "adapter-check": "LoRA adapters are not checked against the model when they are loaded",
     "adapter-copies": "A restarted worker group needs the original files of all LoRA adapters, and does not check them",
+    "streams-first": "With priorities or a --schedule-policy other than fcfs, resumed streams may wait behind new ones",
     "probe-metrics": "SGLang's scheduler metrics include health probes and audits",
     "stream-fast-path": "Text-only streams go through SGLang's endpoints, which takes more CPU time per token",
     "endpoint-threads": "Large chat requests are rendered on the event loop, and stall other streams meanwhile",

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.managers.schedule_batch import Req
 
+from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
@@ -60,6 +61,19 @@ def move_last_to_front(queue: Any) -> None:
     others, req = queue[:-1], queue[-1]
     position = next((i for i, queued in enumerate(others) if not queued.retracted_stain), len(others))
     scheduler_api.set_queue(queue, [*others[:position], req, *others[position:]])
+
+
+def resumed_first(queue: list[Req], rules: QueueRules) -> list[Req]:
+    """Move resumed requests before the new ones of equal or lower priority. Otherwise keep the policy's order."""
+    if not (resumed := [req for req in queue if is_resuming(req)]):
+        return queue
+    ordered = [*resumed, *(req for req in queue if not is_resuming(req))]
+    return sorted(ordered, key=lambda req: -rules.priority_of(req.priority))
+
+
+def is_resuming(req: Req) -> bool:
+    """Whether the request has come from another group with output, and has not run here yet."""
+    return "kevlar_resumed_context" in req.__dict__
 
 
 def was_accepted(req: Req) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import socket
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -24,11 +25,13 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
-from sglang.srt.runtime_context import get_exec, get_parallel
+from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule
 from sglang.srt.server_args import PortArgs, ServerArgs
 
-from sglang_kevlar.core.group_messages import REQUEST_PLACES
+from sglang_kevlar.core.group_messages import HARDWARE, QUEUE_RULES, REQUEST_PLACES
+from sglang_kevlar.core.queue_rules import QUEUE_FLAG_NAMES, QueueRules
 from sglang_kevlar.core.resumability import non_resumable_reason
+from sglang_kevlar.core.step_times import hardware_name
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
@@ -154,6 +157,10 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._dp_size = parallel.attn_dp_size
         if contract.holds("sampling-guard"):
             mark_results(self.model_worker, scheduler_api.when_sampled)
+        flags = {name: getattr(get_schedule(), name) for name in QUEUE_FLAG_NAMES}
+        self._queue_rules = QueueRules.from_flags(flags, self._dp_size)
+        if contract.holds("streams-first"):
+            scheduler_api.after_queue_is_sorted(self, partial(resume.resumed_first, rules=self._queue_rules))
         self._forced = ForcedDecode(self.model_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
         compile_sampler(self.device, get_exec().kernel.sampling_backend)
@@ -239,6 +246,10 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def get_init_info(self) -> dict[str, Any]:
         info = {**super().get_init_info(), REQUEST_PLACES: self.max_running_requests}
+        # The groups of a server agree in all other flags that matter to their speed.
+        layout = {"tp_size": get_parallel().tp_size, "pp_size": get_parallel().pp_size}
+        device = torch.cuda.get_device_name() if self.device == "cuda" else socket.gethostname()
+        info |= {QUEUE_RULES: [*self._queue_rules], HARDWARE: hardware_name(device, layout)}
         for feature in self._features:
             feature.add_init_info(info)
         return info
@@ -426,6 +437,14 @@ class KevlarScheduler(scheduler_api.Scheduler):
             return bool(super()._abort_on_queued_limit(recv_req))
         finally:
             scheduler_api.set_queue(self.waiting_queue, [*accepted, *self.waiting_queue])
+
+    def _poll_timeout_aborts(self) -> list[AbortReq]:
+        # SGLANG_REQ_WAITING_TIMEOUT sheds load, and must not end a response that has begun.
+        aborts: list[AbortReq] = super()._poll_timeout_aborts()
+        if not aborts:
+            return aborts
+        begun = {req.rid for req in self.waiting_queue if req.retracted_stain}
+        return [abort for abort in aborts if abort.rid not in begun]
 
     # --- control requests
 

@@ -56,10 +56,10 @@ class WorkerPool:
             worker.stop()
 
     @contextlib.contextmanager
-    def router(self, *flags: str) -> Iterator[Server]:
+    def router(self, *flags: str, cold: bool = False) -> Iterator[Server]:
         self.restart()
         log = self._logs / f"router{time.monotonic_ns()}"
-        with Server(None, log, *flags, behind=[worker.url for worker in self.workers]) as router:
+        with Server(None, log, *flags, behind=[worker.url for worker in self.workers], cold=cold) as router:
             self._routers.append(router)
             try:
                 yield router

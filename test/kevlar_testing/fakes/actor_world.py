@@ -178,16 +178,20 @@ class World(ResponseSink):
         return {abort.rid: abort.finished_reason["err_type"] for abort in self.aborted if abort.finished_reason}
 
 
-def play(script: Callable[[World], Coroutine[Any, Any, None]], args: KevlarArgs = ARGS) -> None:
+def play(
+    script: Callable[[World], Coroutine[Any, Any, None]], args: KevlarArgs = ARGS, kind: type[World] = World
+) -> None:
     """Run ``script(world)`` beside the actor, then check the invariants of the idle state."""
     loop = VirtualLoop()
 
     async def main() -> None:
-        world = World(loop, args)
+        world = kind(loop, args)
         running = loop.create_task(world.actor.run())
-        await script(world)
-        if running.done():
-            running.result()
+        try:
+            await script(world)
+        finally:
+            if running.done():
+                running.result()
         check_invariants(world.actor.journal)
 
     run_virtual(main(), loop)

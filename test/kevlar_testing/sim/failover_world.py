@@ -60,8 +60,7 @@ TIMEOUT_S = 5.0
 
 def held_of(hold: HoldQueue, moved: bool) -> dict[str, Held]:
     """The held requests: the migrating ones, or the new ones."""
-    everybody = (held for queue in hold._queues.values() for held in queue.values())
-    return {held.rid: held for held in everybody if held.place[0] != moved}
+    return {held.rid: held for held in hold if held.is_new != moved}
 
 
 class CheckedEvents(FailoverEvents):

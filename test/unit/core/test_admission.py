@@ -42,16 +42,14 @@ def test_only_the_head_of_each_queue_key_is_examined():
 )
 def test_no_request_is_lost_duplicated_or_held_too_long(script):
     queue = HoldQueue(ARGS)
-    model: dict[str, tuple[bool, float]] = {}
+    model: dict[str, tuple[tuple, float]] = {}
     now = 0.0
     for kind, number, redirected in script:
         now += number / 2
         rid = f"r{number}"
         if kind == "hold" and rid not in model:
-            accepted = queue.hold(rid, now, redirected)
-            assert accepted == (redirected or len(model) < ARGS.hold_queue)
-            if accepted:
-                model[rid] = (redirected, now)
+            queue.hold(rid, now, redirected, priority=number % 3, is_stream=redirected and number > 4)
+            model[rid] = ((-(number % 3), not (redirected and number > 4), not redirected), now)
         elif kind == "remove":
             assert (queue.remove(rid) is None) == (model.pop(rid, None) is None)
         elif kind == "expire":
@@ -61,7 +59,7 @@ def test_no_request_is_lost_duplicated_or_held_too_long(script):
                 del model[r]
         held = queue.first()
         if model:
-            first = min(model, key=lambda r: (not model[r][0], model[r][1], list(model).index(r)))
+            first = min(model, key=lambda r: (model[r][0], model[r][1], list(model).index(r)))
             assert held is not None and held.rid == first
         else:
             assert held is None

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.rebalance import MIN_WAIT_S, PREFILL_TOKENS_PER_S
+from sglang_kevlar.core.rebalance import MIN_WAIT_S, PREFILL_TOKENS_PER_S, STUCK_WAIT_S
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.worker.messages import StartedReqOutput
 
@@ -106,8 +107,8 @@ def test_a_request_waits_for_its_cached_prefix_as_long_as_a_prefill_would_take()
     play(script)
 
 
-@pytest.mark.parametrize(("foreign", "moved"), [(0, "ce"), (5, "e")])
-def test_of_an_external_worker_the_newest_requests_without_output_are_taken_to_be_queued(foreign, moved):
+@pytest.mark.parametrize("foreign", [0, 5])
+def test_of_an_external_worker_the_newest_requests_without_output_are_taken_to_be_queued(foreign):
     async def script(w: World) -> None:
         await w.ready(0, places=3 + foreign)
         w.actor.groups.channels[0].reports_progress = False
@@ -117,9 +118,39 @@ def test_of_an_external_worker_the_newest_requests_without_output_are_taken_to_b
         await w.output(0, (w.wire("d"), [1], "x", None))
         await w.ready(1, places=10)
         await asyncio.sleep(10)
-        assert on_group(w, 1) == moved
+        assert on_group(w, 1) == "ce"
 
     play(script)
+
+
+def test_a_request_moves_from_a_group_that_another_frontend_has_filled():
+    async def script(w: World) -> None:
+        await w.ready(0, places=4)
+        w.actor.groups.channels[0].remote = True
+        w.actor.groups.channels[0].load = lambda: SimpleNamespace(num_running_reqs=4, num_waiting_reqs=1)
+        w.submit("a")
+        await w.ready(1, places=4)
+        await asyncio.sleep(1)
+        assert on_group(w, 1) == "a"
+
+    play(script)
+
+
+def test_a_stream_behind_endless_responses_tries_another_full_group_with_backoff():
+    async def script(w: World) -> None:
+        await w.ready(0, 1, 2, places=1)
+        for group, rid in enumerate("abc"):
+            w.submit(rid)
+            await w.output(group, (w.wire(rid), [1], "x", None))
+        w.lose(2)
+        await asyncio.sleep(STUCK_WAIT_S - 1)
+        assert on_group(w, 0) == "ac"
+        await asyncio.sleep(2)
+        assert on_group(w, 1) == "bc"
+        await asyncio.sleep(30 * STUCK_WAIT_S)
+        assert w.actor.journal.get("c").moves in (4, 5)
+
+    play(script, KevlarArgs(worker_groups=3))
 
 
 def test_an_aborted_request_stays_in_its_queue():

@@ -55,6 +55,13 @@ def test_labelled_counters_start_at_zero(tmp_path: Path) -> None:
     assert len(changed) > 10 and {before.get(name) for name in changed} == {0}
 
 
+def test_sglangs_queue_gauge_has_a_series_of_the_frontend_while_it_holds_requests(tmp_path: Path) -> None:
+    steps = ["start", "keep_own_groups", "hold_requests"]
+    assert 'model_name="llama",worker_group="frontend"} 26.0' in run([*steps, "scrape"], tmp_path).stdout
+    after = run([*steps, "release_requests", "scrape"], tmp_path).stdout
+    assert "group_ready" in after and '"frontend"' not in after
+
+
 def test_removed_groups_have_no_metrics(tmp_path: Path) -> None:
     """This also holds after a restart, which finds the counters of the previous process."""
     before = run(["start", "report_load", "scrape"], tmp_path).stdout

@@ -76,6 +76,12 @@ class Steps:
         self.metrics.load(7, "pod-7", "llama", load)
         self.metrics.load(8, "pod-8", "llama", load)
 
+    def hold_requests(self) -> None:
+        self.metrics.frontend_queue("llama", 26)
+
+    def release_requests(self) -> None:
+        self.metrics.frontend_queue("llama", 0)
+
     def remove_group_8(self) -> None:
         self.metrics.group(8, ready=False, epoch=1)
         self.metrics.left(8)

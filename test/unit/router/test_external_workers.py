@@ -19,7 +19,6 @@ from kevlar_testing.fakes.scripted_http import HANG_TIMEOUT_S
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.faults import Fault, FaultKind, Step
 from sglang_kevlar.core.prefix_index import BLOCK
-from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.router.token_mode.resume import channel
 from sglang_kevlar.router.token_mode.resume.wire_ids import WireIds
 from sglang_kevlar.router.workers import source, table, tls
@@ -428,34 +427,23 @@ def test_non_resumable_request_is_replayed(tmp_path, sampling) -> None:
 
 
 @pytest.mark.parametrize("whole", [{}, {"stream": False, "return_hidden_states": True}], ids=["stream", "whole"])
-def test_request_is_retried_when_the_queue_is_full(tmp_path, whole) -> None:
-    """The retry also applies to responses that started on another worker."""
-
+def test_at_a_full_queue_a_migrated_request_waits_and_a_new_one_is_refused(tmp_path, whole) -> None:
     async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(2)
         servers[1].full = True
-        clients = [world.ask(f"r{i}", [i, 2], 200, group=i, **whole) for i in range(2)]
-        await world.until(lambda: servers[1].asked and (clients[0].tokens or whole))
+        migrated = world.ask("migrated", [1, 2], 200, group=0, **whole)
+        await world.until(lambda: servers[0].asked and (migrated.tokens or whole))
+        servers[0].hangs = servers[0].full = True
+        new = world.ask("new", [2, 2], 200, **whole)
+        await world.until(new.ended.is_set)
+        assert new.reason["status_code"] == 503 and len(servers[1].asked) == 1
         await servers[0].die()
         await world.until(lambda: len(servers[1].asked) > 2)
         servers[1].full = False
-        for client in clients:
-            await world.until(client.ended.is_set)
-            assert right(client, 200)
+        await world.until(migrated.ended.is_set)
+        assert right(migrated, 200)
 
     play(script, tmp_path)
-
-
-async def test_migrated_requests_are_retried_first_on_a_full_worker() -> None:
-    one, order = object.__new__(channel.ExternalWorkerChannel), []
-    one._waiting_for_capacity = set()
-
-    async def wait(rid: str) -> None:
-        await one._wait_for_capacity(rid)
-        order.append(rid)
-
-    await asyncio.gather(*map(wait, ("new", f"moved{MIGRATED_SUFFIX}", f"other{MIGRATED_SUFFIX}")))
-    assert order[-1] == "new"
 
 
 async def test_embedding_is_retried_when_the_queue_is_full() -> None:
@@ -470,7 +458,8 @@ async def test_embedding_is_retried_when_the_queue_is_full() -> None:
 
     one = object.__new__(channel.ExternalWorkerChannel)
     one.http, one.put = SimpleNamespace(ask=ask, url="", key=None), got.append
-    one._worker_rids, one._wire_ids, one._own_runs, one._waiting_for_capacity = {}, WireIds(), {}, set()
+    one._worker_rids, one._wire_ids, one._own_runs, one.waiting_for_capacity = {}, WireIds(), {}, set()
+    one.lifecycle = SimpleNamespace(queued_requests=0)
     one.on_fault, one.tokens = on_fault, 0
     await one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest())
     assert got[-1].embeddings == [[0.5]]

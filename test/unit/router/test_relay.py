@@ -290,7 +290,7 @@ async def test_stream_that_exceeds_the_transcript_budget_continues_but_cannot_re
 async def test_resume_retries_a_full_worker_until_the_busy_timeout(monkeypatch):
     monkeypatch.setattr(worker_channel, "QUEUE_FULL_INTERVAL_S", 0.01)
     for refusals, timeout_s in ((3, 60), (10**9, 0.1)):
-        monkeypatch.setattr(faults, "QUEUE_FULL_TIMEOUT_S", timeout_s)
+        monkeypatch.setattr(faults, "STREAM_QUEUE_FULL_TIMEOUT_S", timeout_s)
 
         async def busy(asked: ReceivedRequest, write: Write, refusals: int = refusals) -> None:
             is_full = asked.path == "/generate" and sum(each.path == "/generate" for each in b.asked) <= refusals

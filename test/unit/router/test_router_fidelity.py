@@ -96,15 +96,19 @@ def test_request_refused_by_a_full_worker_goes_to_a_worker_with_capacity(tmp_pat
     play(script, tmp_path)
 
 
-def test_a_request_tries_each_full_worker_once_and_then_waits(tmp_path) -> None:
+def test_a_migrated_request_tries_each_full_worker_once_and_then_waits(tmp_path) -> None:
     async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(3)
-        for server in servers:
+        lost, *others = servers
+        lost.hangs = True
+        for server in others:
             server.full = True
         client = world.ask("r", [1])
-        await world.until(lambda: max(len(server.asked) for server in servers) > 2)
-        assert sorted(len(server.asked) for server in servers)[:2] == [1, 1]
-        for server in servers:
+        await world.until(lambda: lost.asked)
+        await lost.die()
+        await world.until(lambda: sum(len(server.asked) for server in others) > 3)
+        assert all(server.asked for server in others) and world.actor.journal.get("r").redirects == 2
+        for server in others:
             server.full = False
         await world.until(client.ended.is_set)
         assert right(client)

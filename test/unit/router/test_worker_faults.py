@@ -18,8 +18,10 @@ import pytest
 from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld
 from kevlar_testing.fakes.mock_worker import StandIn, answer
 from kevlar_testing.fakes.relay_world import Router, eventually, router
+from sglang_kevlar.core import faults
 from sglang_kevlar.router.relay import attempt
 from sglang_kevlar.router.workers import source, worker_channel
+from sglang_kevlar.router.workers.faults import QUEUE_MESSAGES
 
 pytestmark = pytest.mark.io
 
@@ -159,6 +161,44 @@ async def test_running_request_survives_the_fault_of_its_worker(fleet, fault: st
         result = await ours.begin(stream, rid="mine")
         happen(ours.workers[0])
         assert await result == RIGHT and sum(ours.tries) == 2 and ours.failovers == failovers
+
+
+@pytest.mark.parametrize("message", QUEUE_MESSAGES)
+async def test_stream_outlasts_load_shedding_on_its_only_worker(fleet, monkeypatch, message: str) -> None:
+    monkeypatch.setattr(worker_channel, "QUEUE_FULL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(faults, "QUEUE_FULL_TIMEOUT_S", 0.0)
+    async with fleet(1, max_redirects=0) as ours:
+        (worker,), result = ours.workers, await ours.begin(tokens=200)
+        worker.aborts_with = QUEUE_FULL | {"message": message}
+        worker.abort_all(worker.aborts_with)
+        await eventually(lambda: ours.tries[0] > 10)
+        worker.aborts_with = None
+        assert await result == RIGHT and not ours.failovers
+
+
+async def test_migrated_requests_are_retried_first_on_a_full_worker(fleet) -> None:
+    async with fleet(info={"max_running_requests": 1}) as ours:
+        stream, survivor = await ours.begin(tokens=200), ours.workers[1]
+        survivor.full = True
+        await ours.workers[0].die()
+        await eventually(lambda: survivor.asked)
+        new = ours.ask(tokens=5)
+        await eventually(lambda: len(ours.failover.dispatcher.hold))
+        if isinstance(ours._front, Router):  # a request that runs no model does not wait
+            report = await ours._front.ask("/v1/loads", method="GET")
+            assert json.loads(report.body)["loads"][0]["num_waiting_reqs"] == 1
+        survivor.full = False
+        assert [await stream, await new] == [RIGHT, RIGHT]
+        assert [len(body["input_ids"]) for body in survivor.asked].index(2) == len(survivor.asked) - 1
+
+
+async def test_request_tries_each_full_worker_once_although_one_is_less_crowded(fleet) -> None:
+    async with fleet(info={"max_running_requests": 1}) as ours:
+        running = [await ours.begin(tokens=10_000) for _ in range(2)]
+        ours.workers[0].full = ours.workers[1].full = True
+        assert (await ours.ask()).status == 503 and ours.tries == [2, 2]
+        for each in running:
+            each.cancel()
 
 
 ON_ARRIVAL = {

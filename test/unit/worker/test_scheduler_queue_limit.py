@@ -18,7 +18,9 @@ from sglang.srt.managers import scheduler as upstream  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.core.journal import Journal  # noqa: E402
+from sglang_kevlar.core.queue_rules import QueueRules  # noqa: E402
 from sglang_kevlar.worker.messages import PROBE_SUFFIX  # noqa: E402
+from sglang_kevlar.worker.resume import resumed_first  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 
@@ -80,3 +82,18 @@ def test_an_audit_probe_is_not_rejected_and_takes_no_place_in_the_queue(schedule
     scheduler.waiting_queue = queue_of(probe)
     assert not scheduler._abort_on_queued_limit(request("new"))
     assert scheduler.sent == [] and list(scheduler.waiting_queue) == [probe]
+
+
+def test_the_waiting_timeout_ends_only_requests_that_have_not_begun(scheduler: Any, monkeypatch) -> None:
+    monkeypatch.setenv("SGLANG_REQ_WAITING_TIMEOUT", "1")
+    scheduler.waiting_queue = queue_of(request("begun", retracted=True), request("new"))
+    for req in scheduler.waiting_queue:
+        req.time_stats.wait_queue_entry_time = 1e-3
+    assert [abort.rid for abort in scheduler._poll_timeout_aborts()] == ["new"]
+
+
+def test_a_resumed_stream_goes_before_requests_of_equal_or_lower_priority() -> None:
+    queue = [request("higher", 2), request("equal", 1), request("resumed", 1), request("lower", 0)]
+    queue[2].kevlar_resumed_context = 5
+    assert [req.rid for req in resumed_first(queue, QueueRules(1))] == ["higher", "resumed", "equal", "lower"]
+    assert [req.rid for req in resumed_first(queue, QueueRules())] == ["resumed", "higher", "equal", "lower"]

@@ -23,8 +23,8 @@ const text = (show) => (cell, item) => setText(cell, show(item));
 
 function state(cell, group) {
   if (cell.firstElementChild === null) cell.append(h("span"));
-  cell.firstElementChild.className = `pill ${group.state}`;
-  setText(cell.firstElementChild, group.state);
+  cell.firstElementChild.className = `pill ${group.slowdown ? "suspect" : group.state}`;
+  setText(cell.firstElementChild, group.slowdown ? `${group.state}, ${group.slowdown}× slower` : group.state);
   cell.title = group.cause ?? "";
 }
 

@@ -84,7 +84,7 @@ class RelayAttempt(ChannelTask):
                 await asyncio.wait([previous])  # it is cancelled, and must let go of the stream first
             self._response.on_congestion = lambda: worker.set_reading(not self._response.is_congested)
             self._response.on_congestion()
-            if self._entry.redirects and request.job.http.is_streamed:
+            if self._entry.redirects and request.events:
                 await channel.admit_migrated(self.rid, request.prompt.tokens + request.events)
             await self._run_with_resends()
         except (CannotResumeError, TranscriptLostError) as why:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 import msgspec
-from starlette.responses import JSONResponse, PlainTextResponse
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.observability.metrics import RelayReason
-from sglang_kevlar.router.relay import crash_guards, paths, worker_secrets
+from sglang_kevlar.router.relay import crash_guards, load_report, paths, worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
@@ -82,7 +85,12 @@ class RelayMiddleware:
     ) -> None:
         if kind is RouteKind.WORKER_INFO:
             if scope["endpoint"].name in worker_secrets.ENDPOINTS:
-                send = worker_secrets.redacting(send)
+                send = _rewriting(send, worker_secrets.redacted)
+            elif scope["endpoint"].name == "get_loads" and (held := self._relay.held):
+                if not self._relay.serving():
+                    report, media_type = load_report.without_workers(held, request.target)
+                    return await Response(report, media_type=media_type)(scope, receive, send)
+                send = _rewriting(send, partial(load_report.with_held, held=held))
             await self._relay.to_one(RelayJob(request, None), scope, receive, send)
         elif kind is RouteKind.UNKNOWN:
             job = RelayJob(request, "route", is_idempotent=request.method in (b"GET", b"HEAD"))
@@ -146,3 +154,22 @@ class RelayMiddleware:
 def aborts_all(request: HttpRequest) -> bool:
     """SGLang treats an empty rid as all requests."""
     return not request.fields.get("rid") or bool(request.fields.get("abort_all"))
+
+
+def _rewriting(send: Send, rewrite: Callable[[bytes], bytes]) -> Send:
+    """Wrap ``send``. The relay sends a response that is no stream as one message, after its start."""
+    held: list[Message] = []
+
+    async def send_rewritten(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            held.append(message)
+            return
+        if held:
+            start, body = held.pop(), message.get("body", b"")
+            if (changed := rewrite(body)) != body:
+                start = {**start, "headers": [each for each in start["headers"] if each[0] != b"content-length"]}
+                message = {**message, "body": changed}
+            await send(start)
+        await send(message)
+
+    return send_rewritten

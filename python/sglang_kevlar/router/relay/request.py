@@ -85,6 +85,13 @@ class RelayedRequest(InFlight):
         return self.job.is_idempotent and not self.entry.had_token
 
     @property
+    def resumes_reliably(self) -> bool:
+        stream, facts = self.stream, self.first_facts
+        if stream is None or facts is None or stream.settings.exact_only:
+            return self.migrates_without_loss
+        return stream.is_recorded and stream.why_unprotected(facts) is None
+
+    @property
     def may_be_sent_again(self) -> bool:
         if self.response.has_started:
             return self.stream is not None and self.stream.is_recorded

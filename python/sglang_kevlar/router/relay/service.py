@@ -17,6 +17,7 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.core.queue_rules import NEVER_QUEUED
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stall_reports import StallReports
@@ -29,7 +30,7 @@ from sglang_kevlar.router.relay.request import RelayedRequest, RelayJob
 from sglang_kevlar.router.relay.resume import coverage, probe
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
-from sglang_kevlar.router.relay.worker_client import WorkerClient
+from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.table import ExternalWorker
@@ -110,6 +111,11 @@ class Relay(RequestHooks):
         """The number of this router's requests in flight on the worker, in both modes."""
         return self._failover.groups.router.requests_on(worker.id)
 
+    @property
+    def held(self) -> int:
+        """The number of requests that wait in this router."""
+        return len(self._failover.dispatcher.hold)
+
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
         self._expects_workers = True
         if isinstance(channel, WorkerChannel) and self._args.only_routes and channel.server.worker_type != "prefill":
@@ -156,6 +162,10 @@ class Relay(RequestHooks):
             call=None,
         )
         request = RelayedRequest(entry, job, prompt, response, self._make_attempt)
+        if runs_model(job.http.method, job.http.path) and job.reason is not None:
+            request.priority = self._failover.groups.queue_rules.priority_of(job.http.fields.get("priority"))
+        else:
+            request.priority = NEVER_QUEUED
         request.preferred_group = job.group
         if job.group is None:
             request.preferred_group = self._failover.groups.router.of_key(routing_key.get())

@@ -30,11 +30,6 @@ _TIDYING = re.compile(
 #: The Messages API has no status in its errors (ERROR_TYPE_MAP in SGLang's entrypoints/anthropic/serving.py).
 _STATUS_OF_ERROR_TYPE = {"rate_limit_error": 429, "api_error": 500, "overloaded_error": 503}
 #: The Responses API reports each error as ``server_error``, so only the message shows what happened.
-_QUEUE_MESSAGES = (
-    "The request queue is full",
-    "The request is aborted by a higher priority",
-    "Request waiting timeout",
-)
 _ABORT_MESSAGES = ("Abort", "Generation aborted")
 
 
@@ -164,5 +159,5 @@ def _status_of(error: dict[str, Any], message: str) -> int:
     if isinstance(code := error.get("code"), int):
         return code
     if code == "server_error":
-        return 503 if message.startswith((*_QUEUE_MESSAGES, faults.RUNNING_TIMEOUT)) else 500
+        return 503 if message.startswith((*faults.QUEUE_MESSAGES, faults.RUNNING_TIMEOUT)) else 500
     return _STATUS_OF_ERROR_TYPE.get(str(error.get("type")), 400)

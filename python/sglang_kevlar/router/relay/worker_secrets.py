@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 
-from starlette.types import Message, Send
-
 ENDPOINTS = ("server_info", "get_server_info")
 #: a member of a JSON object, at any depth: the flags are repeated for each scheduler
 _SECRET_FIELD = re.compile(rb'("(?:(?:admin_)?api_key|ssl_keyfile_password)":\s*")((?:[^"\\]|\\.)+)"')
@@ -21,22 +19,3 @@ def redacted(body: bytes) -> bytes:
     argument = re.compile(rb"(?<=[ =\'\"])(?:%b)" % b"|".join(map(re.escape, secrets)))
     body = _LAUNCH_COMMAND.sub(lambda found: found[1] + argument.sub(_HIDDEN, found[2]), body)
     return _SECRET_FIELD.sub(rb'\1%b"' % _HIDDEN, body)
-
-
-def redacting(send: Send) -> Send:
-    """Wrap ``send``. The relay sends a response that is no stream as one message, after its start."""
-    held: list[Message] = []
-
-    async def send_redacted(message: Message) -> None:
-        if message["type"] == "http.response.start":
-            held.append(message)
-            return
-        if held:
-            start, body = held.pop(), message.get("body", b"")
-            if (changed := redacted(body)) != body:
-                start = {**start, "headers": [each for each in start["headers"] if each[0] != b"content-length"]}
-                message = {**message, "body": changed}
-            await send(start)
-        await send(message)
-
-    return send_redacted

@@ -8,8 +8,10 @@ from typing import Any
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.finish_reasons import is_out_of_memory
 
-#: An operator's limit on a request's duration (SGLANG_REQRUNNING_TIMEOUT), which another worker must not extend.
+#: An operator's limit on a request's duration (SGLANG_REQ_RUNNING_TIMEOUT), which another worker must not extend.
 RUNNING_TIMEOUT = "Request running timeout reached"
+#: How SGLang sheds load from its queue. A request that was preempted or retracted is in that queue again.
+QUEUE_MESSAGES = ("The request queue is full", "The request is aborted by a higher priority", "Request waiting timeout")
 
 ABORT = Fault(FaultKind.ABORT, 503, "the worker aborted it")
 
@@ -26,8 +28,8 @@ class ResendError(Exception):
     """The core has decided to send the request to the same worker again."""
 
 
-def queue_full(message: str) -> Fault:
-    return Fault(FaultKind.QUEUE_FULL, 503, message)
+def queue_full(message: str, is_outage: bool = False) -> Fault:
+    return Fault(FaultKind.QUEUE_FULL, 503, message, is_outage=is_outage)
 
 
 def broken(message: str) -> Fault:
@@ -57,8 +59,8 @@ def of_status(status: int, message: str, has_output: bool = False, is_decode_wor
     if status in (429, 503):
         if message.startswith(RUNNING_TIMEOUT):
             return None
-        # A request that was running has been preempted, or retracted for good.
-        return Fault(FaultKind.INTERNAL_ERROR if has_output else FaultKind.QUEUE_FULL, status, message)
+        is_shed = not has_output or message.startswith(QUEUE_MESSAGES)
+        return Fault(FaultKind.QUEUE_FULL if is_shed else FaultKind.INTERNAL_ERROR, status, message)
     if status < 500 or status == 501:
         return None
     if is_decode_worker and not has_output:

@@ -167,7 +167,7 @@ class PdPairs:
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
         group = self._router.choose(blocks, tokens, weights=decode.weights, among=decode.partners)
         if group is None:
-            raise FaultError(queue_full("no ready prefill worker can transfer KV to its decode worker"))
+            raise FaultError(queue_full("no ready prefill worker can transfer KV to its decode worker", is_outage=True))
         worker, bootstrap = self._channels[group], _bootstrap_fields(self._channels[group])
         # A DP rank that the client chose applies to the decode worker.
         request = {name: value for name, value in body.items() if name not in _DECODE_ONLY_FIELDS}

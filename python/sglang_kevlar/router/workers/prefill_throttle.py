@@ -1,4 +1,4 @@
-"""Throttles the prefill of migrated requests on an external worker.
+"""Throttles the prefill of migrated streams on an external worker.
 
 When a worker crashes, the others recompute its requests. SGLang schedules prefill before decode, so hundreds of prompts
 at once would stall the streams that these workers already have. The shortest prompts go first, which minimizes the wait
@@ -13,8 +13,9 @@ import itertools
 
 #: Prompt tokens that one worker may prefill at once. A longer prompt runs alone.
 MAX_PREFILL_TOKENS = 8192
-#: After a prefill, running streams get this multiple of its duration to decode.
-DECODE_TIME_RATIO = 1.0
+#: After a prefill, running streams get as long to decode, up to this limit: the router cannot tell a long prefill from
+#: a long wait in the worker's queue.
+MAX_PAUSE_S = 0.25
 
 
 class PrefillThrottle:

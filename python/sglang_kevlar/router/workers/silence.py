@@ -45,6 +45,9 @@ class RankLoad(msgspec.Struct):
     num_total_tokens: int = 0
     token_usage: float = 0.0
     total_prefill_uncached_tokens: int = 0
+    #: see `core.step_times.StepCounters`
+    total_prefill_busy_us: int = 0
+    decode_moments: list[float] | None = None
 
     @property
     def requests(self) -> int:

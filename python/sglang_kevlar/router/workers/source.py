@@ -28,6 +28,8 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
+from sglang_kevlar.core.queue_rules import QueueRules
+from sglang_kevlar.core.step_times import hardware_name
 from sglang_kevlar.router.workers.addresses import wait_for_exit, wait_for_other_server
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
@@ -274,8 +276,8 @@ class ExternalWorkers(GroupSource):
         ranks = DpRankChoice(facts.ranks, self._args) if self._args.dp_aware and facts.ranks > 1 else None
         state = self._states[g.id] = _EpochState(facts, http, WorkerSilence(self._args), ranks)
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
-        began = clock.monotonic()
-        self.act(self.table.answers(g, facts.capacity, began, facts.worker_type, facts.places))
+        began, rules = clock.monotonic(), QueueRules.from_flags(facts.info, facts.ranks)
+        self.act(self.table.answers(g, facts.capacity, began, facts.worker_type, facts.places, rules))
         lifecycle = g.lifecycle
         detectors = (
             wait_for_exit(http, idle),
@@ -360,13 +362,17 @@ class ExternalWorkers(GroupSource):
             try:
                 _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_INTERVAL_S)
                 channel.set_loads(content["loads"])
+                device = content.get("accelerator") or channel.place.host
+                g.lifecycle.hardware = g.lifecycle.hardware or hardware_name(device, channel.server.info)
             except (OSError, LookupError, TypeError, msgspec.ValidationError):
                 channel.set_loads([])  # older releases lack this route, or ask the scheduler
         requests = sum(load.requests for load in channel.loads)
         g.lifecycle.foreign_requests = max(0, requests - max(mine, channel.running))
         # Requests also wait for a moment while others are prefilled, which is no reason to move them.
-        full = (load for load in channel.loads if load.token_usage > FULL_KV_SHARE)
-        g.lifecycle.queued_requests = sum(load.num_waiting_reqs for load in full)
+        full = [load for load in channel.loads if load.token_usage > FULL_KV_SHARE]
+        g.lifecycle.is_kv_full = bool(full)
+        blocked = channel.loads if channel.waiting_for_capacity else full
+        g.lifecycle.queued_requests = sum(load.num_waiting_reqs for load in blocked) + len(channel.waiting_for_capacity)
         waiting = sum(load.prefill_backlog for load in channel.loads)
         # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
         # clients' prompts are unknown.

@@ -14,12 +14,13 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup, WorkerType
-from sglang_kevlar.core.group_messages import REQUEST_PLACES
+from sglang_kevlar.core.group_messages import QUEUE_RULES, REQUEST_PLACES
 from sglang_kevlar.core.membership import Event, GroupTable
+from sglang_kevlar.core.queue_rules import QueueRules
 
 #: At this limit, a new worker evicts the one that has been unreachable for longest.
 MAX_WORKERS = 1024
-#: For this long after a worker is lost, new requests leave capacity for the migrated ones. By then those are prefilled.
+#: For this long after it became unreachable, a worker still counts among the groups that should serve.
 FAILOVER_RESERVE_S = 60.0
 
 
@@ -95,12 +96,20 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         return events
 
     def answers(
-        self, g: ExternalWorker, capacity: int, now: float, worker_type: WorkerType = "", places: int = 0
+        self,
+        g: ExternalWorker,
+        capacity: int,
+        now: float,
+        worker_type: WorkerType = "",
+        places: int = 0,
+        rules: QueueRules | None = None,
     ) -> list[Event]:
         """Begin an epoch for a worker that passed its probe. ``capacity``, ``places``: see `ServerFacts`."""
         g.role, g.worker_type = "active", worker_type
         g.unreachable_since, g.unfit, g.needs_token_check = None, "", False
-        return self.begins(g, {"max_total_num_tokens": capacity, REQUEST_PLACES: places}, now)
+        return self.begins(
+            g, {"max_total_num_tokens": capacity, REQUEST_PLACES: places, QUEUE_RULES: [*(rules or ())]}, now
+        )
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
         """Record that the worker is unreachable."""

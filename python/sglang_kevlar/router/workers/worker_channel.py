@@ -19,17 +19,17 @@ import msgspec
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
-from sglang_kevlar.core.faults import QUEUE_FULL_TIMEOUT_S, AttemptBudget, Fault, FaultKind, Situation, Step
+from sglang_kevlar.core.faults import AttemptBudget, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Place, QueuedChannel
 from sglang_kevlar.core.interfaces import Abort
-from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
+from sglang_kevlar.core.step_times import StepCounters
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.http import WorkerHttp, message_of
 from sglang_kevlar.router.workers.partial_events import PartialEvents
 from sglang_kevlar.router.workers.pd_pairs import PdPairs, PrefillRefusedError, prefill_crash
-from sglang_kevlar.router.workers.prefill_throttle import DECODE_TIME_RATIO, PrefillThrottle
+from sglang_kevlar.router.workers.prefill_throttle import MAX_PAUSE_S, PrefillThrottle
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import RankLoad, RequestPoll
 
@@ -61,7 +61,7 @@ class WorkerEpoch:
     ranks: DpRankChoice | None = None
 
 
-@dataclass(frozen=True, eq=False, slots=True)
+@dataclass(eq=False, slots=True)
 class Watch:
     """One try of a request that generates. See `silence.RequestPoll` for the fields."""
 
@@ -114,8 +114,8 @@ class WorkerChannel(QueuedChannel):
         #: Migrated requests in prefill on this worker: token count and monotonic start time.
         self._prefilling: dict[str, tuple[int, float]] = {}
         self._watches: set[Watch] = set()
-        #: Migrated requests that wait because the worker's queue is full.
-        self._waiting_for_capacity: set[str] = set()
+        #: Requests that wait because the worker's queue is full.
+        self.waiting_for_capacity: set[str] = set()
         self._has_refused_abort = False
         self.partial_events = PartialEvents()
         #: Called once the worker has answered a poll that began after they were added.
@@ -145,6 +145,9 @@ class WorkerChannel(QueuedChannel):
     def set_loads(self, report: Any) -> None:
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
         self.loads, self.load_report = msgspec.convert(report, list[RankLoad], strict=False), report
+
+    def step_counters(self) -> StepCounters | None:
+        return StepCounters.of(self.loads)
 
     def choose_rank(self, prompt_tokens: int, blocks: Callable[[], Sequence[int]]) -> int | None:
         """The DP rank for a request, or None if the worker decides. ``blocks`` returns the prompt's block hashes."""
@@ -189,7 +192,7 @@ class WorkerChannel(QueuedChannel):
         self._end_prefill(rid)
 
     async def admit_migrated(self, rid: str, tokens: int) -> None:
-        """Wait until the worker may prefill a migrated request, see `prefill_throttle`."""
+        """Wait until the worker may prefill a migrated stream, see `prefill_throttle`."""
         await self._throttle.begin(tokens)
         self._prefilling[rid] = tokens, clock.monotonic()
 
@@ -219,7 +222,7 @@ class WorkerChannel(QueuedChannel):
         """Release the prefill throttle. ``pause``: let the streams that this prefill stalled decode before the next."""
         tokens, since = self._prefilling.pop(rid, (0, 0.0))
         if tokens:
-            self._throttle.end(tokens, DECODE_TIME_RATIO * (clock.monotonic() - since) if pause else 0.0)
+            self._throttle.end(tokens, min(clock.monotonic() - since, MAX_PAUSE_S) if pause else 0.0)
 
     # ---- faults --------------------------------------------------------------------------------------------------
 
@@ -256,16 +259,13 @@ class WorkerChannel(QueuedChannel):
         return is_unready
 
     async def _wait_for_capacity(self, rid: str) -> None:
-        """Wait before a retry. Migrated requests are retried before new ones."""
-        until = clock.monotonic() + QUEUE_FULL_TIMEOUT_S
-        if is_migrated := rid.endswith(MIGRATED_SUFFIX):
-            self._waiting_for_capacity.add(rid)
+        """Wait before a retry. Meanwhile the request counts as queued, so `core.rebalance` may move or withdraw it."""
+        self.waiting_for_capacity.add(rid)
+        self.lifecycle.queued_requests = max(self.lifecycle.queued_requests, len(self.waiting_for_capacity))
         try:
             await asyncio.sleep(QUEUE_FULL_INTERVAL_S)
-            while self._waiting_for_capacity and not is_migrated and clock.monotonic() < until:
-                await asyncio.sleep(QUEUE_FULL_INTERVAL_S)
         finally:
-            self._waiting_for_capacity.discard(rid)
+            self.waiting_for_capacity.discard(rid)
 
     @contextmanager
     def watching(self, rid: str, outputs: Callable[[], int], is_streamed: bool, rank: Any) -> Iterator[None]:

@@ -21,6 +21,7 @@ _GUARDS = (
     "adapter-check",
     "adapter-copies",
     "probe-metrics",
+    "streams-first",
 )
 
 

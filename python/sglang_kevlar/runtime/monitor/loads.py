@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Iterable, Iterator, Mapping
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sized
 
 import msgspec
 from sglang.srt.managers.load_snapshot import LoadSnapshot, ShmLoadSnapshotReader, shm_path_for
@@ -17,16 +18,21 @@ from sglang_kevlar.core.group_source import Channel
 class GroupLoadReader:
     """Has the interface of SGLang's reader, with groups in place of DP ranks."""
 
-    def __init__(self, channels: Mapping[int, Channel]) -> None:
+    def __init__(self, channels: Mapping[int, Channel], held: Sized = ()) -> None:
+        """``held``: the frontend's own queue, which `read_all` adds to that of the first group."""
         self._channels = channels
+        self._held = held
 
     def read(self, group: int) -> LoadSnapshot | None:
         channel = self._channels.get(group)
         return None if channel is None else channel.load()
 
     def read_all(self) -> list[LoadSnapshot]:
-        loads = (self.read(group) for group in sorted(self._channels))
-        return [load for load in loads if load is not None]
+        loads = [load for group in sorted(self._channels) if (load := self.read(group)) is not None]
+        if held := len(self._held):
+            first = loads[0] if loads else LoadSnapshot(timestamp=time.time())
+            loads[:1] = [msgspec.structs.replace(first, num_waiting_reqs=first.num_waiting_reqs + held)]
+        return loads
 
 
 class LoadFile:

@@ -23,6 +23,7 @@ __all__ = [
     "OutputStreamer",
     "Scheduler",
     "TypeBasedDispatcher",
+    "after_queue_is_sorted",
     "before_tokens_are_counted",
     "forget_all_requests",
     "guard_sessions",
@@ -115,6 +116,16 @@ def input_sockets(running: Any) -> list[Any]:
 
 def set_queue(queue: Any, reqs: Iterable[Any]) -> None:
     queue[:] = list(reqs)
+
+
+def after_queue_is_sorted(running: Any, reorder: Callable[[list[Any]], list[Any]]) -> None:
+    sort = running.policy.calc_priority
+
+    def calc_priority(waiting_queue: list[Any], *args: Any, **options: Any) -> None:
+        sort(waiting_queue, *args, **options)
+        waiting_queue[:] = reorder(waiting_queue)
+
+    running.policy.calc_priority = calc_priority
 
 
 def forget_all_requests(running: Any) -> None:

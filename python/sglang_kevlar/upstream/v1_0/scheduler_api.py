@@ -20,6 +20,7 @@ __all__ = [
     "OutputStreamer",
     "Scheduler",
     "TypeBasedDispatcher",
+    "after_queue_is_sorted",
     "before_tokens_are_counted",
     "forget_all_requests",
     "guard_sessions",
@@ -114,6 +115,12 @@ def set_queue(queue: Any, reqs: Iterable[Any]) -> None:
     queue._leave([req for req in queue if req not in kept])
     queue._join([req for req in reqs if req not in queue])
     queue.reorder(reqs)
+
+
+def after_queue_is_sorted(running: Any, reorder: Callable[[list[Any]], list[Any]]) -> None:
+    """Let ``reorder`` change the order that --schedule-policy gives the waiting queue before each prefill."""
+    sort = running.schedule_planner.calc_priority
+    running.schedule_planner.calc_priority = lambda *args, **options: reorder(sort(*args, **options))
 
 
 def forget_all_requests(running: Any) -> None:

@@ -97,6 +97,8 @@ class StandaloneRouter:
             workers = self.workers.table.groups
             self._metrics.keep(workers)
             self._metrics.requests({group: self.relay.load(worker) for group, worker in workers.items()})
+            if (facts := self.workers.last_joined) is not None:
+                self._metrics.frontend_queue(facts.served_name, self.relay.held)
             await asyncio.sleep(until_next(clock.monotonic(), OBSERVE_INTERVAL_S))
 
     # ---- `AdminApi` ----------------------------------------------------------------------------------------------

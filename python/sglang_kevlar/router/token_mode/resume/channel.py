@@ -28,7 +28,6 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.faults import Fault
 from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.prefix_index import block_hashes
-from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume import batches
 from sglang_kevlar.router.token_mode.resume.body import asked, explicit
@@ -75,6 +74,34 @@ class TokenModeChannels:
 
     def open(self, epoch: WorkerEpoch) -> ExternalWorkerChannel:
         return ExternalWorkerChannel(epoch, self)
+
+
+class _DirectReader:
+    """Takes the events that only add text to a response. Its state is in one object, and not in the cells of a closure:
+    with many streams, each object that a token touches is a miss in the CPU's cache."""
+
+    __slots__ = ("_channel", "_is_aligned", "_reader", "_response", "sink")
+
+    def __init__(self, channel: WorkerChannel, reader: EventReader, response: WorkerResponse) -> None:
+        self._channel, self._reader, self._response = channel, reader, response
+        #: None until the client's fast path is open
+        self.sink: TokenSink | None = None
+        #: whether the last read has ended with an event and its HTTP chunk
+        self._is_aligned = False
+
+    def take_read(self, read: bytes) -> bool:
+        """Nearly every read is one chunk with the next tokens, which needs no HTTP parser. Several chunks are no valid
+        JSON."""
+        was_aligned, self._is_aligned = self._is_aligned, read.endswith(EVENT_AND_CHUNK_END)
+        return was_aligned and self._is_aligned and self.take_event(read[read.find(b"\n") + 1 : -2])
+
+    def take_event(self, data: bytes) -> bool:
+        sink, reader = self.sink, self._reader
+        if sink is None or (event := reader.plain(data)) is None or not self._response.give(event, sink):
+            return False
+        reader.passed(event)
+        self._channel.tokens += len(event.output_ids)
+        return True
 
 
 class ExternalWorkerChannel(WorkerChannel):
@@ -162,7 +189,7 @@ class ExternalWorkerChannel(WorkerChannel):
         rid, response = message.rid, WorkerResponse(message, self._shared.model)
         no_replay_reason = approximate = ""
         try:
-            if rid.endswith(MIGRATED_SUFFIX):
+            if response.tokens:
                 await self.admit_migrated(rid, len(message.input_ids or ()) + len(response.tokens))
             for number in range(1, 1_000_000):
                 segment = next_segment(
@@ -230,30 +257,12 @@ class ExternalWorkerChannel(WorkerChannel):
     ) -> bool | Event | Failed:
         """Returns whether the whole response has finished, or the worker's error or abort, which is not yet handled."""
         rid = response.message.rid
-        sink: TokenSink | None = None
-        #: whether the last read has ended with an event and its HTTP chunk
-        is_aligned = False
-
-        def take_text_event(data: bytes) -> bool:
-            if sink is None or (event := reader.plain(data)) is None or not response.give(event, sink):
-                return False
-            reader.passed(event)
-            self.tokens += len(event.output_ids)
-            return True
-
-        def take_read(read: bytes) -> bool:
-            """Nearly every read is one chunk with the next tokens, which needs no HTTP parser. Several chunks are no
-            valid JSON."""
-            nonlocal is_aligned
-            was_aligned, is_aligned = is_aligned, read.endswith(EVENT_AND_CHUNK_END)
-            return was_aligned and is_aligned and take_text_event(read[read.find(b"\n") + 1 : -2])
 
         def take(data: bytes) -> bool | Event | Failed | None:
-            nonlocal sink
-            if take_text_event(data):
+            if direct.take_event(data):
                 return None
             for event in reader.feed(data):
-                sink = sink or self.token_sink(rid)
+                sink = direct.sink = direct.sink or self.token_sink(rid)
                 if sink is not None and isinstance(event, Event) and response.give(event, sink):
                     self.tokens += len(event.output_ids)
                     continue
@@ -280,8 +289,9 @@ class ExternalWorkerChannel(WorkerChannel):
             ended: bool | Event | Failed | None
             with self.partial_events.buffer() as partial_event:
                 reader = EventReader(partial_event)
+                direct = _DirectReader(self, reader, response)
                 if body["stream"]:
-                    connection.bypass = take_read
+                    connection.bypass = direct.take_read
                     ended = await connection.give(take)
                 else:
                     ended = take(b"data: " + await connection.read() + b"\n\n")

@@ -1,0 +1,42 @@
+"""SGLang's rules for a scheduler's queue, which the frontend follows for the requests that it holds or moves."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+#: the fields of SGLang's ``ServerArgs`` that `QueueRules.from_flags` reads
+QUEUE_FLAG_NAMES = (
+    "enable_priority_scheduling",
+    "schedule_low_priority_values_first",
+    "default_priority_value",
+    "max_queued_requests",
+)
+#: the priority of a request that runs no model, and so needs no place in a batch
+NEVER_QUEUED = math.inf
+
+
+class QueueRules(NamedTuple):
+    #: 1 if high values go first, -1 if low values do, 0 without --enable-priority-scheduling
+    priority_sign: int = 0
+    default_priority: int | None = None
+    #: --max-queued-requests, for all DP ranks of one group together
+    max_queued: int | None = None
+
+    @classmethod
+    def from_flags(cls, flags: Mapping[str, Any], dp_ranks: int = 1) -> QueueRules:
+        is_enabled, is_low_first, default, limit = map(flags.get, QUEUE_FLAG_NAMES)
+        sign = (-1 if is_low_first else 1) if is_enabled else 0
+        return cls(sign, default, limit * dp_ranks if isinstance(limit, int) else None)
+
+    def priority_of(self, given: Any) -> int:
+        """A request's priority, where a higher one always goes first. ``given``: its field, which is not validated."""
+        if not self.priority_sign:
+            return 0
+        try:
+            value: int | None = int(given)  # a worker also takes 5.0 and "5"
+        except (TypeError, ValueError, OverflowError):
+            value = self.default_priority
+        return -sys.maxsize if value is None else self.priority_sign * value

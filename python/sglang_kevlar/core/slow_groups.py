@@ -1,0 +1,170 @@
+"""Finds groups that are alive but slow, as with a throttled GPU, and migrates their streams to groups with capacity.
+
+A group's slowdown is its ratio (`core.step_times`) over the best ratio of another group. So what slows all groups, such
+as requests with heavy grammars, marks none. A slow group is never restarted: it gets less traffic (`core.routing`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import statistics
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from typing import Any
+
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.dispatcher import Dispatcher
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.interfaces import RequestEvents
+from sglang_kevlar.core.rebalance import has_room
+from sglang_kevlar.core.routing import VERY_SLOW_FACTOR, GroupLoad
+from sglang_kevlar.core.step_times import ReferenceSteps, Sample, StepCounters
+
+SAMPLE_INTERVAL_S = 2.0
+#: A group's ratio is the median of so many samples, so that one pause or compilation marks no group.
+SAMPLES = 5
+#: A group is slow from the first factor on, and until it is below the second one.
+SLOW_FACTOR, RECOVERED_FACTOR = 2.0, 1.5
+#: how long a group is very slow before its streams migrate
+MIGRATE_AFTER_S = 10.0
+#: A ratio of this age is out of date. An idle slow group then gets a request, which shows whether it has recovered.
+STALE_AFTER_S = 30.0
+#: After this long without a sample a group is slow no longer: its requests may be too short to give any.
+FORGET_AFTER_S = 300.0
+#: streams that leave a group after each of its samples, so that their prefills stall other groups only briefly
+MIGRATIONS_PER_SAMPLE = 16
+GROUPS_PER_ITERATION = 16
+
+
+@dataclass
+class _Speed:
+    """What was measured of one epoch of a group."""
+
+    counters: StepCounters | None = None
+    ratios: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
+    #: when the last of ``ratios`` was added
+    sampled_at: float = float("-inf")
+    #: when `GroupLifecycle.needs_speed_trial` was last set
+    tried_at: float = float("-inf")
+    very_slow_since: float | None = None
+
+    @property
+    def ratio(self) -> float:
+        return statistics.median_low(self.ratios) if self.ratios else 1.0
+
+
+class SlowGroups:
+    def __init__(
+        self, groups: ConnectedGroups, dispatcher: Dispatcher[Any], events: RequestEvents, lock: asyncio.Lock
+    ) -> None:
+        """``lock``: `Failover.lock`."""
+        self._groups = groups
+        self._dispatcher = dispatcher
+        self._events = events
+        self._lock = lock
+        self._speeds: dict[GroupLifecycle, _Speed] = {}
+        #: by `GroupLifecycle.hardware`
+        self._references: dict[str, ReferenceSteps] = {}
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            now, channels = clock.monotonic(), [*self._groups.channels.values()]
+            if len(channels) < 2:  # a lone group has none to be compared with
+                self._track([])
+                continue
+            self._track([channel.lifecycle for channel in channels])
+            contexts = self._contexts()
+            for number, channel in enumerate(channels, 1):
+                self._sample(channel, contexts[channel.group], now)
+                if number % GROUPS_PER_ITERATION == 0:
+                    await asyncio.sleep(0)
+            async with self._lock:
+                self._judge(now)
+
+    def _track(self, lifecycles: list[GroupLifecycle]) -> None:
+        for ended in self._speeds.keys() - lifecycles:
+            self._set_slowdown(ended, 1.0)
+        self._speeds = {each: self._speeds.get(each) or _Speed() for each in lifecycles}
+        kinds = {each.hardware for each in lifecycles}
+        self._references = {kind: self._references.get(kind) or ReferenceSteps() for kind in kinds}
+
+    def _contexts(self) -> Counter[int]:
+        """The context of each group's running requests. SGLang counts a shared prefix once, but each request reads
+        it."""
+        contexts: Counter[int] = Counter()
+        for request in self._dispatcher.in_flight.values():
+            if (entry := request.entry).had_token and entry.attempt is not None:
+                contexts[entry.attempt.group] += entry.prompt_tokens + request.delivered_tokens
+        return contexts
+
+    def _sample(self, channel: Channel, context_tokens: int, now: float) -> None:
+        lifecycle, speed = channel.lifecycle, self._speeds[channel.lifecycle]
+        references = self._references.get(lifecycle.hardware)
+        if references is None or not lifecycle.hardware or (counters := channel.step_counters()) is None:
+            return
+        counters = counters._replace(context_tokens=max(counters.context_tokens, context_tokens))
+        if speed.counters is None or counters.decode_steps < speed.counters.decode_steps:
+            speed.counters = counters
+        if (sample := Sample.between(speed.counters, counters)) is None:
+            return
+        speed.counters, ratio = counters, references.ratio(sample)
+        # If the group was idle at one end, its context in between is unknown, and may explain any ratio.
+        knows_context = sample.least_context > 0
+        if knows_context if ratio >= SLOW_FACTOR else references.has_similar_load(sample):
+            speed.ratios.append(max(1.0, ratio))
+            speed.sampled_at = now
+        if knows_context and not lifecycle.is_slow:
+            references.learn(sample)
+
+    def _judge(self, now: float) -> None:
+        loads = [load for load in self._groups.router.groups.values() if load.lifecycle in self._speeds]
+        speeds = [self._speeds[load.lifecycle] for load in loads]
+        best = heapq.nsmallest(2, speeds, key=lambda speed: (now - speed.sampled_at > STALE_AFTER_S, speed.ratio))
+        for load, speed in zip(loads, speeds, strict=True):
+            if now - speed.sampled_at > FORGET_AFTER_S:
+                speed.ratios.clear()
+            if len(best) < 2 or len(speed.ratios) < SAMPLES:
+                self._set_slowdown(load.lifecycle, 1.0)
+                continue
+            lifecycle, peer = load.lifecycle, best[1] if best[0] is speed else best[0]
+            slowdown, latest = speed.ratio / peer.ratio, speed.ratios[-1] / peer.ratio
+            threshold = RECOVERED_FACTOR if lifecycle.is_slow else SLOW_FACTOR
+            self._set_slowdown(lifecycle, slowdown if slowdown >= threshold else 1.0)
+            is_trial_due = latest < RECOVERED_FACTOR or now - max(speed.sampled_at, speed.tried_at) > STALE_AFTER_S
+            if lifecycle.is_slow and is_trial_due:
+                lifecycle.needs_speed_trial, speed.tried_at = True, now
+            if slowdown < VERY_SLOW_FACTOR:
+                speed.very_slow_since = None
+            elif speed.very_slow_since is None:
+                speed.very_slow_since = now
+            elif speed.sampled_at == now >= speed.very_slow_since + MIGRATE_AFTER_S and latest >= VERY_SLOW_FACTOR:
+                # If the other groups are idle, one stream first shows whether they are any faster now.
+                is_confirmed = peer.sampled_at >= speed.very_slow_since
+                self._migrate_streams(load, loads, MIGRATIONS_PER_SAMPLE if is_confirmed else 1)
+
+    def _set_slowdown(self, lifecycle: GroupLifecycle, slowdown: float) -> None:
+        was_slow, lifecycle.slowdown = lifecycle.is_slow, slowdown
+        if was_slow or lifecycle.is_slow:
+            self._events.slowdown(lifecycle.group, lifecycle.epoch, slowdown, was_slow != lifecycle.is_slow)
+
+    def _migrate_streams(self, source: GroupLoad, loads: list[GroupLoad], limit: int) -> None:
+        dispatcher = self._dispatcher
+        for entry in dispatcher.journal.running_on(source.lifecycle.group, source.lifecycle.epoch):
+            request = dispatcher.in_flight[entry.rid]
+            free = [load for load in loads if not (load.lifecycle.is_slow or load.is_full)]
+            if not free or not limit or len(dispatcher.hold):
+                return
+            if entry.had_token and dispatcher.migrates_safely(request):
+                able = dispatcher.able_to_take(request, free)
+                if targets := [load for load in able if has_room(load, source, entry.reserved_tokens)]:
+                    holder = self._groups.shadow_holder(source.lifecycle.group)
+                    target = min(targets, key=lambda load: (load.lifecycle.group != holder, load.kv_share))
+                    dispatcher.migrate_to(request, target.lifecycle.group)
+                    self._events.left_slow_group(
+                        entry.rid, from_group=source.lifecycle.group, group=target.lifecycle.group
+                    )
+                    limit -= 1
