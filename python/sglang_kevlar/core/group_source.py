@@ -118,6 +118,10 @@ class Channel:
         """The engine's snapshot of how busy the group is; None if it reports none, or the channel is closed."""
         return None
 
+    def awaits_output(self, wire_rid: str) -> bool:
+        """Whether an attempt may be queued although it has had output: a resume may take several requests."""
+        return False
+
     def step_counters(self) -> StepCounters | None:
         """How long the group's forward passes have taken; None if it does not report that."""
         return None if (load := self.load()) is None else StepCounters.of([load])

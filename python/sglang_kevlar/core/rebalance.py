@@ -76,10 +76,12 @@ class Rebalancer:
         return (len(loads) > 1 and any(load.has_place for load in loads)) or any(self._waiting_streams())
 
     def _waiting_streams(self) -> Iterator[tuple[InFlight, int]]:
-        """The migrated streams that have no output from their new group yet, each with that group."""
+        """The migrated streams that wait for their new group to start them, each with that group."""
         for rid in self._dispatcher.redirected:
             request = self._dispatcher.in_flight[rid]
-            if (attempt := request.entry.attempt) and request.delivered_tokens and not request.entry.had_token:
+            if (attempt := request.entry.attempt) is None or not request.delivered_tokens:
+                continue
+            if not request.entry.had_token or self._groups.channels[attempt.group].awaits_output(attempt.wire_rid):
                 yield request, attempt.group
 
     def _renew_reservations(self) -> None:
@@ -93,6 +95,9 @@ class Rebalancer:
         self._renew_reservations()
         loads, budget = self._groups.router.groups, DISPATCH_TOKENS_PER_ITERATION
         silent = self._dispatcher.journal.without_output()
+        for request, group in self._waiting_streams():
+            if request.entry.had_token and not request.entry.is_progress_presumed:
+                silent.setdefault(group, []).append(request.entry)
         # Without any free place, there is nothing to do for a queue in which no stream waits.
         has_place = any(load.has_place for load in loads.values())
         with_streams = {group for _, group in self._waiting_streams()}

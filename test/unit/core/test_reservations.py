@@ -45,6 +45,21 @@ def test_requests_wait_behind_the_stream_beyond_the_hold_timeout_and_leave_by_pr
     play(script, ARGS)
 
 
+def test_a_stream_goes_first_again_if_its_resume_takes_a_further_request():
+    async def script(w: World) -> None:
+        await stream_waits(w)
+        await w.output(0, (w.wire("b"), [2], "xy", None))
+        await asyncio.sleep(0.3)
+        assert not held(w)
+        w.actor.groups.channels[0].awaits_output = w.wire("b").__eq__
+        await asyncio.sleep(0.3)
+        assert held(w) == ["queued"]
+        await w.ready(1, epoch=2, places=1)
+        assert w.attempt("b").group == 1 and w.inputs[1][1].resume.output_ids.tolist() == [1, 2]
+
+    play(script, ARGS)
+
+
 def test_the_hold_timeout_counts_from_the_loss_of_the_last_worker():
     async def script(w: World) -> None:
         await stream_waits(w)

@@ -146,6 +146,9 @@ class WorkerChannel(QueuedChannel):
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
         self.loads, self.load_report = msgspec.convert(report, list[RankLoad], strict=False), report
 
+    def awaits_output(self, wire_rid: str) -> bool:
+        return wire_rid in self.prompt_tokens
+
     def step_counters(self) -> StepCounters | None:
         return StepCounters.of(self.loads)
 
