@@ -119,6 +119,8 @@ def deployed(mode: str, models: Path, logs: Path, env: dict[str, str]) -> Iterat
             pool, server = None, stack.enter_context(Server(models / "llama-f32", logs / "log", *flags, env=env))
         else:
             pool = stack.enter_context(WorkerPool(models / "llama-f32", logs, *FLAGS, usual=(), env=env))
+            for worker in pool.workers:
+                worker.wait_ready()  # or SGLang's own warm-up request would queue behind the endless streams
             # A forked router has prometheus_client in multiprocess mode, which relay mode does not use.
             server = stack.enter_context(pool.router("--router-mode", mode, "--enable-metrics", cold=mode == "relay"))
             pool.wait_ready()
