@@ -121,6 +121,9 @@ class SlowGroups:
             references.learn(sample)
 
     def _judge(self, now: float) -> None:
+        for lifecycle in self._speeds:
+            if lifecycle.is_cordoned:  # a drained group gives no samples, so its alert would never end
+                self._set_slowdown(lifecycle, 1.0)
         loads = [load for load in self._groups.router.groups.values() if load.lifecycle in self._speeds]
         speeds = [self._speeds[load.lifecycle] for load in loads]
         best = heapq.nsmallest(2, speeds, key=lambda speed: (now - speed.sampled_at > STALE_AFTER_S, speed.ratio))

@@ -179,13 +179,15 @@ def test_counters_that_make_no_sense_give_no_sample(after):
     assert Sample.between(StepCounters(10, 40, 1, 0, 5), StepCounters(*after, 0, 5)) is None
 
 
-def test_a_lone_group_is_not_slow():
+@pytest.mark.parametrize("change", [lambda w: w.lose(1), lambda w: w.drain(0)], ids=["lone", "drained"])
+def test_a_lone_or_drained_group_is_not_slow(change):
     async def script(w: LoadWorld) -> None:
         w.factors[0] = 2.4
         await run_streams(w, (1, 1))
         await asyncio.sleep(20)
         assert slowdowns(w)[0] > 2
-        w.lose(1)
+        change(w)
+        w.actor.route()
         await asyncio.sleep(3)
         assert slowdowns(w)[0] == 1
 

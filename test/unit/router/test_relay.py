@@ -305,6 +305,14 @@ async def test_resume_retries_a_full_worker_until_the_busy_timeout(monkeypatch):
 
 
 @pytest.mark.io
+async def test_loads_report_held_requests_while_no_worker_is_reachable():
+    async with router(dead_url(), hold_timeout=60.0) as ours:
+        ours.begin("/generate", {"text": "a"})
+        await eventually(lambda: ours.relay.held)
+        assert (await ours.ask("/v1/loads", method="GET")).json()["loads"][0]["num_waiting_reqs"] == 1
+
+
+@pytest.mark.io
 async def test_requests_wait_while_no_worker_is_reachable():
     async with router(dead_url(), hold_timeout=0.01) as ours:
         response = await ours.ask("/generate", {"text": "a"})

@@ -73,7 +73,7 @@ class ClientResponse:
 
     def write_chunks(self, chunks: bytes) -> bool:
         """Write HTTP chunks, with their framing, straight to the connection. Returns False if that is not possible."""
-        # uvicorn's request cycle knows this too, but reading it costs each token four misses in the CPU's cache.
+        # uvicorn's request cycle knows this too, but reading it costs each token more misses in the CPU's cache.
         transport = self._transport
         if transport is None or transport.is_closing() or transport.get_write_buffer_size() > MAX_BACKLOG_BYTES:
             return False
