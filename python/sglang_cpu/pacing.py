@@ -40,6 +40,13 @@ class Pace:
     overhead_s: float = 0.002
     #: for one rank to load the whole model
     load_s: float = 30.0
+    #: Pipeline stages divide these as SGLang would, however many layers the tiny model has.
+    layers: float = 32
+    #: what weights and KV may take of one GPU
+    memory_bytes: float = 21e9
+    #: The KV pool has this share of the tokens that fit beside the weights, or --max-total-tokens if that is less.
+    #: By default there is no such limit.
+    pool_scale: float = 1e6
 
     @classmethod
     def parse(cls, text: str) -> Pace:
@@ -54,6 +61,15 @@ class Pace:
             names = ", ".join(field.name for field in dataclasses.fields(cls))
             raise ValueError(f"{VARIABLE} is {text!r}: give positive numbers as in 'slowdown=4,load_s=15', for {names}")
         return pace
+
+    def share(self, tp_size: int, pp_size: int, pp_rank: int) -> float:
+        """The part of the model in one rank. The last stages get the layers that are left over."""
+        each, left_over = divmod(self.layers, pp_size)
+        return (each + (pp_rank >= pp_size - left_over)) / self.layers / tp_size
+
+    def pool_tokens(self, share: float) -> int:
+        free_bytes = self.memory_bytes - share * self.weight_bytes
+        return int(self.pool_scale * free_bytes / (share * self.kv_bytes_per_token))
 
     def pass_s(self, rows: Iterable[tuple[int, int]], share: float = 1.0) -> float:
         """``rows``: the cached and the new tokens of each request. ``share``: the part of the model in this rank."""
@@ -98,11 +114,11 @@ class _Report:
         os.pwrite(self._file, b"%d %d" % (self._passes, self._overruns), 0)
 
 
-def _share() -> float:
+def _share(pace: Pace) -> float:
     from sglang.srt.runtime_context import get_parallel
 
     parallel = get_parallel()
-    return 1 / float(parallel.tp_size * parallel.pp_size)
+    return pace.share(parallel.tp_size, parallel.pp_size, parallel.pp_rank)
 
 
 def _rows(batch: Any) -> list[tuple[int, int]]:
@@ -127,6 +143,13 @@ def apply() -> None:
         ModelRunner.load_model = _make_delayed(ModelRunner.load_model, float(start.read_text()))
     ModelRunner.forward = _make_forward(ModelRunner.forward, pace, _Report(Path(folder)) if folder else None)
     DefaultModelLoader.load_model = _make_load(DefaultModelLoader.load_model, pace)
+    if pace.pool_scale != Pace.pool_scale:
+        from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
+
+        constrain = KVCacheConfigurator._apply_token_constraints
+        KVCacheConfigurator._apply_token_constraints = lambda self, token_capacity: constrain(
+            self, min(token_capacity, pace.pool_tokens(_share(pace)))
+        )
 
 
 def _make_forward(original: Callable[..., Any], pace: Pace, report: _Report | None) -> Callable[..., Any]:
@@ -135,7 +158,7 @@ def _make_forward(original: Callable[..., Any], pace: Pace, report: _Report | No
         if self.is_draft_worker:
             return original(self, forward_batch, *arguments, **named)
         factor = 1.0 if report is None else report.throttle_factor()
-        end = time.monotonic() + factor * pace.pass_s(_rows(forward_batch), _share())
+        end = time.monotonic() + factor * pace.pass_s(_rows(forward_batch), _share(pace))
         output = original(self, forward_batch, *arguments, **named)
         left_s = end - time.monotonic()
         if report is not None:
@@ -149,7 +172,7 @@ def _make_forward(original: Callable[..., Any], pace: Pace, report: _Report | No
 def _make_load(original: Callable[..., Any], pace: Pace) -> Callable[..., Any]:
     @functools.wraps(original)
     def load_model(self: Any, *, model_config: Any, **named: Any) -> Any:
-        end = time.monotonic() + pace.slowdown * pace.load_s * _share()
+        end = time.monotonic() + pace.slowdown * pace.load_s * _share(pace)
         model = original(self, model_config=model_config, **named)
         if not model_config.is_draft_model:
             time.sleep(max(0.0, end - time.monotonic()))
