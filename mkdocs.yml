@@ -40,6 +40,7 @@ nav:
       - Deploy on Kubernetes or Ray: guides/kubernetes.md
       - Gateways and multiple models: guides/gateways.md
       - Serve on spot instances: guides/spot-instances.md
+      - Survive the loss of a GPU or node: guides/gpu-failures.md
       - Secure a deployment: guides/security.md
       - Test failover: guides/test-failover.md
       - Monitor a server: guides/monitoring.md

@@ -99,3 +99,10 @@ def other_weights() -> Path:
     """The model `llama-f32` with other random weights."""
     make_models(DIRECTORY / "other", "--kind", "llama", "--seed", "5")
     return DIRECTORY / "other" / "llama-f32"
+
+
+@pytest.fixture(scope="session")
+def four_layers() -> Path:
+    """The model `llama-f32` with enough layers for four pipeline stages."""
+    make_models(DIRECTORY / "four-layers", "--kind", "llama", "--layers", "4")
+    return DIRECTORY / "four-layers" / "llama-f32"

@@ -94,3 +94,18 @@ groups:
         annotations:
           summary: "An audit ({{ $labels.kind }}) found a worker of {{ $labels.instance }} that responds with wrong output"
           description: ctl status names the group and shows whether it is repaired. The log lists the affected requests (event affected_requests).
+
+      - alert: KevlarDeviceQuarantined
+        expr: sglang_kevlar_device_quarantined == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "GPU {{ $labels.device }} ({{ $labels.uuid }}) of {{ or $labels.host $labels.instance }} is quarantined"
+          description: ctl devices shows the reason, and the layout in which its worker group runs meanwhile. Repair or reset the GPU or its node.
+
+      - alert: KevlarGroupNotRestored
+        expr: sglang_kevlar_group_displaced == 1 unless on (instance) sglang_kevlar_device_quarantined == 1
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "Worker group {{ $labels.name }} of {{ $labels.instance }} is not back on its own GPUs after their repair"
+          description: The last serving group restarts only on an order, because its requests stall meanwhile. Run ctl restore.

@@ -52,6 +52,15 @@ def _with_cookbook(flags: list[str]) -> list[str]:
     return launch_flags(arguments)
 
 
+def _print_device_outlook(flags: list[str]) -> None:
+    """To standard error, because standard output is a command."""
+    if not engine_required.problem():
+        from sglang_kevlar.features.dry_run import device_outlook
+
+        for line in device_outlook(flags):
+            print(f"{line}.", file=sys.stderr)
+
+
 def run(argv: Sequence[str]) -> int:
     """Serve until shutdown. Returns the exit status."""
     signals.exit_on_signal()  # this comes before the other imports, which take a while
@@ -62,7 +71,8 @@ def run(argv: Sequence[str]) -> int:
     if len(flags) == 2 and flags[0] == "--model-path" and "--model-path" not in given:
         flags = _with_cookbook(flags)
     if len(given) < len(argv):
-        print(shlex.join(["sglang-kevlar", "serve", *flags]))
+        print(shlex.join(["sglang-kevlar", "serve", *flags]), flush=True)
+        _print_device_outlook(flags)
         return 0
     if "--demo" in flags:
         flags.remove("--demo")

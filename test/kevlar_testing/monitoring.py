@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 from kevlar_testing.paths import REPOSITORY
+from sglang_kevlar.observability.metrics import CONDITIONS
 
 DIRECTORY = REPOSITORY / "docker" / "monitoring"
 #: added by Prometheus to whatever it scrapes
@@ -67,7 +68,8 @@ def exposed(text: str) -> dict[str, set[str]]:
 
 def missing(text: str) -> list[str]:
     """The metrics and labels that the monitoring files use and that this /metrics response lacks."""
-    have = exposed(text)
+    # These gauges have no series until their condition first applies.
+    have = {f"sglang_kevlar_{name}": set(labels) for name, (_, labels) in CONDITIONS.items()} | exposed(text)
     problems = []
     for where, expression in expressions():
         for metric, labels in used(expression):

@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-FEATURES = ["kv", "weights", "cluster", "streams", "integrity", "router", "reform"]
+FEATURES = ["kv", "weights", "cluster", "streams", "integrity", "router", "reform", "devices"]

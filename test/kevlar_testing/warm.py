@@ -55,6 +55,9 @@ MODULES = {
     "sglang_kevlar.cluster.gateway.main",
     "sglang_kevlar.entrypoints.supervisor",
     "sglang_kevlar.runtime.supervisor.forkserver",
+    "sglang_kevlar.devices.agent",
+    "sglang_kevlar.devices.device_check",
+    "sglang_kevlar.devices.resolver",
     # A cold start after a failed warm start has no time for the imports either.
     "sglang_kevlar.entrypoints.rank",
     "sglang_kevlar.entrypoints.detokenizer",
@@ -102,6 +105,7 @@ _READ_LATER = {
     "KEVLAR_TEST_FULL_GPU",
     "SIMULATED_GPU_LEDGER",
     "SGLANG_KEVLAR_CLUSTER_KEY",
+    "SGLANG_KEVLAR_SIMULATED_DEVICES",
     "OMP_NUM_THREADS",
     "SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY",
     "SGLANG_ENABLE_RANK_CONSENSUS_CHECKER",

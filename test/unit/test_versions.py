@@ -26,6 +26,7 @@ ask session version
 told session setup
 ask_weights session rank
 weights_at session endpoints
+devices session payload
 join session version identity configuration state
 welcome session frontend identity lease
 refused session reason retry_s

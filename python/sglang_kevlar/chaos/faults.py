@@ -26,6 +26,7 @@ from sglang_kevlar.chaos.protocol import (
 from sglang_kevlar.chaos.scenario import (
     DISRUPTIVE,
     IN_RANK_FAULTS,
+    Break,
     Corrupt,
     Error,
     Fault,
@@ -40,6 +41,7 @@ from sglang_kevlar.chaos.scenario import (
 )
 from sglang_kevlar.chaos.waiting import unless
 from sglang_kevlar.chaos.watch import Group, Status, Watch
+from sglang_kevlar.config.plan import group_plan
 from sglang_kevlar.runtime.processes.process import ProcessId, spawn
 
 #: Time allowed for the groups to become ready again, after which the run stops injecting faults.
@@ -240,7 +242,9 @@ class Faults:
     async def _inject_into_groups(self, fault: Any, targets: list[Target], seed: int) -> None:
         for target in targets:
             self._record_fault(fault, target)
-        if isinstance(fault, Kill):
+            if isinstance(fault, Break):
+                self._break_device(target, fault.seconds)
+        if isinstance(fault, Kill | Break):
             if len(targets) > 1:
                 # Stop all targets first. Otherwise a survivor could start a migrated request between two kills, and
                 # that request would be suspected of being a poison request.
@@ -259,8 +263,25 @@ class Faults:
         else:
             await self._send_command(fault, targets, seed)
         if isinstance(fault, DISRUPTIVE):
-            timeout = EFFECT_TIMEOUT_S + getattr(fault, "seconds", 0.0)
+            timeout = EFFECT_TIMEOUT_S + (fault.seconds if isinstance(fault, Stop | Hang) else 0.0)
             await asyncio.gather(*(self._await_group_loss(target, timeout) for target in targets))
+
+    def _break_device(self, target: Target, seconds: float | None) -> None:
+        from sglang_kevlar.devices import faults
+
+        devices = group_plan(self._processes.paths, target.group).devices
+        assert devices is not None and devices.faults is not None, "checked before the run"
+        directory, index = devices.faults, devices.indices[target.group][target.rank]
+
+        async def repair_after(delay_s: float) -> None:
+            try:
+                await asyncio.sleep(delay_s)
+            finally:
+                faults.repair(directory, index)
+
+        faults.inject(directory, index)
+        if seconds is not None:
+            self._start_background(repair_after(seconds))
 
     async def _inject_into_frontend(self, fault: Any) -> None:
         process = self._processes.find("frontend")

@@ -17,7 +17,7 @@ from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
 from sglang_kevlar.chaos.processes import NotLocalError, Processes
 from sglang_kevlar.chaos.report import Report
 from sglang_kevlar.chaos.responses import Reference
-from sglang_kevlar.chaos.scenario import DISRUPTIVE, IN_RANK_FAULTS, Scenario
+from sglang_kevlar.chaos.scenario import DISRUPTIVE, IN_RANK_FAULTS, Break, Scenario
 from sglang_kevlar.chaos.verdict import Evidence, Growth, Tally
 from sglang_kevlar.chaos.waiting import unless
 from sglang_kevlar.chaos.watch import Status, UnreachableError, Watch
@@ -101,6 +101,8 @@ class Run:
                 raise CannotRunError(f"faults[{number}].group: {group}, but the server has {len(status.groups)} groups")
             if isinstance(fault, IN_RANK_FAULTS) and not processes.plan.kevlar.allow_chaos:
                 raise CannotRunError(f"faults[{number}] is injected inside a rank: start the server with --allow-chaos")
+            if isinstance(fault, Break) and processes.plan.devices is None:
+                raise CannotRunError(f"faults[{number}] breaks a GPU, and this server has none")
             if isinstance(fault, DISRUPTIVE) and len(status.groups) < 2 and not fault.allow_total_loss:
                 raise CannotRunError(f"faults[{number}] would take down the only group: set allow_total_loss")
         return processes

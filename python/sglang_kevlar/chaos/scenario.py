@@ -154,11 +154,18 @@ class Corrupt(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="corrupt"
     damage: Literal["nan", "noise", "weights"] = "nan"
 
 
-Fault: TypeAlias = Kill | Stop | Slow | Starve | Memory | Error | Hang | Frames | Corrupt
+class Break(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="break"):
+    """Kill the rank, and make every later rank and device test fail on its GPU. The GPU itself is not touched."""
+
+    #: when the GPU is repaired; by default it stays broken until the server restarts
+    seconds: Seconds | None = None
+
+
+Fault: TypeAlias = Kill | Stop | Slow | Starve | Memory | Error | Hang | Frames | Corrupt | Break
 #: faults that are expected to take down a group
-DISRUPTIVE = (Kill, Stop, Error, Hang)
+DISRUPTIVE = (Kill, Stop, Error, Hang, Break)
 #: faults that need a server with --allow-chaos
-IN_RANK_FAULTS = (Error, Hang, Frames, Corrupt)
+IN_RANK_FAULTS = (Error, Hang, Frames, Corrupt, Break)
 
 
 class Checks(_Strict, frozen=True, kw_only=True):

@@ -27,7 +27,7 @@ from sglang_kevlar.cluster.protocol import (
 )
 from sglang_kevlar.config import flag_errors, given_flags, keys
 from sglang_kevlar.config.addresses import MAX_FRONTENDS
-from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, NodeArgs
+from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, main, signals
@@ -104,13 +104,6 @@ def _setup(frame: bytes) -> Setup:
     )
 
 
-def _nodes(node: NodeArgs | None) -> list[str]:
-    """The flags that describe the group's nodes to SGLang."""
-    if node is None:
-        return []
-    return ["--nnodes", str(node.count), "--node-rank", str(node.rank), "--dist-init-addr", node.head]
-
-
 def run(argv: Sequence[str]) -> int:
     """``launch_worker_group`` with these arguments. Returns the exit status."""
     if "--version" in argv:
@@ -139,7 +132,7 @@ def run(argv: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return 130
     follows = flags.node is not None and flags.node.rank > 0
-    upstream_argv = [*setup.argv, *upstream_argv, *_nodes(flags.node)]
+    upstream_argv = [*setup.argv, *upstream_argv, *([] if flags.node is None else flags.node.flags())]
     engine_environment.prepare(upstream_argv)
     # A multi-node group has its gateway on the first node.
     internal = Internal(front=GATEWAY, groups_only=follows, follows=follows, owner_pid=owned.owner_pid)
@@ -154,6 +147,7 @@ def run(argv: Sequence[str]) -> int:
             standby=flags.standby,
             node=flags.node,
             cloud_notices=flags.cloud_notices,
+            spare=flags.spare,
         )
         return engine_commands(run_dir, kevlar, internal, upstream_argv, join)
 

@@ -34,6 +34,8 @@ class JoinFlags(msgspec.Struct, frozen=True, kw_only=True):
     #: None for a single-node group.
     node: NodeArgs | None = None
     cloud_notices: str | None = None
+    #: Whether this node belongs to no group until it replaces a lost node.
+    spare: bool = False
     #: The fields of ``KevlarArgs`` that were given on the command line.
     given: dict[str, Any]
 
@@ -41,6 +43,7 @@ class JoinFlags(msgspec.Struct, frozen=True, kw_only=True):
         """The settings of this launch, given the frontend's. Raises msgspec.ValidationError."""
         inherited = {name: frontend_settings[name] for name in _INHERITED if name in frontend_settings}
         own = {"worker_groups": 1, "standby_groups": int(self.standby), "prefill_groups": int(self.prefill)}
+        inherited.setdefault("device_failover", "off")  # a frontend of an older version
         return msgspec.convert({**inherited, **self.given, **own}, KevlarArgs)
 
 
@@ -50,14 +53,14 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
     Exits with 0 after --help, and with 2 for an invalid value. ``in_file``: as for `config.cli.split_args`.
     """
     options = cli.options(_ACCEPTED) | {"--join": True, "--name": True, "--standby": False}
-    options |= {"--prefill": False, "--cloud-notices": True, **dict.fromkeys(_NODE_OPTIONS, True)}
+    options |= {"--prefill": False, "--spare": False, "--cloud-notices": True, **dict.fromkeys(_NODE_OPTIONS, True)}
     ours, theirs = cli.separate(argv, options)
     parser = cli.FlagParser(PROG, "--join HOST:PORT [flags]")
     group = parser.add_argument_group(
         cli.GROUP_TITLE,
         "Run one worker group on this host for a server on another host. --run-dir, --cluster-key-file, --host-label, "
-        "--advertise and --drain-timeout are specific to this host. Every other flag, including SGLang's, defaults to "
-        "the server's value.",
+        "--advertise, --spare-gpus and --drain-timeout are specific to this host. Every other flag, including "
+        "SGLang's, defaults to the server's value.",
     )
     group.add_argument(
         "--join",
@@ -98,6 +101,12 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
         metavar="HOST:PORT",
         help="Address of node 0 that the other nodes can reach, with a free port.",
     )
+    group.add_argument(
+        "--spare",
+        action="store_true",
+        help="With --nnodes, in place of --node-rank and --dist-init-addr: keep this node idle until it replaces a "
+        "lost node of any group.",
+    )
     cli.add_settings(group, _ACCEPTED, defaults=False)
     if any(token in ("-h", "--help") for token in theirs):
         print(parser.format_help() + "\nFor SGLang's flags: python -m sglang_kevlar.launch_server --help")
@@ -111,6 +120,12 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
     count, rank, head = (values.pop(flag) for flag in ("nnodes", "node_rank", "dist_init_addr"))
     if standby and prefill:
         parser.error("argument --prefill: cannot be used with --standby, which takes the role of the group it replaces")
+    if spare := values.pop("spare"):
+        if count < 2 or rank is not None or head is not None:
+            parser.error(
+                "argument --spare: needs --nnodes, without --node-rank and --dist-init-addr; see also --standby"
+            )
+        rank, head = 1, frontends[0]  # for SGLang's checks of flags only; no rank starts with these
     if count == 1 and (rank not in (None, 0) or head is not None):
         parser.error("argument --nnodes: --node-rank and --dist-init-addr require --nnodes greater than 1")
     node, key_file = node_args(parser, count, rank, head), values.get("cluster_key_file")
@@ -124,6 +139,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
         prefill=prefill,
         node=node,
         cloud_notices=notices,
+        spare=spare,
         given=values,
     )
     return flags, theirs

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
 
@@ -21,6 +22,15 @@ def addresses_of(name: str) -> list[str]:
     """Resolve HOST:PORT to numeric addresses. Raises OSError if the name does not resolve."""
     host, port = split_address(name)
     return _numeric_addresses(socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM))
+
+
+def resolvable(names: Sequence[str]) -> list[str]:
+    """The addresses of those ``names`` that resolve, in an order that is the same on all hosts."""
+    addresses = []
+    for name in names:
+        with suppress(OSError):
+            addresses += sorted(addresses_of(name))
+    return addresses
 
 
 def _numeric_addresses(found: Sequence[Any]) -> list[str]:

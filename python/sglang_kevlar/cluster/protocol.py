@@ -119,6 +119,13 @@ class WeightsAtMessage(_Message, frozen=True, kw_only=True, tag="weights_at"):
     endpoints: Annotated[dict[Number, Text], Meta(max_length=1024)]
 
 
+class DevicesMessage(_Message, frozen=True, kw_only=True, tag="devices"):
+    """A host's report on its devices, or the frontend's reply (`devices.protocol`). The connection carries nothing
+    else. Only a frontend whose `Setup` has ``device_failover`` gets this message."""
+
+    payload: Payload
+
+
 class JoinMessage(_Message, frozen=True, kw_only=True, tag="join"):
     version: int = CLUSTER_VERSION
     identity: Identity
@@ -198,6 +205,7 @@ class OverMessage(_Message, frozen=True, kw_only=True, tag="over"):
 FromGroup = (
     AskMessage
     | AskWeightsMessage
+    | DevicesMessage
     | JoinMessage
     | StateMessage
     | OutputsMessage
@@ -208,6 +216,7 @@ FromGroup = (
 ToGroup = (
     SetupMessage
     | WeightsAtMessage
+    | DevicesMessage
     | WelcomeMessage
     | RefusedMessage
     | RequestsMessage

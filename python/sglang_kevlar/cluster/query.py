@@ -6,7 +6,7 @@ import secrets
 
 import zmq
 
-from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, encode
+from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, DevicesMessage, encode
 from sglang_kevlar.cluster.sockets import Closed, Connected, Dealer, Frame, wait
 from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.core import clock
@@ -28,7 +28,7 @@ def ask(
     context: zmq.Context[zmq.Socket[bytes]],
     address: str,
     key: ClusterKey | None,
-    message: AskMessage | AskWeightsMessage,
+    message: AskMessage | AskWeightsMessage | DevicesMessage,
 ) -> bytes:
     """Send a query, and return the reply frame.
 

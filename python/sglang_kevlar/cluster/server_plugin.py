@@ -31,9 +31,11 @@ class ClusterPlugin(ServerPlugin):
         self._plan = plan
         #: This frontend's identity, if peer frontends dial its listener too. Must be set before `group_source`.
         self.identity: Identity | None = None
+        #: See `Sessions.on_devices`. Must be set before `startup_watch`.
+        self.on_devices: Callable[[bytes], bytes] | None = None
 
     def startup_watch(self, server_args: ServerArgs) -> StartupWatch:
-        return _FirstRemoteGroup(self._plan)
+        return _FirstRemoteGroup(self._plan, self.on_devices)
 
     def group_source(self, server_args: ServerArgs, on_event: Callable[[Event], None]) -> GroupSource:
         self.sessions = GroupSessions(self._plan, on_event, self.identity)
@@ -44,6 +46,9 @@ class ClusterPlugin(ServerPlugin):
 
     def attach(self, frontend: Frontend) -> None:
         self._manager, self._metrics = frontend.manager, frontend.metrics
+
+    async def start(self) -> None:
+        self.sessions.listener.sessions.on_devices = self.on_devices
 
     def count_ranks(self) -> int:
         return self._plan.tp_size * self._plan.pp_size * len(self.sessions.table.groups)
@@ -72,13 +77,14 @@ class _FirstRemoteGroup:
     `close` ends the sessions. Their groups then connect again, to `GroupSessions`.
     """
 
-    def __init__(self, plan: LaunchPlan) -> None:
+    def __init__(self, plan: LaunchPlan, on_devices: Callable[[bytes], bytes] | None) -> None:
         self._init_info: dict[str, Any] | None = None
         #: the name of each session's group
         self._names: dict[str, str] = {}
         #: the epoch and phase last logged, by group name
         self._logged: dict[str, tuple[int, str]] = {}
         self._listener = listener_of(plan, self._on_session)
+        self._listener.sessions.on_devices = on_devices
 
     def poll(self, timeout_s: float) -> Mapping[str, Any] | None:
         self._listener.poll(timeout_s)

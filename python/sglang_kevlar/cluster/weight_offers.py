@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 import zmq
@@ -19,7 +18,7 @@ def ask_frontends(plan: LaunchPlan, rank: int, key: keys.ClusterKey | None) -> d
     frontends = join.frontends if join is not None else [listen_at] if listen_at is not None else []
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
-        for address in _addresses(frontends):
+        for address in lookup.resolvable(frontends):
             message = AskWeightsMessage(session=query.session(), rank=rank)
             with suppress(query.NoReplyError, keys.ClusterKeyError, BadFrameError, ValueError):
                 reply = decode(to_group, query.ask(context, address, key, message))
@@ -28,9 +27,3 @@ def ask_frontends(plan: LaunchPlan, rank: int, key: keys.ClusterKey | None) -> d
         return {}
     finally:
         context.destroy(linger=0)
-
-
-def _addresses(names: Sequence[str]) -> Iterator[str]:
-    for name in names:
-        with suppress(OSError):
-            yield from lookup.addresses_of(name)

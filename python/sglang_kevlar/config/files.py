@@ -34,3 +34,10 @@ def read_json(path: str, kind: type[_Content]) -> _Content:
     """Raises OSError, or msgspec.DecodeError if the content is not a ``kind``."""
     with open(path, "rb") as file:
         return msgspec.json.decode(file.read(), type=kind)
+
+
+def read_json_if_exists(path: str, kind: type[_Content]) -> _Content | None:
+    try:
+        return read_json(path, kind)
+    except FileNotFoundError:
+        return None

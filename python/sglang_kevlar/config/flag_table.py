@@ -37,7 +37,7 @@ class Flag(msgspec.Struct, frozen=True):
     #: The default as --help shows it. Empty: the field's default.
     default_text: str = ""
     #: Parses each value of a flag that takes several.
-    parse_item: Callable[[str], str] = str
+    parse_item: Callable[[str], Any] = str
     #: How `launch_worker_group` treats the flag. "rejected": the flag is for servers only. "own": it describes the
     #: group's host, so the frontend's value is never used. "inherited": it defaults to the frontend's value.
     remote: Literal["rejected", "own", "inherited"] = "rejected"
@@ -273,6 +273,33 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             remote="inherited",
         ),
     ] = 0
+    # See `devices`.
+    device_failover: Annotated[
+        Literal["on", "off"],
+        Flag(
+            "on: when a GPU or a node is lost for good, quarantine it, and restart its worker group on a spare, on the "
+            "surviving GPUs of other broken groups, or in a smaller layout. off: always restart on the same GPUs.",
+            remote="inherited",
+        ),
+    ] = "on"
+    spare_gpus: Annotated[
+        tuple[int, ...],
+        Flag(
+            "Idle GPUs of this host that may replace quarantined ones, counted like --base-gpu-id.",
+            lambda indices: at_least(0)(min(indices, default=0)),
+            metavar="INDEX",
+            parse_item=int,
+            remote="own",
+        ),
+    ] = ()
+    node_grace: Annotated[
+        float | None,
+        Flag(
+            "How long a multi-node worker group waits for a lost node before it restarts without that node. Default: "
+            "the duration of the group's last start and at least 60 s, or --start-timeout before its first start.",
+            lambda seconds: None if seconds is None else _non_negative_seconds(seconds),
+        ),
+    ] = None
     # See `runtime.supervisor.warm_standby`.
     next_epoch: Annotated[
         Literal["auto", "on", "off"],
@@ -466,7 +493,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         bool,
         Flag(
             "For staging servers: let python -m sglang_kevlar.chaos inject faults into the ranks (exceptions, hangs, "
-            "and corruption of KV cache, weights and KV replication frames).",
+            "broken GPUs, and corruption of KV cache, weights and KV replication frames).",
             remote="inherited",
         ),
     ] = False

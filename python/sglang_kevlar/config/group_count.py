@@ -65,7 +65,7 @@ def _memory(args: Any, model_config: Any, ranks: int, host_memory: int) -> int:
     needed = ranks * _RANK_OVERHEAD_BYTES
     if args.device == "cpu":
         # SGLang uses this fraction of the free memory for weights and KV.
-        needed += int(_weights(args, model_config) / args.mem_fraction_static)
+        needed += int(weight_bytes(args, model_config) / args.mem_fraction_static)
     else:
         needed += int(ranks * args.cpu_offload_gb * GB)
     if args.enable_hierarchical_cache:
@@ -76,7 +76,7 @@ def _memory(args: Any, model_config: Any, ranks: int, host_memory: int) -> int:
     return needed
 
 
-def _weights(args: Any, model_config: Any) -> float:
+def weight_bytes(args: Any, model_config: Any) -> float:
     """Bytes that the weights take once they are loaded; 0 if their files are not on this host yet."""
     if model_config is None or args.load_format == "dummy":
         return 0

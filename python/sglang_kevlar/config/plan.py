@@ -8,8 +8,10 @@ import hashlib
 import msgspec
 
 from sglang_kevlar.config.configuration import Configuration
+from sglang_kevlar.config.files import read_json, read_json_if_exists
 from sglang_kevlar.config.flag_table import DEFAULT_DRAIN_TIMEOUT_S as DEFAULT_DRAIN_TIMEOUT_S
 from sglang_kevlar.config.flag_table import KevlarArgs as KevlarArgs
+from sglang_kevlar.core.layout import Layout
 
 PROTOCOL_VERSION = 1
 
@@ -20,6 +22,8 @@ EXIT_CONFIG = 78
 EXIT_FAILED_START = 79
 #: Exit status of a rank whose weights were mapped from a weight cache daemon that crashed.
 EXIT_WEIGHTS_GONE = 80
+#: Exit status of a supervisor whose group has got another plan (`group_plan`). The next supervisor starts at once.
+EXIT_NEW_PLAN = 81
 
 #: Default number of seconds that requests may keep running on a draining group before they are migrated.
 DRAIN_GRACE_S = 60.0
@@ -54,6 +58,9 @@ class NodeArgs(msgspec.Struct, frozen=True, kw_only=True):
     #: HOST:PORT at which the other nodes reach the first node (``--dist-init-addr``).
     head: str
 
+    def flags(self) -> list[str]:
+        return ["--nnodes", str(self.count), "--node-rank", str(self.rank), "--dist-init-addr", self.head]
+
 
 class JoinArgs(msgspec.Struct, frozen=True, kw_only=True):
     """How a launch joins remote frontends as one worker group."""
@@ -68,6 +75,23 @@ class JoinArgs(msgspec.Struct, frozen=True, kw_only=True):
     node: NodeArgs | None = None
     #: CLOUD=URL, see `cluster.gateway.spot_watch`
     cloud_notices: str | None = None
+    #: Whether this node belongs to no group until it replaces a lost node.
+    spare: bool = False
+
+
+class DeviceArgs(msgspec.Struct, frozen=True, kw_only=True):
+    """The devices of a launch, and what it takes to start a group on others (`devices`)."""
+
+    #: torch's name for their type.
+    kind: str
+    #: ``indices[g]`` has the device of each rank of group g on this host. Unlike ``gpu_ids``, distinct on CPUs too.
+    indices: list[list[int]]
+    #: The layout that the flags ask for.
+    layout: Layout
+    #: All of SGLang's flags, except those of `NodeArgs`.
+    argv: list[str]
+    #: Directory of injected device faults. None unless faults may be injected.
+    faults: str | None = None
 
 
 class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -118,6 +142,25 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     has_own_limits: bool = False
     #: The scheduler's init info, as reported by the first external worker. None if a worker group supplies it.
     init_info: dict[str, int | str] | None = None
+    #: Modules that the launcher runs beside the groups (`runtime.launcher.helpers`).
+    helpers: list[str] = []
+    #: None on a single host without GPUs.
+    devices: DeviceArgs | None = None
+    #: 0 in the launch's plan. Grows with each new plan of one group (`group_plan`).
+    revision: int = 0
+    #: Whether the group runs on other devices than in the launch's plan, or on none. It then has no persistent memory.
+    is_displaced: bool = False
+    #: Why the group starts no rank on this host. Empty if it starts some.
+    why_idle: str = ""
+
+    @property
+    def layout(self) -> Layout:
+        return Layout(self.tp_size, self.pp_size)
+
+    @property
+    def is_reduced(self) -> bool:
+        """Whether the group has fewer ranks than the flags ask for."""
+        return self.devices is not None and self.layout != self.devices.layout
 
     @property
     def node(self) -> NodeArgs | None:
@@ -161,7 +204,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def shares_weights(self) -> bool:
         """Whether ranks with the same number on this host share one copy of their weights."""
-        return not self.on_device and self.kevlar.worker_groups + self.makes_next > 1
+        return not (self.on_device or self.is_displaced) and self.kevlar.worker_groups + self.makes_next > 1
 
     @property
     def persistent_memory_names(self) -> list[str]:
@@ -204,6 +247,22 @@ class Paths:
         self.sessions = f"{run_dir}/sessions"
         #: Where the launcher holds file descriptors of persistent GPU memory (`runtime.processes.persistent_memory`).
         self.kept_descriptors = f"{run_dir}/kept"
+        #: The newest report of this host's device agent, and the first frontend's reply (`devices.protocol`).
+        self.device_report = f"{run_dir}/devices.report"
+        self.device_orders = f"{run_dir}/devices.orders"
+        self.device_faults = f"{run_dir}/devices.faults"
+        #: Glob pattern for `trainer_members`.
+        self.all_trainer_members = f"{glob.escape(run_dir)}/trainer.*"
+
+    def group_plan(self, group: int) -> str:
+        return f"{self.run_dir}/g{group}.plan.json"
+
+    def group_server_args(self, group: int, revision: int) -> str:
+        return f"{self.run_dir}/g{group}r{revision}.server_args.pickle"
+
+    def group_health(self, group: int) -> str:
+        """Where the supervisor tells the device agent how the group fares."""
+        return f"{self.run_dir}/g{group}.health"
 
     def epoch_file(self, group: int) -> str:
         return f"{self.run_dir}/g{group}.epoch"
@@ -274,6 +333,11 @@ class Paths:
     def counted(self, event: str) -> str:
         """Exists once a frontend has counted the event in the metrics, so that it is not counted twice."""
         return f"{self.run_dir}/counted.{event}"
+
+
+def group_plan(paths: Paths, group: int) -> LaunchPlan:
+    """The plan of one group's processes. It is the launch's plan until the group has to leave its devices."""
+    return read_json_if_exists(paths.group_plan(group), LaunchPlan) or read_json(paths.plan, LaunchPlan)
 
 
 def pool_name(group: int, rank: int) -> str:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from sglang_kevlar.core.group_lifecycle import choose_serving
-from sglang_kevlar.core.group_messages import HARDWARE, QUEUE_RULES, REQUEST_PLACES, WEIGHTS_NAME
+from sglang_kevlar.core.group_messages import HARDWARE, QUEUE_RULES, REDUCED_LAYOUT, REQUEST_PLACES, WEIGHTS_NAME
 from sglang_kevlar.core.group_source import Channel, ChannelFullError
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.interfaces import GroupMetrics, RequestHooks
+from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.routing import RequestRouter
@@ -46,7 +47,11 @@ class ConnectedGroups:
         channel = self.channels[group] = self._groups.open(ready)
         pool_tokens = int(ready.init_info.get("max_total_num_tokens") or 0)  # type: ignore[call-overload]
         places = int(ready.init_info.get(REQUEST_PLACES) or 0)  # type: ignore[call-overload]
-        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places)
+        context_tokens = int(ready.init_info.get("max_req_input_len") or 0)  # type: ignore[call-overload]
+        if isinstance(reduced := ready.init_info.get(REDUCED_LAYOUT), list):
+            tp_size, pp_size, share = reduced
+            ready.lifecycle.reduced = ReducedLayout(Layout(tp_size, pp_size), share, context_tokens)
+        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places, context_tokens)
         if isinstance(rules := ready.init_info.get(QUEUE_RULES), list):
             self.queue_rules = QueueRules(*rules)
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")

@@ -29,7 +29,7 @@ from sglang_kevlar.core.poison_cache import PoisonCache
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.queue_rules import NEVER_QUEUED
 from sglang_kevlar.core.reservations import Reservations
-from sglang_kevlar.core.routing import GroupLoad, role_for
+from sglang_kevlar.core.routing import GroupLoad, fit_for, role_for
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import WeightsName
 
@@ -50,6 +50,7 @@ MIN_HELD_BACK_GRACE_S = 1.0
 MAX_MESSAGE_LENGTH = 500
 
 NOT_SERVED = "the weights that it began with are no longer served"
+TOO_LONG = "the worker groups that serve have lost devices, and its prompt and output do not fit their KV cache"
 
 
 class Dispatcher(Generic[RequestT]):
@@ -78,6 +79,8 @@ class Dispatcher(Generic[RequestT]):
         #: has the same keys as the journal
         self.in_flight: dict[str, RequestT] = {}
         self.hold = HoldQueue(settings, self._queue_key)
+        #: the router's `context_limits` from which the queue keys of held requests were computed
+        self._context_limits = groups.router.context_limits
         self.trials = SuspectTrials()
         self.reservations = Reservations()
         #: when requests were last held back for `reservations`; --hold-timeout counts from then
@@ -144,6 +147,8 @@ class Dispatcher(Generic[RequestT]):
         elif self.is_served(entry) and self._is_next(request) and not self._is_held_back(request):
             # Even if the group is full: its queue has SGLang's priorities, limits and metrics (`core.rebalance`).
             self._dispatch(request, self._choose(request))
+        elif not self.is_served(entry) and self._groups.router.with_weights(self.weights_for(entry)):
+            self._refuse_soon(request, Failure(503, f"request {entry.rid}: {TOO_LONG}", "no_group", RETRY_AFTER_S))
         else:
             self._hold_new(request)
 
@@ -239,6 +244,7 @@ class Dispatcher(Generic[RequestT]):
         source, able = channels[entry.attempt.group], router.with_weights(self.weights_for(entry), role_for(entry))
         if self.journal.other_weights is not None and self.may_switch_weights(request):
             able |= router.with_weights(self.journal.weights, role_for(entry))
+        able = router.long_enough(entry, able)
         able.pop(source.group, None)
         # A request that one group has accepted may not be fit for another kind of group, or for a network.
         return [
@@ -255,9 +261,13 @@ class Dispatcher(Generic[RequestT]):
         """The name of the weights that a group must have to run this request."""
         return entry.weights if self.journal.serves(entry.weights) else self.journal.weights
 
+    def candidates(self, entry: Entry) -> dict[int, GroupLoad]:
+        """The serving groups that have the weights for this request, and support its context."""
+        router = self._groups.router
+        return router.long_enough(entry, router.with_weights(self.weights_for(entry)))
+
     def is_served(self, entry: Entry) -> bool:
-        """Whether a group with the right weights for this request serves."""
-        return bool(self._groups.router.with_weights(self.weights_for(entry)))
+        return bool(self.candidates(entry))
 
     def may_switch_weights(self, request: RequestT) -> bool:
         """Whether a queued request may begin with the current weights instead. The requests of a batch share theirs."""
@@ -282,9 +292,9 @@ class Dispatcher(Generic[RequestT]):
     # ---- the hold queue ------------------------------------------------------------------------------------------
 
     def _queue_key(self, rid: str) -> Hashable:
-        """Held requests queue by their weights. Each suspect has a queue of its own (`_pump_some`)."""
+        """Held requests queue by their weights and length. Each suspect has a queue of its own (`_pump_some`)."""
         entry = self.in_flight[rid].entry
-        return entry.weights, rid if entry.suspect else None
+        return entry.weights, self._groups.router.limits_exceeded(entry), rid if entry.suspect else None
 
     def _waiting(self, weights: WeightsName) -> int:
         """How many held requests a new one with these weights has to wait for.
@@ -293,9 +303,14 @@ class Dispatcher(Generic[RequestT]):
         """
         if self.trials.alone(clock.monotonic()):
             return len(self.hold) + 1
-        if self.journal.other_weights is None:
+        if self.journal.other_weights is None and not self._context_limits:
             return len(self.hold) - len(self.trials)
-        return int(self.hold.first(lambda rid: self.weights_for(self.in_flight[rid].entry) == weights) is not None)
+
+        def goes_first(rid: str) -> bool:
+            entry = self.in_flight[rid].entry
+            return self.weights_for(entry) == weights and self.is_served(entry)
+
+        return int(self.hold.first(goes_first) is not None)
 
     def _is_next(self, request: RequestT) -> bool:
         """Whether no held request goes before this new one."""
@@ -307,7 +322,7 @@ class Dispatcher(Generic[RequestT]):
         """The groups whose places are not reserved against this request; None if it may go to any."""
         if not self.reservations or request.delivered_tokens:
             return None
-        loads = self._groups.router.with_weights(self.weights_for(request.entry), role_for(request.entry)).values()
+        loads = fit_for(role_for(request.entry), self.candidates(request.entry), self._groups.router.roles).values()
         return {load.lifecycle for load in loads if self.reservations.admits(load, request.priority)}
 
     def _is_held_back(self, request: RequestT) -> bool:
@@ -315,6 +330,9 @@ class Dispatcher(Generic[RequestT]):
 
     def pump(self) -> None:
         """Dispatch held requests until none is left that a group serves. Many are dispatched in portions."""
+        if self._context_limits != self._groups.router.context_limits:
+            self._context_limits = self._groups.router.context_limits
+            self.hold.queue_key_changed([held.rid for held in self.hold])
         if len(self.hold) and not self._pumping and self._pump_some():
             self._pumping = True
             self._spawn(self._pump_rest())
@@ -334,15 +352,15 @@ class Dispatcher(Generic[RequestT]):
         #: Whether another suspect may go. `_all_have_resumed` scans all migrated requests, so it is called once, and
         #: seldom.
         settled: bool | None = None
-        #: whether groups with these weights serve, during one search
-        served: dict[str, bool] = {}
+        #: whether groups with these weights and this context serve, during one search
+        served: dict[tuple[str, int], bool] = {}
 
         def can_dispatch(rid: str) -> bool:
             nonlocal settled
             entry = self.in_flight[rid].entry
-            if (weights := self.weights_for(entry)) not in served:
-                served[weights] = self.is_served(entry)
-            if not served[weights]:
+            if (needs := (self.weights_for(entry), self._groups.router.limits_exceeded(entry))) not in served:
+                served[needs] = self.is_served(entry)
+            if not served[needs]:
                 return False
             if entry.suspect and settled is None:
                 settled = not self.trials.is_in_progress(now) and self._all_have_resumed()
@@ -400,8 +418,11 @@ class Dispatcher(Generic[RequestT]):
     def _choose(self, request: RequestT, spread: bool = False) -> int:
         weights = self.weights_for(request.entry)
         router = self._groups.router
-        preferred = router.with_weights(weights).get(-1 if request.preferred_group is None else request.preferred_group)
+        candidates = self.candidates(request.entry)
+        preferred = candidates.get(-1 if request.preferred_group is None else request.preferred_group)
         among = self._admitting(request)
+        if among is None and router.context_limits:
+            among = {load.lifecycle for load in candidates.values()}
         if preferred is not None:
             lifecycle = preferred.lifecycle
             # A retry must not go back to the group that failed or refused it, even if only that group has capacity.

@@ -11,6 +11,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core.failure_detection import EXITING, HELD_UP, EpochWatch
+from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING
@@ -62,6 +63,8 @@ class GroupLifecycle:
         self.queued_requests = 0
         #: equal for groups that should be equally fast; empty while that is unknown
         self.hardware = ""
+        #: None in the configured layout
+        self.reduced: ReducedLayout | None = None
         #: how many times slower than others the group is (`core.slow_groups`); exactly 1 unless it `is_slow`
         self.slowdown = 1.0
         #: whether a slow group may have recovered, which only a request can show
@@ -115,6 +118,11 @@ class GroupLifecycle:
     def is_cordoned(self) -> bool:
         """Whether it gets no new requests: it is drained, withheld, or to get other weights."""
         return self.is_updating_weights or self.known.draining or bool(self.known.withheld)
+
+    @property
+    def reduced_layout(self) -> Layout | None:
+        """Groups exchange KV or weights only if this is equal."""
+        return None if self.reduced is None else self.reduced.layout
 
     @property
     def is_slow(self) -> bool:

@@ -20,6 +20,8 @@ REQUEST_PLACES = "request_places"
 QUEUE_RULES = "queue_rules"
 #: `GroupLifecycle.hardware`
 HARDWARE = "hardware"
+#: TP size, PP size and share of a `core.layout.ReducedLayout`; absent in the configured layout
+REDUCED_LAYOUT = "reduced_layout"
 #: the address at which ranks of other hosts reach the rank's shadow store
 SHADOW_ENDPOINT = "shadow_endpoint"
 #: whether the first rank can copy KV from other groups of its launch

@@ -106,7 +106,7 @@ class Retries:
 
     def other_groups(self, request: InFlight, group: int) -> list[int]:
         """The groups but ``group`` that could serve the request, the least busy first."""
-        serving = self._router.with_weights(self._dispatcher.weights_for(request.entry))
+        serving = self._dispatcher.candidates(request.entry)
         return sorted(serving.keys() - {group}, key=lambda other: (serving[other].tokens, other))
 
     def _situation(self, request: InFlight, group: int, fault: Fault) -> Situation:

@@ -13,6 +13,7 @@ from typing import Literal
 
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.layout import required_context
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
@@ -117,6 +118,10 @@ class RequestRouter:
         self._keys: OrderedDict[str, int] = OrderedDict()
         #: see `kv.disaggregation.roles`; a group without a role does both
         self.roles: dict[int, PdRole] = {}
+        #: the largest KV pool and the longest context of all groups so far
+        self._largest_pool_tokens = self._full_context_tokens = 0
+        #: the longest context of each reduced layout so far, if that is shorter
+        self.context_limits: frozenset[int] = frozenset()
 
     @property
     def groups(self) -> dict[int, GroupLoad]:
@@ -137,9 +142,31 @@ class RequestRouter:
     def _serves(self, lifecycle: GroupLifecycle) -> bool:
         return lifecycle.serves and (lifecycle.known.worker_type == "prefill") == self._is_prefill
 
-    def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0) -> None:
+    def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0, context_tokens: int = 0) -> None:
         assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
         self._loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens, places)
+        self._largest_pool_tokens = max(self._largest_pool_tokens, capacity_tokens)
+        self._full_context_tokens = max(self._full_context_tokens, context_tokens)
+        limits = [each.max_context_tokens for load in self._loads.values() if (each := load.lifecycle.reduced)]
+        self.context_limits |= {limit for limit in limits if limit < self._full_context_tokens}
+
+    def limits_exceeded(self, entry: Entry) -> int:
+        """How many of `context_limits` a request exceeds. Requests with the same number fit the same groups."""
+        if not self.context_limits:
+            return 0
+        required = required_context(entry, self._full_context_tokens)
+        return sum(required > limit for limit in self.context_limits)
+
+    def long_enough(self, entry: Entry, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
+        """Those of ``loads`` that support the request's context."""
+        if not self.context_limits:
+            return loads
+        required = required_context(entry, self._full_context_tokens)
+        return {
+            group: load
+            for group, load in loads.items()
+            if load.lifecycle.reduced is None or required <= load.lifecycle.reduced.max_context_tokens
+        }
 
     def remove(self, group: int) -> None:
         del self._loads[group]
@@ -177,9 +204,11 @@ class RequestRouter:
         lost group would land on one other group. ``exact``: prefer groups that can resume every request exactly.
         ``among``: the only candidates, if not all groups are.
         """
-        groups = self.with_weights(weights, role)
+        groups = self.with_weights(weights)
         if among is not None:
             groups = {group: load for group, load in groups.items() if load.lifecycle in among}
+        if role is not None and self.roles:
+            groups = fit_for(role, groups, self.roles)
         if exact:
             better = {
                 group: load for group, load in groups.items() if load.lifecycle.known.exact and load.takes(tokens)
@@ -277,7 +306,10 @@ class RequestRouter:
         load = self._loads[group]
         tokens = load.tokens + load.lifecycle.foreign_requests * self._mean_tokens
         crowding = 0.0 if load.has_place else load.all_requests / load.places
-        return (crowding, tokens / (load.capacity_tokens or ASSUMED_CAPACITY_TOKENS), load.all_requests, group)
+        capacity: float = load.capacity_tokens
+        if (reduced := load.lifecycle.reduced) is not None:  # with --max-total-tokens, its pool has not shrunk
+            capacity = min(capacity, reduced.share * self._largest_pool_tokens)
+        return (crowding, tokens / (capacity or ASSUMED_CAPACITY_TOKENS), load.all_requests, group)
 
     def _only_fits(self, group: int, other: int, tokens: int) -> bool:
         return self._loads[group].fits(tokens) and not self._loads[other].fits(tokens)

@@ -95,10 +95,27 @@ def _parser() -> argparse.ArgumentParser:
     weights.add_argument("--version", metavar="NAME", help=version)
     weights.add_argument("--load-format", metavar="FORMAT", help="Format of the weights. Default: as at startup.")
     weights.set_defaults(force=False)
+    _add_device_commands(commands, common)
     commands.add_parser(
         "sizing", add_help=False, help="Estimate the memory and bandwidth of KV cache replication (shadow_sizing)."
     )
     return parser
+
+
+def _add_device_commands(commands: Any, common: argparse.ArgumentParser) -> None:
+    commands.add_parser("devices", parents=[common], help="List GPUs and their state, and the layout of each group.")
+    quarantine = commands.add_parser(
+        "quarantine", parents=[common], help="Stop using a GPU or a node. Its group restarts without it."
+    )
+    quarantine.add_argument("--reason", default="", help="Shown in the status.")
+    release = commands.add_parser("release", parents=[common], help="Lift a quarantine, if the GPU passes its test.")
+    for command in (quarantine, release):
+        command.add_argument("device", help="A GPU's UUID, INDEX or HOST:INDEX, or a HOST for all of its GPUs.")
+    commands.add_parser(
+        "restore",
+        parents=[common],
+        help="After a repair, restart groups in their configured layout, even if no other group is serving.",
+    )
 
 
 def _timeout_flags(grace: float, grace_help: str) -> argparse.ArgumentParser:
@@ -162,6 +179,9 @@ def run(args: argparse.Namespace) -> None:
     if args.command == "audit":
         _audit(server, args.timeout, args.json)
         return
+    if args.command in ("devices", "quarantine", "release", "restore"):
+        _show(args.json, *_devices(server, args))
+        return
     timeouts = (args.grace, args.timeout, args.force) if args.command != "undrain" else (0.0, 0.0)
     maintenance = Maintenance(server, lambda text: print(text, file=sys.stderr, flush=True), *timeouts)
     result: Any
@@ -178,6 +198,17 @@ def run(args: argparse.Namespace) -> None:
         maintenance.undrain(args.group)
         result, text = {"group": args.group, "action": "undrain"}, f"group {args.group} accepts requests again"
     _show(args.json, result, text)
+
+
+def _devices(server: Server, args: argparse.Namespace) -> tuple[Any, str]:
+    if args.command == "devices":
+        status = server.status()
+        return {name: status.get(name, []) for name in ("devices", "layouts")}, tables.format_devices(status)
+    if args.command == "restore":
+        reply = server.order_devices("restore")
+        return reply, tables.format_names("restarting worker group", reply["groups"])
+    reply = server.order_devices(args.device, args.command, reason=getattr(args, "reason", ""))
+    return reply, tables.format_names(f"{args.command} ordered for", reply["devices"])
 
 
 def _audit(server: Server, timeout: float, as_json: bool) -> None:

@@ -54,6 +54,12 @@ class Server:
         query_string = f"?{urllib.parse.urlencode(query)}" if query else ""
         self._request("POST", f"/kevlar/groups/{group}/{action}{query_string}", self._admin_key)
 
+    def order_devices(self, *path: str, **query: str) -> dict[str, list[str]]:
+        """Raises CommandError."""
+        route = "/".join(["/kevlar/devices", *(urllib.parse.quote(part, safe="") for part in path)])
+        reply: dict[str, list[str]] = self._request("POST", f"{route}?{urllib.parse.urlencode(query)}", self._admin_key)
+        return reply
+
     def roll_weights(self, **fields: Any) -> None:
         """Raises CommandError."""
         self._request("POST", "/kevlar/weights", self._admin_key, json.dumps(fields).encode())

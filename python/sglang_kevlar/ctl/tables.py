@@ -34,7 +34,40 @@ def format_groups(status: Json) -> str:
         for group in status["groups"]
         if group.get("cause")
     ]
+    if quarantined := [device for device in status.get("devices", []) if device["state"] == "quarantined"]:
+        lines += ["", _devices(quarantined)]
+    lines += [_layout(layout) for layout in status.get("layouts", []) if layout["displaced"] or layout["reason"]]
     return "\n".join(lines)
+
+
+def format_devices(status: Json) -> str:
+    if not status.get("devices"):
+        return "none: this server has no GPUs, or runs with --device-failover off"
+    return "\n".join([_devices(status["devices"]), "", *map(_layout, status["layouts"])])
+
+
+def format_names(what: str, names: Sequence[str]) -> str:
+    return "\n".join(f"{what} {_cell(name, 200)}" for name in names)
+
+
+def _devices(devices: Sequence[Json]) -> str:
+    rows = [
+        [
+            *(_cell(device[name]) for name in ("host", "index", "uuid", "state")),
+            _cell(device["group"] or ("spare" if device["spare"] else None)),
+            _cell(device["reason"], 200),
+        ]
+        for device in devices
+    ]
+    return _table(["HOST", "GPU", "UUID", "STATE", "GROUP", "REASON"], rows)
+
+
+def _layout(layout: Json) -> str:
+    text = f"group {_cell(layout['group'])}: {_cell(layout['layout'] or 'no GPUs')}"
+    if layout["displaced"]:
+        is_whole = layout["layout"] == layout["configured"]
+        text += " on other GPUs" if is_whole else f" instead of {_cell(layout['configured'])}"
+    return text + (f"; {_cell(layout['reason'], 1000)}" if layout["reason"] else "")
 
 
 def _relay_resume(coverage: Json) -> str:

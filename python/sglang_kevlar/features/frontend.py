@@ -60,6 +60,12 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
         if args.worker_urls or args.only_routes:
             assert integrity is not None, "the router compares its workers through the integrity package"
             found.append(RouterPlugin(plan, paths, integrity))
+    if is_installed("devices") and not args.only_routes:
+        from sglang_kevlar.devices.server_plugin import DevicesPlugin
+
+        found.append(devices := DevicesPlugin(plan, paths, weights))
+        if cluster is not None and devices.is_active:
+            cluster.on_devices = devices.on_remote_report
     return found
 
 

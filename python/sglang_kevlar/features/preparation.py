@@ -31,6 +31,7 @@ _FLAGS = {
     "integrity": ("audit_share", "on_corruption", "audit_workers"),
     "router": ("worker_urls", "service_discovery", "ca_cert_paths", "client_cert_path"),
     "reform": ("reform", "spare_ranks"),
+    "devices": ("spare_gpus", "node_grace"),
     "chaos": ("allow_chaos",),
 }
 #: By package: SGLang's flag that asks for it with a value above 1.
@@ -40,6 +41,7 @@ _OFF: dict[str, dict[str, Any]] = {
     "kv": {"keep_kv": "off", "shadow_memory": 0.0},
     "weights": {"trainer_members": "off"},
     "integrity": {"audit_share": 0.0},
+    "devices": {"device_failover": "off"},
 }
 #: A warm standby shares the weights of the serving epoch, and sizes its KV pool like that epoch's.
 _WARM_STANDBY_NEEDS = ("kv", "weights")
@@ -59,6 +61,10 @@ def plugins() -> list[PreparationPlugin]:
         from sglang_kevlar.router.token_mode.startup.preparation import RouterPreparation
 
         found.append(RouterPreparation())
+    if is_installed("devices"):  # after the cluster, which says whether this host is a node
+        from sglang_kevlar.devices.preparation import DevicesPreparation
+
+        found.append(DevicesPreparation())
     return found
 
 

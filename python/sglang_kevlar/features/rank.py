@@ -50,9 +50,14 @@ def serve(rank: Rank, in_place: bool) -> bool:
 
     preload()  # after a cold start, do this before the rank waits for its epoch
     register_wire_types(*wire_types())
+    plan = rank.membership.plan
+    if plan.devices is not None and plan.devices.faults is not None:
+        from sglang_kevlar.devices.faults import open_device
+
+        open_device(plan.devices.faults, plan.devices.indices[rank.membership.group][rank.number - plan.ranks.start])
     weights = _start_weights(rank, files_first=in_place) if is_installed("weights") else None
     make_features = partial(_epoch_features, rank, weights)
-    if rank.membership.plan.reforms and not in_place and is_installed("reform"):
+    if plan.reforms and not in_place and is_installed("reform"):
         from sglang_kevlar.reform import rank as reform
 
         return reform.serve(rank, make_features)

@@ -17,12 +17,16 @@ def plugins(plan: LaunchPlan) -> list[type[SupervisorPlugin]]:
         from sglang_kevlar.weights.supervisor_plugin import DeviceWeightsGuard
 
         found += [DevicePoolGuard, DeviceWeightsGuard]
+    if plan.devices is not None and plan.kevlar.device_failover == "on":
+        from sglang_kevlar.devices.supervisor_plugin import GroupHealthReporter
+
+        found.append(GroupHealthReporter)
     return found
 
 
 def supervisor_class(plan: LaunchPlan) -> type[Supervisor]:
     """The supervisor of a group on one host."""
-    if not plan.reforms:
+    if not plan.reforms or plan.why_idle:
         return Supervisor
     from sglang_kevlar.reform.supervisor import ReformingSupervisor
 
@@ -32,7 +36,7 @@ def supervisor_class(plan: LaunchPlan) -> type[Supervisor]:
 def run(paths: Paths, plan: LaunchPlan, group: int, status: StatusWriter | None, options: dict[str, Any]) -> int:
     """Run the supervisor that the plan asks for. See `runtime.supervisor.main.RunSupervisor`."""
     options = {**options, "plugins": plugins(plan)}
-    if plan.node is not None:
+    if plan.node is not None and not plan.why_idle:
         from sglang_kevlar.cluster.multinode import main as multinode
 
         return multinode.run(paths, plan, group, status, options)

@@ -11,6 +11,7 @@ from functools import partial
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.budget import Account
@@ -36,8 +37,8 @@ TAKEOVER_DELAY_S = 5.0
 KNOWN_ANSWER_INTERVAL_S = 60.0
 #: after so many inconclusive probes, the first known answer of an epoch has to wait for the budget too
 MAX_INCONCLUSIVE_ANSWERS = 5
-#: how many sets of weights have a known answer; a rolling update has two at a time
-MAX_KNOWN_ANSWERS = 4
+#: how many known answers are kept; a rolling update has two for each layout
+MAX_KNOWN_ANSWERS = 16
 #: how long an operator's audit waits for an admin call to end
 OBSTACLE_TIMEOUT_S = 5.0
 
@@ -53,6 +54,11 @@ class _Schedule:
     answered_at: float | None = None
     inconclusive_answers: int = 0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def model(self) -> tuple[WeightsName, Layout | None]:
+        """What a known answer is valid for. Another layout sums in another order, and so rounds differently."""
+        return self.weights, self.channel.lifecycle.reduced_layout
 
 
 class Auditor:
@@ -70,7 +76,7 @@ class Auditor:
         self._failover, self._report, self._repairs, self._prompt = failover, report, repairs, prompt
         self._traffic, self._probes = failover.hook(Traffic), failover.hook(SglangProbes)
         self._kv_level, self._answer_level = HealthyLevel(floor), HealthyLevel(floor)
-        self._known: OrderedDict[WeightsName, KnownAnswer] = OrderedDict()
+        self._known: OrderedDict[tuple[WeightsName, Layout | None], KnownAnswer] = OrderedDict()
         self._schedules: dict[int, _Schedule] = {}
         #: when each group last gave the known answer, in any epoch
         self._right_at: dict[int, float] = {}
@@ -109,8 +115,8 @@ class Auditor:
                 if schedule is None or schedule.channel is not channel or schedule.weights != lifecycle.weights:
                     delay_s = 0.0 if self._repairs.is_restarting(group) else TAKEOVER_DELAY_S
                     schedule = _Schedule(channel, lifecycle.weights, now + delay_s)
-                    if (known := self._known.get(lifecycle.weights)) and known.is_in_doubt_without(group):
-                        del self._known[lifecycle.weights]  # the restart may have repaired the only witness
+                    if (known := self._known.get(schedule.model)) and known.is_in_doubt_without(group):
+                        del self._known[schedule.model]  # the restart may have repaired the only witness
                 self._schedules[group] = schedule
         return list(self._schedules.values())
 
@@ -294,15 +300,15 @@ class Auditor:
             answers.append(await ask(Probe(context, 0, known_answer.DECODE_STEPS)))
             return answers[-1]
 
-        is_first = schedule.weights not in self._known
+        is_first = schedule.model not in self._known
         if is_first:
             if not (first := await ask_rank(0)).is_finite:
                 raise InconclusiveError("the weights give NaN logits")
-            self._known.setdefault(schedule.weights, KnownAnswer(first, {schedule.channel.group}))
-        self._known.move_to_end(schedule.weights)
+            self._known.setdefault(schedule.model, KnownAnswer(first, {schedule.channel.group}))
+        self._known.move_to_end(schedule.model)
         if len(self._known) > MAX_KNOWN_ANSWERS:
             self._known.popitem(last=False)
-        known = self._known[schedule.weights]
+        known = self._known[schedule.model]
         verdict = Verdict(0.0, self._answer_level.threshold)
         for rank in range(1 if is_first and known.scores is answers[0] else 0, dp_size):
             verdict = await known_answer.check(partial(ask_rank, rank), known.scores, self._answer_level)

@@ -25,6 +25,12 @@ from sglang_kevlar.core.failure import FailureKind
 from sglang_kevlar.core.group_messages import GroupFormed, LossKind
 from sglang_kevlar.core.interfaces import DiscardOutcome
 
+#: Gauges that are 1 for each set of labels to which a condition applies: their help text and their labels.
+CONDITIONS = {
+    "device_quarantined": ("A GPU is quarantined, or its node is.", ("host", "device", "uuid")),
+    "group_displaced": ("A worker group does not run on its own GPUs.", ("name", "layout")),
+}
+
 #: files of gauges that only count while their process lives; SGLang uses the modes livesum and mostrecent
 _LIVE_GAUGE = re.compile(r"gauge_(?:live[a-z]*|mostrecent)_(\d+)\.db")
 
@@ -149,6 +155,9 @@ class NoMetrics:
     def load(self, group: int, name: str, model: str, load: Any) -> None:
         """What a group on another host has to do. ``name``: its --name. ``load``: a `LoadSnapshot`."""
 
+    def conditions(self, name: str, current: set[Any]) -> None:
+        """One of `CONDITIONS` applies to exactly these tuples of labels."""
+
     def left(self, group: int) -> None:
         """A group left on purpose."""
 
@@ -186,6 +195,7 @@ class PrometheusMetrics(NoMetrics):
         def histogram(name: str, text: str, buckets: tuple[float, ...]) -> Any:
             return Histogram(f"sglang_kevlar_{name}", text, buckets=buckets)
 
+        self._conditions = {name: (gauge(name, *described), set[Any]()) for name, described in CONDITIONS.items()}
         self._failovers = counter("failovers_total", "Worker groups lost.", ("group", "cause"))
         self._redirects = counter("redirects_total", "Requests migrated from a lost worker group.", ("group",))
         self._queue_moves = counter(
@@ -401,6 +411,12 @@ class PrometheusMetrics(NoMetrics):
     def load(self, group: int, name: str, model: str, load: Any) -> None:
         for gauge, field in LOAD_GAUGES.items():
             self._load[gauge].labels(model, group, name).set(getattr(load, field))
+
+    def conditions(self, name: str, current: set[Any]) -> None:
+        gauge, before = self._conditions[name]
+        for labels in before ^ current:  # the multiprocess mode cannot remove a series
+            gauge.labels(*labels).set(labels in current)
+        self._conditions[name] = gauge, current
 
     def requests(self, counts: dict[int, int]) -> None:
         for group in self._known | counts.keys():

@@ -24,8 +24,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import zmq
 
-from sglang_kevlar.config.files import read_json
-from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, instance_id, process_name
+from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, group_plan, instance_id, process_name
 from sglang_kevlar.runtime import local_address
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
@@ -56,7 +55,7 @@ class GroupMember:
         self.member = member
         self.status = StatusWriter(args.ready_fd)
         self.orders = OrderReader(args.orders_fd)
-        self.plan = read_json(self.paths.plan, LaunchPlan)
+        self.plan = group_plan(self.paths, self.group)
 
     def load_upstream(self) -> ServerArgs:
         """Import SGLang, verify it and the patches, and load the arguments that the preparation resolved."""

@@ -100,9 +100,9 @@ class ControlRequests:
             flush_stored_kv: invalidates the KV of groups that a flush does not reach.
             timeout: seconds that the groups have to reply.
             parts: attention DP ranks of each group; each of them replies.
-            pp_size: pipeline stages of each group.
+            pp_size: pipeline stages of a group in the configured layout.
         """
-        self._pipelined = pp_size > 1
+        self._pp_size = pp_size
         self._failover = failover
         self._groups = failover.groups
         self._flush_stored_kv = flush_stored_kv
@@ -191,7 +191,7 @@ class ControlRequests:
         problem = None
         for attempt in range(FLUSH_ATTEMPTS):
             await asyncio.sleep(FLUSH_RETRY_S if attempt else 0)
-            flush = FlushCacheReqInput(rid=_UNDER_LOAD, timeout_s=PIPELINE_FLUSH_S if self._pipelined else None)
+            flush = FlushCacheReqInput(rid=_UNDER_LOAD)
             try:
                 replies = await self._communicators[FlushCacheReqOutput](flush)
             finally:
@@ -205,13 +205,19 @@ class ControlRequests:
     def _send_under_load(self, channel: Channel, flush: FlushCacheReqInput) -> bool:
         """SGLang flushes only when idle, or paused with its requests retracted. All three messages are sent together,
         so neither an admin call nor a crash of this frontend can leave a group paused."""
-        then = [] if self.paused or self._pipelined else [_CONTINUE]
+        if is_pipeline := self._is_pipeline(channel):
+            flush = FlushCacheReqInput(rid=flush.rid, timeout_s=PIPELINE_FLUSH_S)
+        then = [] if self.paused or is_pipeline else [_CONTINUE]
         return all(self._groups.send(channel, message) for message in (_RETRACT, flush, *then))
+
+    def _is_pipeline(self, channel: Channel) -> bool:
+        layout = channel.lifecycle.reduced_layout
+        return (self._pp_size if layout is None else layout.pp_size) > 1
 
     def continue_pipeline(self, channel: Channel) -> None:
         """Unpause a pipeline after a flush under load. A pipeline flushes only after its stages have voted, so it is
         unpaused once it has replied, or when the next frontend connects to it."""
-        if self._pipelined and not self.paused and channel.refusal(_CONTINUE) is None:
+        if self._is_pipeline(channel) and not self.paused and channel.refusal(_CONTINUE) is None:
             self._groups.send(channel, _CONTINUE)
 
     def send_without_reply(self, request: Any) -> None:

@@ -51,6 +51,8 @@ class GroupAdmin:
             "relay_resume": None,
             "hand_overs": None,
             "integrity": None,
+            "devices": [],
+            "layouts": [],
         }
 
     def drain(self, group: int, grace: float | None) -> None:

@@ -53,6 +53,7 @@ OPTIONAL = {
     "large-batches": "Very large batch requests are prepared in one step, and stall other streams meanwhile",
     "settings-reload": "After a rollout, the router needs a restart to pick up the workers' new settings",
     "audits": "KV cache and weights are not audited for silent corruption",
+    "pipeline-check": "After the loss of a GPU, pipeline stages are tried even for a model that does not support them",
     "cookbook": "A model that is served without flags gets default flags instead of the cookbook's",
 }
 

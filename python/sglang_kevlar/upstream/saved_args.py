@@ -97,6 +97,13 @@ def load(path: str) -> ServerArgs:
     return server_args
 
 
+def remove(path: str) -> None:
+    """Remove all that `save` has written, if anything."""
+    shutil.rmtree(_model_files(path), ignore_errors=True)
+    for file in (_changes_file(path), Path(path)):
+        file.unlink(missing_ok=True)
+
+
 def _model_files(path: str) -> str:
     return f"{path}.model"
 
@@ -105,7 +112,7 @@ def _copy_small_files(model: str, to: str) -> None:
     """Copy configuration and tokenizer, so that processes can start when the model's directory is gone."""
     if not os.path.isdir(model):
         return  # a Hub model, whose files are in the Hub's cache
-    os.mkdir(to, 0o700)
+    os.makedirs(to, 0o700, exist_ok=True)
     for file in os.scandir(model):
         if file.is_file() and file.stat().st_size <= _MAX_COPIED_BYTES and not file.name.endswith(_WEIGHT_SUFFIXES):
             with suppress(PermissionError):  # SGLang reports the error itself if it needs this file

@@ -117,6 +117,13 @@ class ReplayingControlRequests(ControlRequests):
         await super().ready(name, request)
         if isinstance(request, InitWeightsUpdateGroupReqInput):
             await self._wait_for_groups(name, self.update_groups.needed(request))
+            for channel in self._up_to_date().values():
+                if (layout := channel.lifecycle.reduced_layout) is not None:
+                    raise HTTPException(
+                        409,
+                        f"{name}: worker group {channel.group} has lost a device and runs as {layout}, so the trainer "
+                        "would wait for ranks that do not exist; repair the device, or update the weights from disk",
+                    )
         if needs_idle_groups(request) and self._up_to_date():
             flush = self._communicators[FlushCacheReqOutput]
             await wait_until_idle(name, request, self._failover, self._changes, flush)

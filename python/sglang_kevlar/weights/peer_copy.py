@@ -79,6 +79,8 @@ class WeightTransfers:
             deadline = clock.monotonic() + self._timeout
             failed: set[GroupEpoch] = set()
             why = "no worker group that has them serves"
+            if any(other.lifecycle.reduced for other in self._groups.channels.values()):
+                why += " in the same layout"
             while not channel.closed and clock.monotonic() < deadline:
                 if self._changes.not_replayable is None:
                     return "", None
@@ -118,6 +120,7 @@ class WeightTransfers:
             for other in self._groups.channels.values()
             if other.lifecycle.is_up_to_date and other.group != channel.group
             if (other.group, other.epoch) not in failed and other.place.version == channel.place.version
+            if other.lifecycle.reduced_layout == channel.lifecycle.reduced_layout
         ]
         # Prefer a group on the same host, and a standby over a busy group.
         return min(

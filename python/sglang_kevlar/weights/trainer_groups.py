@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import glob
 import os
 import sys
 from collections.abc import AsyncIterator
@@ -37,6 +38,9 @@ class ProcessGroups:
 
     def has(self, name: str) -> bool:
         return name in self._children or os.path.exists(self._paths.trainer_members(name))
+
+    def has_any(self) -> bool:
+        return bool(self._children or glob.glob(self._paths.all_trainer_members))
 
     async def join(self, request: Any, count: int, devices: list[int]) -> str | None:
         """Join a trainer's process group as ``count`` ranks, on the GPUs ``devices`` if any are given.

@@ -55,6 +55,9 @@ class UpdateGroups:
             return self._tensors(request, serving)
         return dict.fromkeys(serving, request)
 
+    def __len__(self) -> int:
+        return len(self._members)
+
     def forget(self, name: str) -> None:
         """Drop a process group, because stand-in processes (`weights.trainer_groups`) now join it for the ranks."""
         self._members.pop(name, None)

@@ -17,6 +17,7 @@ from sglang_kevlar.core.group_messages import (
     COPIES_KV,
     IS_PREFILL,
     KV_ADDRESS,
+    REDUCED_LAYOUT,
     WEIGHTS_AT,
     WEIGHTS_FROM,
     WEIGHTS_NAME,
@@ -52,7 +53,10 @@ class _ReadyPipe:
         self._incarnation = incarnation
 
     def send(self, init_info: dict[str, Any]) -> None:
-        is_prefill = self._incarnation.group < self._incarnation.plan.kevlar.prefill_groups
+        plan = self._incarnation.plan
+        is_prefill = self._incarnation.group < plan.kevlar.prefill_groups
+        if plan.devices is not None and plan.is_reduced:
+            init_info = {**init_info, REDUCED_LAYOUT: [*plan.layout, plan.layout.ranks / plan.devices.layout.ranks]}
         self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, IS_PREFILL: is_prefill})
 
 

@@ -67,8 +67,9 @@ class Joined:
         self.name = name
         self.log = log
         self._output = log.open("ab")
-        # With ``env``, PYTHONPATH may select other modules, so a new interpreter imports everything again.
-        start = functools.partial(warm.popen, private_shm=private_shm) if env is None else subprocess.Popen
+        # Other variables, such as PYTHONPATH, may select other modules, so a new interpreter imports everything again.
+        is_forked = all(name.startswith("SGLANG_CPU_") for name in env or ())
+        start = functools.partial(warm.popen, private_shm=private_shm) if is_forked else subprocess.Popen
         self.process = (start if host is None else functools.partial(host.popen, start=start))(
             [sys.executable, "-m", "sglang_kevlar.launch_worker_group", *flags],
             stdout=self._output,

@@ -123,13 +123,15 @@ class World(ResponseSink):
 
     # -- what tests do
 
-    async def ready(self, *groups: int, epoch: int = 1, capacity: int = 10_000, places: int = 0) -> None:
+    async def ready(
+        self, *groups: int, epoch: int = 1, capacity: int = 10_000, places: int = 0, **more: object
+    ) -> None:
         for group in groups:
             said: dict[str, object] = {"max_total_num_tokens": capacity, COPIES_KV: self.copies_kv}
             said[REQUEST_PLACES] = places
             if self.transfers:
                 said[KV_SOURCE] = "" if group else "host:1"
-            self.actor.on_event(GroupReady(begin(self.known[group], epoch), said))
+            self.actor.on_event(GroupReady(begin(self.known[group], epoch), said | more))
         await asyncio.sleep(0.5)
 
     def kill(self, group: int, epoch: int, cause: str) -> None:

@@ -22,8 +22,7 @@ import sys
 
 from sglang_kevlar.cluster.gateway.spot_notices import Notice
 from sglang_kevlar.config import keys
-from sglang_kevlar.config.files import read_json
-from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
+from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths, group_plan
 from sglang_kevlar.runtime.processes.status import StatusWriter
 
 #: the time between two calls of `SharedGroup.tick`
@@ -114,7 +113,7 @@ def main() -> None:
     args = parser.parse_args()
     gc.disable()  # until everything is imported, see `serve`
     paths, status = Paths(args.run_dir), StatusWriter(args.status_fd)
-    plan = read_json(paths.plan, LaunchPlan)
+    plan = group_plan(paths, 0)
 
     from sglang_cpu import torchvision_shim
     from sglang_kevlar.runtime.bootstrap import name_semaphores

@@ -23,7 +23,7 @@ from sglang_kevlar.runtime.processes.process import Child, describe_exit, reap_a
 
 _FLAGS = ("--nnodes", "--node-rank", "--dist-init-addr")
 #: the flags of SGLang-Kevlar that describe this host rather than the server
-_OF_HOST = ("cluster_key_file", "host_label", "advertise")
+_OF_HOST = ("cluster_key_file", "host_label", "advertise", "spare_gpus")
 #: The frontend listens for its group on the port after that of ``--dist-init-addr``.
 _NEXT_PORT = 1
 #: the delay before a launch that was killed is restarted
@@ -129,9 +129,8 @@ def launches(node: NodeArgs, argv: Sequence[str]) -> list[tuple[str, list[str]]]
     _check_key(kevlar.cluster_key_file, node.head)
     ours, _ = cli.separate(whole, cli.options(type(kevlar).__struct_fields__))
     of_host, _ = cli.separate(ours, cli.options(_OF_HOST))
-    place = ["--nnodes", str(node.count), "--node-rank", str(node.rank), "--dist-init-addr", node.head]
     name = re.sub(r"[^A-Za-z0-9.-]", "-", f"nodes-{host}-{port}")[:64]
-    join = ["sglang_kevlar.cluster.join", "--join", at, "--name", name, *place, *of_host]
+    join = ["sglang_kevlar.cluster.join", "--join", at, "--name", name, *node.flags(), *of_host]
     if node.rank > 0:
         # The first node supplies the common flags. SGLang's are passed too, so that a difference is an error.
         return [("worker group", [*join, *theirs])]

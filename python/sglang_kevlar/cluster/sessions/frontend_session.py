@@ -8,7 +8,7 @@ may replace its own session immediately, because it may have noticed the end bef
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Literal
 
 import msgspec
@@ -20,6 +20,7 @@ from sglang_kevlar.cluster.protocol import (
     AskMessage,
     AskWeightsMessage,
     BeatMessage,
+    DevicesMessage,
     FromGroup,
     GroupState,
     Identity,
@@ -66,7 +67,7 @@ class FrontendSession:
             )
         link = self.link
         problem: str | None
-        if isinstance(message, JoinMessage | AskMessage | AskWeightsMessage):
+        if isinstance(message, JoinMessage | AskMessage | AskWeightsMessage | DevicesMessage):
             problem = "received a second join"
         elif isinstance(message, OverMessage):
             return self.end("over", message.reason, now, notify=False)
@@ -161,6 +162,8 @@ class Sessions:
         self.setup = setup
         #: The per-rank endpoints of each group that serves its weights to starting ranks.
         self.weights: dict[int, list[str]] = {}
+        #: Returns the reply to a host's report on its devices. None if this frontend takes no such reports.
+        self.on_devices: Callable[[bytes], bytes] | None = None
         self.lease = lease
         #: Whether this frontend is shutting down, so that groups should prefer others.
         self.ending = False
@@ -190,6 +193,9 @@ class Sessions:
         if isinstance(message, AskWeightsMessage):
             endpoints = {group: each[message.rank] for group, each in self.weights.items() if message.rank < len(each)}
             return [Send(sender, WeightsAtMessage(session=message.session, endpoints=endpoints)), HangUp(sender)]
+        if isinstance(message, DevicesMessage) and self.on_devices is not None:
+            reply = DevicesMessage(session=message.session, payload=self.on_devices(message.payload))
+            return [Send(sender, reply), HangUp(sender)]
         if isinstance(message, OverMessage):
             return [HangUp(sender)]
         return [Send(sender, OverMessage(session=message.session, reason="there is no such session")), HangUp(sender)]

@@ -13,6 +13,7 @@ import msgspec
 from sglang_kevlar.cluster.protocol import (
     MAX_WHOLE_BYTES,
     BeatMessage,
+    DevicesMessage,
     GroupState,
     Identity,
     JoinMessage,
@@ -141,7 +142,7 @@ class GroupSession:
         problem: str | None
         if isinstance(message, OverMessage):
             return self._ended("over", message.reason, now, now, notify=False)
-        if isinstance(message, WelcomeMessage | RefusedMessage | SetupMessage | WeightsAtMessage):
+        if isinstance(message, WelcomeMessage | RefusedMessage | SetupMessage | WeightsAtMessage | DevicesMessage):
             problem = "received a second reply to the join"
         elif isinstance(message, BeatMessage):
             problem = link.on_beat(message)

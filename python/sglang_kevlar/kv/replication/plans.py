@@ -36,12 +36,15 @@ class ShadowPlans:
         ``channels`` are those of up-to-date groups.
         """
         up = {channel.group: channel for channel in channels}
-        # KV is only valid with the same weights and the same SGLang-Kevlar version, so groups that differ in either
-        # cannot be partners. Both go into the field `version`, which `partners` compares.
+        # KV is only valid with the same weights, SGLang-Kevlar version and layout, so groups that differ in any of
+        # these cannot be partners. All go into the field `version`, which `partners` compares.
         names = {
             group: f"{channel.lifecycle.weights} {channel.place.version}".rstrip() for group, channel in up.items()
         }
-        places = {group: replace(channel.place, version=names[group]) for group, channel in up.items()}
+        places = {
+            group: replace(channel.place, version=f"{names[group]} {channel.lifecycle.reduced_layout}")
+            for group, channel in up.items()
+        }
         self.targets = partners(places, draining, self.targets)
         wanted: dict[tuple[int, int], ShadowPlanReq] = {}
         news = []

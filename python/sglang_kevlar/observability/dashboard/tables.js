@@ -1,4 +1,4 @@
-// Draws the tables of groups, failovers, stalls, audit findings and other frontends.
+// Draws the tables of groups, failovers, stalls, audit findings, GPUs and other frontends.
 
 import { byId, clock, count, duration, h, keyed, ms, setText } from "./dom.js";
 import { backAfter, failoverKey } from "./timeline.js";
@@ -72,6 +72,30 @@ function drawIntegrity(integrity) {
   byId("findings").hidden = findings.length === 0;
 }
 
+const DEVICES = [
+  ["GPU", text((d) => (d.host ? `${d.host}:${d.index}` : String(d.index)))],
+  ["UUID", text((d) => d.uuid || "–")],
+  ["state", text((d) => d.state)],
+  ["reason", text((d) => d.reason), "wide"],
+];
+
+const LAYOUTS = [
+  ["group", text((l) => l.group)],
+  ["layout", text((l) => l.layout ?? "no GPUs")],
+  ["configured", text((l) => l.configured)],
+  ["waits because", text((l) => l.reason), "wide"],
+];
+
+function drawDevices({ devices = [], layouts = [] }) {
+  const lost = devices.filter((d) => d.state === "quarantined" || d.state === "unreachable");
+  const affected = layouts.filter((l) => l.displaced || l.reason);
+  byId("devices-part").hidden = lost.length + affected.length === 0;
+  table("devices", "GPUs that are out of service", DEVICES, lost, (d) => `${d.host} ${d.index} ${d.uuid}`);
+  table("layouts", "Worker groups that have lost GPUs", LAYOUTS, affected, (l) => l.group);
+  byId("devices").hidden = lost.length === 0;
+  byId("layouts").hidden = affected.length === 0;
+}
+
 function when(choose) {
   return (cell, failover) => {
     if (cell.firstElementChild === null) {
@@ -111,6 +135,7 @@ export function drawTables(server, choose) {
   byId("standstills").hidden = standstills.length === 0;
   byId("no-standstills").hidden = standstills.length > 0;
   drawIntegrity(server.status.integrity);
+  drawDevices(server.status);
   byId("frontends-part").hidden = frontends.length === 0;
   table("frontends", "Frontends", [["name", text((f) => f.name)], ["state", text((f) => f.state)], ["address", text((f) => f.url)]],
     frontends, (frontend) => frontend.name);

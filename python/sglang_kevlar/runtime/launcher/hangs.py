@@ -34,14 +34,17 @@ class _Watched:
 
 class LoopWatch:
     def __init__(self, paths: Paths, kevlar: KevlarArgs, supervisors: bool) -> None:
-        """``supervisors``: whether the monitored processes are supervisors rather than frontends or gateways."""
+        """``supervisors``: see `expect`."""
         self._paths = paths
-        self._args = KevlarArgs(
-            hang_timeout=SUPERVISOR_TIMEOUT_S if supervisors else max(MIN_HANG_TIMEOUT_S, kevlar.hang_timeout)
-        )
+        self._frontend_timeout = max(MIN_HANG_TIMEOUT_S, kevlar.hang_timeout)
         self._watched: dict[Child, _Watched] = {}
         #: when to call `poll` next
         self.next_poll = 0.0
+        self.expect(supervisors)
+
+    def expect(self, supervisors: bool) -> None:
+        """``supervisors``: whether the next processes to monitor are supervisors rather than frontends or gateways."""
+        self._args = KevlarArgs(hang_timeout=SUPERVISOR_TIMEOUT_S if supervisors else self._frontend_timeout)
 
     def poll(self, running: Iterable[Child], now: float) -> list[tuple[Child, float]]:
         """The processes in ``running`` that hang, each with the seconds since its last loop iteration."""

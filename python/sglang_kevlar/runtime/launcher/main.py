@@ -22,17 +22,20 @@ from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import (
     EXIT_CONFIG,
     EXIT_FAILED_START,
+    EXIT_NEW_PLAN,
     FINAL_RESPONSES_TIMEOUT_S,
     KevlarArgs,
     LaunchPlan,
     NodeArgs,
     Paths,
+    group_plan,
 )
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, signals
-from sglang_kevlar.runtime.launcher.commands import FRONTEND, Commands, Internal, engine_commands
+from sglang_kevlar.runtime.launcher.commands import FRONTEND, GATEWAY, Commands, Internal, engine_commands
 from sglang_kevlar.runtime.launcher.hangs import LoopWatch
+from sglang_kevlar.runtime.launcher.helpers import Helpers
 from sglang_kevlar.runtime.launcher.janitor import Janitor
 from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners
 from sglang_kevlar.runtime.launcher.output import FrontendOutput, copied, log
@@ -89,6 +92,8 @@ class _Role:
         #: when to start the next process; None while one runs, and during shutdown
         self.due: float | None = None
         self.cause = ""
+        #: whether the role ends with its current process
+        self.is_dismissed = False
 
 
 class Launcher:
@@ -119,6 +124,11 @@ class Launcher:
         self._selector = selectors.DefaultSelector()
         #: empty until the preparation has decided how many groups there are
         self._roles: list[_Role] = []
+        self._helpers = Helpers(self._paths)
+        #: whether this host is a follower node at present
+        self._follows = internal.follows
+        #: the name under which the gateway joins; None while this host runs no gateway
+        self._gateway_name: str | None = None
         self._hangs = LoopWatch(self._paths, kevlar, supervisors=internal.follows)
         self._full_disks = full_disks.FullDiskNotes(run_dir.path)
         self._progress = StartupProgress(self._log_progress)
@@ -149,6 +159,8 @@ class Launcher:
             self._notify_owner(status="failed", cause=str(taken))
             return EXIT_CONFIG
         self._roles = self._roles_of(plan.kevlar.worker_groups, plan.frontends)
+        self._helpers = Helpers(self._paths, plan.helpers)
+        self._gateway_name = _gateway_name(plan)
         if plan.frontends > 1 or plan.kevlar.next_epoch == "off":
             self._standby.end()
         # The launcher only holds this memory: the ranks' KV caches and weights must outlive ranks and supervisors.
@@ -201,6 +213,7 @@ class Launcher:
 
     def _start_due(self) -> None:
         now = clock.monotonic()
+        self._helpers.step(now)
         for role in self._roles:
             if self._ending is None and role.due is not None and now >= role.due:
                 try:
@@ -252,7 +265,7 @@ class Launcher:
     # -- the loop
 
     def _step(self) -> None:
-        deadlines = [self._deadline, self._progress.due, self._standby.due]
+        deadlines = [self._deadline, self._progress.due, self._standby.due, self._helpers.due]
         deadlines += [role.due for role in self._roles if role.due is not None]
         if self._may_hang():
             deadlines.append(self._hangs.next_poll)
@@ -268,7 +281,7 @@ class Launcher:
 
     def _may_hang(self) -> list[Child]:
         """The processes that only the launcher monitors. None while the groups stop, which has its own deadline."""
-        running = [] if self._ending == "groups" else self._running(frontend=not self._internal.follows)
+        running = [] if self._ending == "groups" else self._running(frontend=not self._follows)
         return [role.child for role in running if role.child is not None]
 
     def _check_health(self) -> None:
@@ -347,7 +360,13 @@ class Launcher:
                     self._end_groups()
             return
         what = role.name if role.group is None else f"worker group {role.group}"
-        if status == EXIT_CONFIG and (role.group is None or self._internal.follows or not self._any_ready()):
+        if role.group is not None and self._internal.front == GATEWAY:
+            self._follow_group_plan()
+        if role.is_dismissed:
+            self._roles.remove(role)
+        elif status == EXIT_NEW_PLAN:
+            role.due = 0.0
+        elif status == EXIT_CONFIG and (role.group is None or self._follows or not self._any_ready()):
             self._fail(f"{what} cannot work with this configuration", role, EXIT_CONFIG)
         elif status == EXIT_FAILED_START and not self._any_ready():
             self._fail(f"{what} failed to start, and no other group is ready", role, 1)
@@ -361,6 +380,24 @@ class Launcher:
             role.due = clock.monotonic() + delay
             name = what if role.group is None else f"supervisor of {what}"
             log(f"{name} (pid {child.pid}) {describe_exit(status)}; next start in {delay:g} s")
+
+    def _follow_group_plan(self) -> None:
+        """After a node is lost, another one may become the first of its group, and so need the gateway."""
+        plan = group_plan(self._paths, 0)
+        if (name := _gateway_name(plan)) == self._gateway_name:
+            return
+        self._gateway_name, self._follows = name, name is None
+        self._hangs.expect(supervisors=self._follows)
+        for role in [role for role in self._roles if role.group is None]:
+            role.is_dismissed = True
+            if role.child is None:
+                self._roles.remove(role)
+            else:
+                role.child.kill()  # the group is down, and after SIGTERM the frontends would forget it
+        if name is not None:
+            gateway = _Role(GATEWAY, None, Backoff(self._kevlar.restart_backoff, self._kevlar.restart_backoff_max))
+            gateway.due, gateway.was_ready = 0.0, True
+            self._roles.insert(0, gateway)
 
     def _fail(self, text: str, role: _Role, status: int) -> None:
         message = f"{text}: {role.cause}" if role.cause else text
@@ -423,7 +460,7 @@ class Launcher:
         own = {role.child.pid for role in self._roles if role.child is not None} | self._standby.pids
         if self._preparation is not None:
             own.add(self._preparation.pid)
-        reap_adopted({*own, self._janitor.pid})
+        reap_adopted({*own, *self._helpers.pids, self._janitor.pid})
 
     def _watch_owner(self) -> None:
         if self._internal.owner_pid is None:
@@ -449,6 +486,11 @@ class Launcher:
     def _notify_owner(self, **message: object) -> None:
         if self._owner is not None:
             self._owner.send(message)
+
+
+def _gateway_name(plan: LaunchPlan) -> str | None:
+    is_first_node = plan.node is None or (plan.node.rank == 0 and not plan.why_idle)
+    return plan.join.name if plan.join is not None and is_first_node else None
 
 
 def launch(

@@ -48,6 +48,7 @@ from sglang_kevlar.config.plan import (
 from sglang_kevlar.config.start_summary import fates, flag_warnings, summary, untested_warning
 from sglang_kevlar.config.support_table import KINDS, RECOMPUTED, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
+from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.runtime.launcher import upstream_check
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
 from sglang_kevlar.upstream import contract, saved_args
@@ -173,6 +174,17 @@ def prepare(
         if not kevlar.only_routes:
             _log_fault_tolerance(kevlar, plan, used, kinds, why_no_standby)
     return plan
+
+
+def resolve_again(plan: LaunchPlan, argv: list[str], node: NodeArgs | None) -> ServerArgs:
+    """Resolve other flags for one group of a launch, as `prepare` would. Raises LaunchRefusedError."""
+    server_args, kevlar = _parse(argv), plan.kevlar
+    _turn_off_weight_daemons(server_args)
+    _take_over_tokenizer_workers(server_args, kevlar, http=False)
+    _set_up_prometheus_port(kevlar, server_args)
+    _resolve_and_check(server_args, node)
+    _share_host_memory(kevlar, server_args, group_count.HostCapacity("cpu"))
+    return server_args
 
 
 def _complete_flags(kevlar: KevlarArgs, request: LaunchRequest, plugins: Sequence[PreparationPlugin]) -> KevlarArgs:
@@ -558,11 +570,8 @@ def _plan(
 
 
 def ranks_of_a_node(tp: int, pp: int, nodes: int) -> int:
-    """How many ranks each node has. Raises LaunchRefusedError.
-
-    SGLang gives a node whole pipeline stages, or a stage whole nodes.
-    """
-    if pp % nodes and (nodes % pp or tp % (nodes // pp)):
+    """How many ranks each node has. Raises LaunchRefusedError."""
+    if not Layout(tp, pp).splits_over(nodes):
         raise LaunchRefusedError(
             f"--nnodes {nodes}: must divide --pp-size ({pp}), or be a multiple of it that splits --tp-size ({tp})"
         )

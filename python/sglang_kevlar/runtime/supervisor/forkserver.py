@@ -29,8 +29,7 @@ import sys
 from typing import Literal, NoReturn
 
 from sglang_cpu import cgroups
-from sglang_kevlar.config.files import read_json
-from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.config.plan import Paths, group_plan
 
 #: the size limit of a message in bytes, and how many file descriptors come with a request
 MAX_MESSAGE_BYTES = 1 << 16
@@ -183,12 +182,13 @@ def _import_the_rest() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--run-dir", required=True)
+    parser.add_argument("--group", type=int, default=0)
     parser.add_argument("--channel-fd", type=int, required=True)
     args = parser.parse_args()
     gc.disable()  # imports make no garbage, but collections would take a third of their time
     channel = socket.socket(fileno=args.channel_fd)
     channel.set_inheritable(False)
-    plan = read_json(Paths(args.run_dir).plan, LaunchPlan)
+    plan = group_plan(Paths(args.run_dir), args.group)
 
     from sglang_kevlar.runtime.supervisor import cuda_probe
 

@@ -26,8 +26,7 @@ from typing import Any
 import msgspec
 import zmq
 
-from sglang_kevlar.config.files import read_json
-from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, LaunchPlan, Paths
+from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, EXIT_WEIGHTS_GONE, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_messages import (
     REPORT_INTERVAL_S,
@@ -64,6 +63,8 @@ _FAULT_SIGNALS = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, 
 _REPORT_DELIVERY_S = 0.05
 #: time for a hanging epoch to log its stacks; less than the frontend waits before it kills the epoch itself
 _STACKS_WITHIN_S = 0.3
+#: How long killed members may delay a new plan. A rank on a dead GPU may never exit.
+_NEW_PLAN_TIMEOUT_S = 10.0
 
 
 class Supervisor(EpochController[Member]):
@@ -102,6 +103,8 @@ class Supervisor(EpochController[Member]):
         #: dead members whose files and child processes still have to be removed
         self._dead: list[Member] = []
         self._next_report = 0.0
+        #: when to exit for a new plan even if members are left
+        self._new_plan_deadline = float("inf")
         #: the newest report, encoded
         self._last_report = b""
         self._handlers: dict[object, Callable[[], None]] = {}
@@ -120,6 +123,8 @@ class Supervisor(EpochController[Member]):
             exit_on_failed_start=exit_on_failed_start,
             on_device=plan.on_device,
         )
+        if plan.why_idle:
+            self._phase, self._cause, self._next_start = "down", plan.why_idle, float("inf")
         self._connect()
         self._wakeup = self._catch_signals()
 
@@ -132,9 +137,11 @@ class Supervisor(EpochController[Member]):
         group_files.remove(self._paths, self._plan.launch_id, self._group)
         self._epoch = group_files.read_epoch(self._paths, self._group)
         adopt_orphans()
-        while not self._finished():
+        while not self._finished() and clock.monotonic() < self._new_plan_deadline:
             self._poll_other_nodes()
             now = clock.monotonic()
+            if self._stop_deadline is None and any(plugin.has_new_plan() for plugin in self._plugins):
+                self._stop_for_new_plan(now)
             if self._stop_deadline is None and (started := self._forks.step()) is not None:
                 # Not under the group's name, because processes recorded there are killed with their epoch.
                 record(self._paths.processes, f"template{self._group}", started.identity)
@@ -153,6 +160,13 @@ class Supervisor(EpochController[Member]):
         self._report()
         self._disconnect()
         return self._exit_status
+
+    def _stop_for_new_plan(self, now: float) -> None:
+        self._exit_status, self._new_plan_deadline = EXIT_NEW_PLAN, now + _NEW_PLAN_TIMEOUT_S
+        if self._members and not self._ending:
+            self._end_epoch(EpochEnd("it moves to other devices", planned=True, by_itself=False, kind="operator"))
+        self._discard_standby()
+        self._stop_deadline = now
 
     def _poll_other_nodes(self) -> None:
         """Handle messages from other hosts. The supervisors of multi-node groups override this."""
@@ -214,6 +228,16 @@ class Supervisor(EpochController[Member]):
             self._early.begin(self._members.values())
         if self._status is not None:
             self._status.send({"status": "ready"})
+        for plugin in self._plugins:
+            plugin.on_ready(clock.monotonic() - self._started_at)
+
+    def _end_epoch(self, end: EpochEnd) -> None:
+        for plugin in self._plugins:
+            plugin.on_epoch_end(end)
+        super()._end_epoch(end)
+
+    def _has_fallback(self, end: EpochEnd) -> bool:
+        return super()._has_fallback(end) or any(plugin.may_fix_failed_start() for plugin in self._plugins)
 
     def _on_stderr(self, member: Member) -> None:
         data = member.stderr.read()
@@ -333,7 +357,7 @@ class Supervisor(EpochController[Member]):
             if not isinstance(error, zmq.Again):
                 self._log(f"ignored a message that is not ours: {error}")
             return
-        if message.group != self._group:
+        if message.group != self._group or self._plan.why_idle:
             return
         if message.kind == "hang" and message.epoch == self._epoch:
             self._dump_stacks(message.cause)
@@ -369,7 +393,7 @@ class Supervisor(EpochController[Member]):
             shadow_endpoints=self._shadow_endpoints() if ready else [],
             cause="; ".join(filter(None, (self._cause, self._stuck_text))),
             kind=self._kind if down else None,
-            retry_in=max(0.0, self._next_start - now) if down else 0.0,
+            retry_in=max(0.0, self._next_start - now) if down and not self._plan.why_idle else 0.0,
             formed=self._formed if ready else None,
             formed_s=self._ready_at - self._started_at if ready and self._ready_at is not None else 0.0,
             next_epoch="starting" if must_wait else self._standby.state,
@@ -476,11 +500,12 @@ def main(run: RunSupervisor = run_on_one_host) -> int:
     parser.add_argument("--exit-on-failed-start", action="store_true")
     args = parser.parse_args()
     paths = Paths(args.run_dir)
-    plan = read_json(paths.plan, LaunchPlan)
+    plan = group_plan(paths, args.group)
     command = [sys.executable, "-m", "sglang_kevlar.runtime.supervisor.forkserver", "--run-dir", paths.run_dir]
+    command += ["--group", str(args.group)]
     status = None if args.status_fd is None else StatusWriter(args.status_fd)
     options: dict[str, Any] = {
-        "fork_server": command if plan.kevlar.warm_start == "auto" else None,
+        "fork_server": command if plan.kevlar.warm_start == "auto" and not plan.why_idle else None,
         "exit_on_failed_start": args.exit_on_failed_start,
     }
     return run(paths, plan, args.group, status, options)

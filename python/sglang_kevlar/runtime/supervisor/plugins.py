@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,20 @@ class SupervisorPlugin:
 
     def __init__(self, context: SupervisorContext) -> None:
         self.context = context
+
+    def on_ready(self, start_s: float) -> None:
+        """An epoch is ready, ``start_s`` seconds after it began."""
+
+    def on_epoch_end(self, end: EpochEnd) -> None:
+        """An epoch has ended, whether or not it was ready."""
+
+    def may_fix_failed_start(self) -> bool:
+        """Whether the feature may make a later start succeed, so that a failed first start must not end the server."""
+        return False
+
+    def has_new_plan(self) -> bool:
+        """Whether another supervisor has to take over (`config.plan.group_plan`). Polled."""
+        return False
 
     def on_memory_fault(self) -> None:
         """A member that had write access to the group's memory crashed in a way that may have corrupted it."""

@@ -68,6 +68,8 @@ def merge_status(own: Json, others: Iterable[Json]) -> Json:
         modes = [each["mode"]["requests"] for each in statuses]
         own["mode"]["requests"] = {mode: sum(counts[mode] for counts in modes) for mode in modes[0]}
     own["integrity"] = next((each["integrity"] for each in statuses if each.get("integrity")), None)
+    for name in ("devices", "layouts"):
+        own[name] = next((each[name] for each in statuses if each.get(name)), [])
     # The minimum, so that monitoring notices the restart of any frontend.
     own["uptime_s"] = min(each["uptime_s"] for each in statuses)
     own["failovers"] = _merge_failovers([each["failovers"] for each in statuses])

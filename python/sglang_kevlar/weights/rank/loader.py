@@ -82,6 +82,8 @@ class StartWeights:
         #: whether other ranks with this number may start on this host (`_near`), and on other hosts (`_far`)
         self._near = plan.kevlar.worker_groups + plan.spare_ranks > 1 and not plan.shares_weights
         self._far = plan.configuration is not None and plan.kevlar.advertise is not None and plan.node is None
+        if plan.is_reduced:  # ranks of other groups with this number hold another shard
+            self._near = self._far = False
         #: where ranks of other hosts can fetch the weights; empty if they cannot
         self.endpoint = ""
         self._shared: SharedWeights | PersistentGpuWeights | None = None

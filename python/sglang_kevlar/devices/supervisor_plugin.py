@@ -1,0 +1,88 @@
+"""Tells the device agent how a group fares, and the supervisor when the agent has written a new plan."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+
+from sglang_kevlar.config.files import read_json, read_json_if_exists, write_atomically
+from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
+from sglang_kevlar.core import clock
+from sglang_kevlar.devices.protocol import GroupHealth, Orders
+from sglang_kevlar.runtime.processes import persistent_memory
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
+
+#: The failure of an epoch that has served for this long is unrelated to earlier failures.
+UNRELATED_AFTER_S = 600.0
+#: how long a group that has never started is retried while no frontend has judged its devices
+VERDICT_TIMEOUT_S = 180.0
+_MAX_CAUSE_LENGTH = 300
+
+
+class _Revision(msgspec.Struct):
+    revision: int
+
+
+class GroupHealthReporter(SupervisorPlugin):
+    def __init__(self, context: SupervisorContext) -> None:
+        super().__init__(context)
+        self._began_at = now = clock.monotonic()
+        self._file = context.paths.group_health(context.group)
+        before = read_json_if_exists(self._file, GroupHealth)
+        if before is not None and before.revision == context.plan.revision:
+            self._health = before
+        else:
+            self._health = GroupHealth(
+                revision=context.plan.revision, since=now, start_s=before.start_s if before else 0
+            )
+            if context.plan.is_displaced:
+                _release_persistent_memory(context.paths, context.group)
+        self._write(is_ready=False)
+
+    def on_ready(self, start_s: float) -> None:
+        self._write(is_ready=True, was_ready=True, since=clock.monotonic(), start_s=start_s)
+
+    def on_epoch_end(self, end: EpochEnd) -> None:
+        health, now = self._health, clock.monotonic()
+        earlier = 0 if health.is_ready and now - health.since > UNRELATED_AFTER_S else health.failures
+        self._write(
+            is_ready=False,
+            since=now if health.is_ready else health.since,
+            failures=0 if end.planned else earlier + 1,
+            failed_at=now,
+            cause=end.cause[:_MAX_CAUSE_LENGTH] or "unknown error",
+        )
+
+    def may_fix_failed_start(self) -> bool:
+        orders = read_json_if_exists(self.context.paths.device_orders, Orders)
+        if orders is None or orders.assignments is None:
+            return clock.monotonic() - self._began_at < VERDICT_TIMEOUT_S
+        return self.context.group not in orders.without_remedy
+
+    def has_new_plan(self) -> bool:
+        with contextlib.suppress(OSError):  # there is none, or descriptors have run out
+            found = read_json(self.context.paths.group_plan(self.context.group), _Revision)
+            return found.revision != self.context.plan.revision
+        return False
+
+    def _write(self, **changes: object) -> None:
+        self._health = msgspec.structs.replace(self._health, **changes)
+        with contextlib.suppress(OSError):  # the disk is full; the group serves all the same
+            write_atomically(self._file, msgspec.json.encode(self._health))
+
+
+def _release_persistent_memory(paths: Paths, group: int) -> None:
+    """The next ranks on the group's GPUs need that memory, and no cache flush would reach the KV in it."""
+    launch = read_json(paths.plan, LaunchPlan)
+    for rank in launch.ranks if launch.pools else ():
+        from sglang_kevlar.kv.persistent.memory import disown
+
+        disown(paths.pool(group, rank))
+        if launch.keeps_on_device:
+            from sglang_kevlar.weights.rank import gpu_manifest
+
+            gpu_manifest.remove(paths.shared_weights(group, rank))
+            for name in (pool_name(group, rank), f"weights of {pool_name(group, rank)}"):
+                persistent_memory.drop(paths.kept_descriptors, f"{name}.")

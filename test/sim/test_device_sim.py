@@ -1,0 +1,176 @@
+"""Device failover over hours of virtual time."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+
+import pytest
+
+from kevlar_testing.plugins.tiers import SEED
+from kevlar_testing.sim.device_world import DeviceWorld
+from sglang_kevlar.core.layout import Layout
+from sglang_kevlar.devices import inventory
+from sglang_kevlar.devices.planner import devices_of
+from sglang_kevlar.devices.protocol import HostReport, Orders
+
+TP2, TP4, PP4 = Layout(2, 1), Layout(4, 1), Layout(1, 4)
+
+
+def serving(*arguments, **options) -> DeviceWorld:
+    world = DeviceWorld(*arguments, **options)
+    assert all(world.run(world.start_s + 15))
+    return world
+
+
+@pytest.mark.parametrize(("start_s", "grace_s"), [(10, 60), (200, 200)])
+def test_the_grace_time_is_the_last_start_and_at_least_a_minute(start_s, grace_s):
+    world = serving(PP4, 2, nodes=4, start_s=start_s)
+    world.hosts["a/0"].is_up = False
+    world.run(grace_s - 1)
+    assert not world.attempts["PP3"]
+    assert world.run(start_s + 6) == ["PP3", "PP4"]
+    world.reboot("a/0")
+    world.run(start_s + 10)
+    assert world.ready == world.homes and world.starts == {"a": 3, "b": 1}
+
+
+def test_a_node_that_is_late_for_the_first_start_has_until_the_start_timeout():
+    world = DeviceWorld(PP4, 1, nodes=4)
+    world.hosts["a/3"].is_up = False
+    assert world.run(1790) == [None] and world.run(40) == ["PP3"]
+
+
+def test_an_operator_who_quarantines_a_lost_node_skips_the_grace_time():
+    world = serving(PP4, 1, nodes=4, start_s=200)
+    world.hosts["a/1"].is_up = False
+    world.run(20)
+    world.pool.command(" A/1 ", "it has burnt", world.now)
+    world.run(5)
+    assert world.attempts["PP3"] == 1
+
+
+def test_a_replica_that_is_shut_down_is_forgotten_and_takes_no_spare():
+    world = serving(Layout(1, 2), 2, nodes=2, spares=2)
+    world.hosts["a/0"].is_up = world.hosts["a/1"].is_up = False
+    assert world.run(200) == [None, "PP2"] and list(world.pool.inventory.replicas) == ["b"]
+
+
+def test_a_layout_that_fails_to_start_is_not_tried_again_even_by_the_next_frontend():
+    world = serving(TP4, 1)
+    world.unstartable, world.dead = {"TP2"}, {("local", 0)}
+    assert world.run(60) == ["PP3"]
+    world.restart_frontend()
+    world.run(5)
+    world.dead.add(("local", 1))
+    assert world.run(60) == ["PP2"] and world.attempts["TP2"] == 1
+
+
+def test_if_nothing_fits_the_status_says_why_and_the_replica_keeps_trying_its_devices():
+    world = serving(TP2, 1)
+    world.unstartable, world.dead = {"TP1"}, {("local", 0)}
+    assert world.run(1000) == [None]
+    assert "GPU 0 of local is quarantined" in world.reason("a") and "TP1: it failed to start" in world.reason("a")
+    world.dead.clear()
+    assert world.run(12) == ["TP2"]
+
+
+def test_a_device_that_flaps_for_hours_causes_few_restarts():
+    world = serving(TP2, 2)
+    for _ in range(40):
+        world.dead ^= {("local", 0)}
+        world.run(180)
+    assert world.starts == {"a": 4, "b": 1}
+
+
+def test_a_node_that_flaps_for_hours_causes_few_restarts():
+    world = serving(Layout(1, 2), 2, nodes=2)
+    for _ in range(20):
+        world.hosts["a/1"].is_up = False
+        world.run(180)
+        world.reboot("a/1")
+        world.run(180)
+    assert world.starts == {"a": 4, "b": 1}
+
+
+def test_under_a_trainer_a_spare_is_used_but_no_layout_changes():
+    world = serving(TP2, 2, spares=1)
+    world.server = {"why_layouts_are_fixed": "a trainer", "why_no_restarts": "a trainer"}
+    world.dead = {("local", 0)}
+    assert world.run(30) == ["TP2", "TP2"]
+    world.dead.add(("local", 2))
+    assert world.run(60) == ["TP2", None] and "TP1: a trainer" in world.reason("b")
+    with pytest.raises(ValueError, match="a trainer"):
+        world.pool.restore(world.now)
+    world.server = {}
+    assert world.run(30) == ["TP2", "TP1"]
+
+
+def test_a_drain_for_growing_back_has_a_time_limit_and_ends_if_the_other_replica_fails():
+    world = serving(TP2, 2)
+    world.pool.command("0", "maintenance", world.now)
+    assert world.run(30) == ["TP1", "TP2"]
+    world.server = {"busy": {"a"}}
+    world.pool.command("0", "", world.now)
+    assert world.run(60) == ["TP1", "TP2"] and world.pool.drains
+    world.unstartable = {"TP2"}
+    assert world.run(200) == ["TP1", None] and not world.pool.drains
+    world.unstartable = set()
+    assert world.run(150) == ["TP2", "TP2"] and not world.pool.drains
+
+
+def test_replicas_that_have_each_others_devices_return_together_on_an_order():
+    world = serving(TP2, 2)
+    world.unstartable, world.dead = {"TP1"}, {("local", 1), ("local", 2)}
+    assert world.run(30) == ["TP2", None]
+    world.dead.clear()
+    assert world.run(200) == ["TP2", "TP2"] and world.ready != world.homes
+    assert world.pool.restore(world.now) == ["a", "b"]
+    world.run(30)
+    assert world.ready == world.homes
+
+
+@pytest.mark.parametrize(
+    ("name", "error"), [("0", "8 hosts have a device 0"), ("a/1:7", "no device"), ("", "no device")]
+)
+def test_an_unclear_name_of_a_device_is_refused(name, error):
+    world = serving(PP4, 2, nodes=4)
+    with pytest.raises(LookupError, match=error):
+        world.pool.command(name, "why", world.now)
+
+
+def test_hosts_beyond_the_limit_get_no_orders(monkeypatch):
+    world = serving(TP2, 1)
+    monkeypatch.setattr(inventory, "MAX_HOSTS", 1)
+    assert world.pool.on_report(HostReport(id="more", domain="all", devices=[], slots=[]), world.now) == Orders()
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + 16))
+def test_after_any_faults_healthy_replicas_were_untouched_and_all_return_home(seed):
+    chance = random.Random(seed)
+    layout, nodes = chance.choice([(TP2, 1), (TP4, 1), (Layout(2, 2), 2), (Layout(1, 3), 3), (TP4, 2)])
+    world = serving(layout, 3, nodes=nodes, spares=chance.randrange(2))
+    spared = set(devices_of(world.homes["c"]))
+    devices = [(key, index) for key, host in world.hosts.items() for index in host.devices]
+    for _ in range(12):
+        device, draw = chance.choice(sorted(set(devices) - spared)), chance.random()
+        if draw < 0.15:
+            world.restart_frontend()
+        elif draw < 0.6 or nodes == 1:
+            world.dead ^= {device}
+        elif world.hosts[device[0]].is_up:
+            world.hosts[device[0]].is_up = False
+        else:
+            world.reboot(device[0])
+        world.run(chance.choice([1, 5, 30, 120]))
+    world.dead.clear()
+    for key in [key for key, host in world.hosts.items() if not host.is_up]:
+        world.reboot(key)
+    world.run(15)
+    for key in world.hosts:
+        world.pool.command(key, "", world.now)  # ends probations
+    assert world.run(150) == [str(layout)] * 3
+    with contextlib.suppress(ValueError):
+        world.pool.restore(world.now)
+    world.run(60)
+    assert world.ready == world.homes and world.starts["c"] == 1
