@@ -54,8 +54,20 @@ def cause(log: str) -> str:
     for pattern, sentence in _CAUSES.items():
         if re.search(pattern, log):
             return sentence
+    if missing := _missing_pins(log):
+        return f"the package index has no {', '.join(missing)} for this Python and platform; a mirror may be behind"
     errors = re.findall(r"^error: (.*)$", log, re.M | re.I)
     return errors[-1] if errors else "pip does not say why"
+
+
+def _missing_pins(log: str) -> list[str]:
+    """If a package is both required and constrained, pip reports its missing version as a conflict."""
+    missing = re.findall(r"No matching distribution found for (\S+)", log)
+    for name, version in re.findall(r"The user requested \(constraint\) ([\w.-]+)==(\S+)", log):
+        required = re.findall(rf"(?:depends on|user requested) {re.escape(name)}(?![\w.-])(?:\[.*?])?([^\s;]*)", log)
+        if all(each in ("", f"=={version}") for each in required):
+            missing.append(f"{name}=={version}")
+    return [*dict.fromkeys(missing)]
 
 
 def end(log: str, lines: int = 12) -> str:
