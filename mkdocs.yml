@@ -45,6 +45,7 @@ nav:
       - Test failover: guides/test-failover.md
       - Monitor a server: guides/monitoring.md
       - Detect silent corruption: guides/silent-corruption.md
+      - Check and switch optional features: guides/optional-features.md
       - Troubleshoot: guides/troubleshooting.md
       - Drain and roll out updates: guides/rolling-updates.md
       - Upgrade SGLang: guides/upgrade-sglang.md

@@ -109,3 +109,10 @@ groups:
         annotations:
           summary: "Worker group {{ $labels.name }} of {{ $labels.instance }} is not back on its own GPUs after their repair"
           description: The last serving group restarts only on an order, because its requests stall meanwhile. Run ctl restore.
+
+      - alert: KevlarFeatureSwitchedOff
+        expr: sglang_kevlar_feature_off{cause=~"self-check|crash|other groups|safe mode"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.feature }} is off in worker group {{ $labels.group }} of {{ $labels.instance }}"
+          description: Requests still fail over. ctl features shows the reason; please report it. ctl enable turns the feature on again.

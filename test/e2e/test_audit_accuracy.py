@@ -6,6 +6,7 @@ import functools
 import itertools
 import os
 import random
+import re
 import statistics
 import subprocess
 import sys
@@ -20,6 +21,7 @@ import pytest
 import torch
 from transformers import AutoTokenizer
 
+from kevlar_testing import warm
 from kevlar_testing.e2e.audits import ctl, flush, one_of_three_workers_is_named
 from kevlar_testing.e2e.corruption import (
     CachedKv,
@@ -245,3 +247,21 @@ def test_no_false_alarm_with_tiny_models(models, other_weights, tmp_path, name: 
 def test_no_false_alarm_with_smollm2(tmp_path: Path) -> None:
     with Server(smollm2(), tmp_path / "log", *BF16, groups=1) as server:
         count_healthy_audits(server, prose(), int(os.environ.get("KEVLAR_AUDITS", "500")), (100, 140))
+
+
+@pytest.mark.parametrize(
+    "audits", [pytest.param(20, marks=pytest.mark.slow), pytest.param(300, marks=pytest.mark.soak)]
+)
+@pytest.mark.timeout(7200)
+def test_in_emulated_fp8_rounding_is_no_finding_and_noise_in_a_shared_prefix_is(tmp_path: Path, audits: int) -> None:
+    env = {warm.BROKEN: "emulated_fp8"}
+    with Server(smollm2(), tmp_path / "log", *BF16, "--next-epoch", "off", groups=1, env=env) as server:
+        assert {(row["state"], row["reason"]) for row in server.status()["features"]} == {("on", "")}
+        count_healthy_audits(server, prose(), audits, (100, 110))
+        flush(server)
+        for token in (198, 28, 30):
+            generate(server.url, [[*prose()[:230], token]], 0, 1)
+        in_all_groups(server, prose()[:192], CachedKv.fill_with_noise)
+        audit(server)
+        print(found := wait_repaired(server, 0), re.findall("Audits are calibrated.*", server.log.read_text()))
+        assert {finding["kind"] for finding in found} == {"kv"}

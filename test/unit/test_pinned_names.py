@@ -17,7 +17,7 @@ from sglang_kevlar.worker.messages import tag_of
 
 #: Hosts of different versions send these to each other.
 WIRE_TAGS = {
-    *("ResumedGenerateReqInput", "StartedReqOutput", "RefusedReqOutput", "CloseSessionsReq"),
+    *("ResumedGenerateReqInput", "StartedReqOutput", "RefusedReqOutput", "CloseSessionsReq", "SwitchFeaturesReq"),
     *("CopyKvEarlyReq", "CopiedKvOutput", "TransferKvReq", "ShadowPlanReq"),
     *("ServeWeightsReq", "ServeWeightsReqOutput", "FetchWeightsReq", "FetchWeightsReqOutput"),
 }

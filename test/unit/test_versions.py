@@ -40,6 +40,7 @@ over session reason
 """
 BY_POSITION = """
 ResumedGenerateReqInput resume
+SwitchFeaturesReq switches
 ShadowPlanReq content target flushing
 CopyKvEarlyReq extra_key cache_salt tokens arrives
 TransferKvReq extra_key cache_salt tokens source room

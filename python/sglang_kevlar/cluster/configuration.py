@@ -72,6 +72,7 @@ _KEVLAR_OF_A_GROUP = (
     "start_timeout",
     "control_timeout",
     "allow_chaos",
+    "disable_features",
 )
 
 _NOT_COMPARED = frozenset((*_OF_A_NODE, *_MAY_DIFFER, *_OWN_FIELD))

@@ -25,7 +25,13 @@ from sglang_kevlar.weights.messages import (
     ServeWeightsReq,
     ServeWeightsReqOutput,
 )
-from sglang_kevlar.worker.messages import RefusedReqOutput, ResumedGenerateReqInput, StartedReqOutput, tag_of
+from sglang_kevlar.worker.messages import (
+    RefusedReqOutput,
+    ResumedGenerateReqInput,
+    StartedReqOutput,
+    SwitchFeaturesReq,
+    tag_of,
+)
 
 #: Read-only control requests, which any frontend may send, each with its reply type.
 READS: dict[type, type] = {
@@ -55,6 +61,7 @@ _TO_GROUP: tuple[type, ...] = (
     ResumedGenerateReqInput,
     io_struct.AbortReq,
     ShadowPlanReq,
+    SwitchFeaturesReq,
     CopyKvEarlyReq,
     TransferKvReq,
     *READS,

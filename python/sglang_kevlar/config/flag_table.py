@@ -16,6 +16,7 @@ import msgspec
 
 from sglang_kevlar.config import address_flags
 from sglang_kevlar.core.settings import Policy
+from sglang_kevlar.upstream import contract
 
 #: Environment variable that holds the cluster key. Defined here because `config.keys` imports ZMQ.
 KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
@@ -95,6 +96,11 @@ def _directory(value: str | None) -> str | None:
 
 def _readable(value: str | None) -> str | None:
     return None if value is None or os.access(value, os.R_OK) else f"cannot read {value!r}"
+
+
+def _features(names: Sequence[str]) -> str | None:
+    unknown = [name for name in names if name not in contract.OPTIONAL]
+    return f"has no feature {unknown[0]!r}; choose from {' '.join(contract.OPTIONAL)}" if unknown else None
 
 
 def _all_readable(values: Sequence[str]) -> str | None:
@@ -178,7 +184,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Fail a worker group when a forward pass takes longer than this plus --hang-per-ktoken per 1,000 tokens "
             "in the batch, or when the loop of an idle rank or of the detokenizer stalls for this long. A frontend "
             "whose event loop stalls for this long (at least 10 s) is replaced. A process that is using or waiting "
-            "for a CPU gets up to four times as long.",
+            "for a CPU gets up to four times as long. If both flags have their defaults, a wait for a GPU ends after "
+            "this plus ten times the measured time of such a batch.",
             _positive_seconds,
             remote="inherited",
             relay_mode=True,
@@ -194,7 +201,13 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = 10.0
     start_timeout: Annotated[
-        float, Flag("Restart a worker group that is not ready after this long.", _positive_seconds, remote="inherited")
+        float,
+        Flag(
+            "Restart a worker group that is not ready after this long. Downloads and compilers do not count while they "
+            "progress.",
+            _positive_seconds,
+            remote="inherited",
+        ),
     ] = 1800.0
     hold_timeout: Annotated[
         float,
@@ -202,7 +215,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "How long a request waits while no worker group is available. It then gets 503 with Retry-After, or an "
             "error event if its stream has started.",
             _non_negative_seconds,
-            default_text="60, or 600 with a single worker group",
+            default_text="2.5 times a worker group's measured start, and at least 60, or 600 with a single group",
             relay_mode=True,
         ),
     ] = 60.0
@@ -273,6 +286,16 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             remote="inherited",
         ),
     ] = 0
+    disable_features: Annotated[
+        tuple[str, ...],
+        Flag(
+            f"Optional features to turn off: {', '.join(contract.OPTIONAL)}.",
+            _features,
+            metavar="NAME",
+            parse_item=lambda name: name.strip(" ,").lower().replace("_", "-"),
+            remote="inherited",
+        ),
+    ] = ()
     # See `devices`.
     device_failover: Annotated[
         Literal["on", "off"],
@@ -879,6 +902,11 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def detects_slow_groups(self) -> bool:
         return os.environ.get(NO_SLOW_DETECTION_ENVIRONMENT, "").strip().lower() in ("", "0", "false", "no", "off")
+
+    @property
+    def measures_deadlines(self) -> bool:
+        default = KevlarArgs()
+        return (self.hang_timeout, self.hang_per_ktoken) == (default.hang_timeout, default.hang_per_ktoken)
 
     @property
     def waits_for_servers(self) -> bool:

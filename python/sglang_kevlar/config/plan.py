@@ -142,6 +142,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     has_own_limits: bool = False
     #: The scheduler's init info, as reported by the first external worker. None if a worker group supplies it.
     init_info: dict[str, int | str] | None = None
+    #: Whether the hold time follows the measured start, because --hold-timeout was not given.
+    measures_hold_timeout: bool = False
     #: Modules that the launcher runs beside the groups (`runtime.launcher.helpers`).
     helpers: list[str] = []
     #: None on a single host without GPUs.
@@ -263,6 +265,10 @@ class Paths:
     def group_health(self, group: int) -> str:
         """Where the supervisor tells the device agent how the group fares."""
         return f"{self.run_dir}/g{group}.health"
+
+    def switches(self, group: int) -> str:
+        """Directory with the state of the group's optional features (`runtime.switch_files`)."""
+        return f"{self.run_dir}/g{group}.switches"
 
     def epoch_file(self, group: int) -> str:
         return f"{self.run_dir}/g{group}.epoch"

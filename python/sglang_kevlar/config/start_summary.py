@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_matrix import option
@@ -64,7 +64,7 @@ def _failover_clause(kevlar: KevlarArgs, makes_next: bool) -> str:
     return f"a failed group's requests resume on {'the other' if total == 2 else 'the others'}"
 
 
-def fates(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
+def fates(used: Sequence[Served], kinds: Sequence[Kind], dtype: str = "float32", on_gpu: bool = False) -> str:
     """How requests recover from a failover, given the support table's rows for the flags and the model in use."""
 
     def named(recovery_mode: str) -> str:
@@ -72,8 +72,24 @@ def fates(used: Sequence[Served], kinds: Sequence[Kind]) -> str:
         return _list(names + [kind.name.lower() for kind in kinds if kind.recovery_mode == recovery_mode])
 
     text = "After a failover, requests resume "
-    text += f"with their KV cache recomputed, because of {again}" if (again := named(RECOMPUTED)) else "exactly"
+    can_differ = on_gpu or dtype != "float32"
+    if again := named(RECOMPUTED):
+        text += f"with their KV cache recomputed, because of {again}"
+    else:
+        text += "after their last delivered token" if can_differ else "exactly"
+    if can_differ:
+        where = f"{dtype} on a GPU" if on_gpu else dtype
+        text += f"; the rest of a response can differ from a failure-free run, because rounding varies in {where}"
     return text + (f"; requests that use {error} fail with an error" if (error := named(ERROR)) else "")
+
+
+def kv_reuse(tokens: Mapping[str, int]) -> str:
+    """``tokens``: a ready group's `core.group_messages.KV_REUSE_TOKENS`."""
+    sources = {"persistent-kv": "its persistent pool", "kv-replication": "its replica in another worker group"}
+    reused = [f"up to {tokens[name]:,} tokens from {source}" for name, source in sources.items() if tokens.get(name)]
+    if not reused:
+        return "After a worker group's crash, no KV cache is reused: the context of each resumed request is recomputed"
+    return f"After a worker group's crash, KV cache is reused: {', or '.join(reused)}. The rest is recomputed"
 
 
 def flag_warnings(used: Sequence[Served]) -> list[str]:

@@ -433,7 +433,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     # ---- Operations
     Served(
         "watchdog_timeout",
-        "Restarts the group instead of stopping the server. `--hang-timeout` detects hangs sooner.",
+        "Restarts the group instead of stopping the server. `--hang-timeout` detects most hangs sooner.",
         ran="test/e2e/test_flags.py",
     ),
     Served("soft_watchdog_timeout", _PER_GROUP, ran="test/e2e/test_flags.py"),

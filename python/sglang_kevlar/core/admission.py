@@ -33,12 +33,13 @@ class HoldQueue:
 
     def __init__(self, args: FailoverSettings, queue_key: Callable[[str], Hashable] = lambda rid: None) -> None:
         """``queue_key``: equal for requests that may leave under the same conditions."""
-        self._args = args
+        #: for requests that are held from now on; it never shrinks
+        self.timeout_s = args.hold_timeout
         self._queue_key = queue_key
         self._count = 0
         #: by the kind of their requests and by queue key; each is sorted, and none is empty
         self._queues: dict[Hashable, list[Held]] = {}
-        #: Each request with the name of its queue. All have the same timeout, so these are ordered by deadline.
+        #: Each request with the name of its queue. The timeout only grows, so these are ordered by deadline.
         self._held: OrderedDict[str, tuple[Held, Hashable]] = OrderedDict()
 
     def __len__(self) -> int:
@@ -54,7 +55,7 @@ class HoldQueue:
         """``redirected``: a group had accepted the request before. ``is_stream``: its client has output already."""
         assert rid not in self, f"request {rid} is already held"
         self._count += 1
-        self._put(Held(-priority, not is_stream, not redirected, self._count, rid, now + self._args.hold_timeout))
+        self._put(Held(-priority, not is_stream, not redirected, self._count, rid, now + self.timeout_s))
 
     def _put(self, held: Held) -> None:
         name = held.is_unstarted, held.is_new, self._queue_key(held.rid)
@@ -77,6 +78,10 @@ class HoldQueue:
     def first(self, served: Callable[[str], bool] = lambda rid: True) -> Held | None:
         """The request that may leave next. If a request is not ``served``, none behind it with the same key is."""
         return next((held for held in sorted(queue[0] for queue in self._queues.values()) if served(held.rid)), None)
+
+    def has_accepted(self) -> bool:
+        """Whether any request was on a group before."""
+        return any(not queue[0].is_new for queue in self._queues.values())
 
     def highest_priority(self) -> float:
         return max((-queue[0].negated_priority for queue in self._queues.values()), default=-math.inf)

@@ -349,7 +349,7 @@ class Dispatcher(Generic[RequestT]):
         """Dispatch one portion. Returns whether more requests could be dispatched."""
         budget = DISPATCH_TOKENS_PER_ITERATION
         now = clock.monotonic()
-        #: Whether another suspect may go. `_all_have_resumed` scans all migrated requests, so it is called once, and
+        #: Whether another suspect may go. `all_have_resumed` scans all migrated requests, so it is called once, and
         #: seldom.
         settled: bool | None = None
         #: whether groups with these weights and this context serve, during one search
@@ -363,7 +363,7 @@ class Dispatcher(Generic[RequestT]):
             if not served[needs]:
                 return False
             if entry.suspect and settled is None:
-                settled = not self.trials.is_in_progress(now) and self._all_have_resumed()
+                settled = not self.trials.is_in_progress(now) and self.all_have_resumed()
             if not self.trials.may_dispatch(entry, not entry.suspect or bool(settled), now):
                 return False
             if self._is_held_back(self.in_flight[rid]):
@@ -395,7 +395,7 @@ class Dispatcher(Generic[RequestT]):
         self.hold.remove(rid)
         self.trials.remove(rid)
 
-    def _all_have_resumed(self) -> bool:
+    def all_have_resumed(self) -> bool:
         """Whether every migrated request, except suspects, has had a token from its new group."""
         entries = (self.in_flight[rid].entry for rid in self.redirected)
         return all(entry.attempt is None or entry.had_token or entry.suspect for entry in entries)
@@ -404,11 +404,11 @@ class Dispatcher(Generic[RequestT]):
         """Refuse the requests that were held for too long. Waiting behind a stream is queueing, and does not count."""
         self.pump()
         now = clock.monotonic()
-        if self._pumping or now - self._held_back_at < max(self._args.hold_timeout, MIN_HELD_BACK_GRACE_S):
+        if self._pumping or now - self._held_back_at < max(self.hold.timeout_s, MIN_HELD_BACK_GRACE_S):
             return
         for held in self.hold.expired(now):
             self.trials.remove(held.rid)
-            waited = f"waited {self._args.hold_timeout:g} s for a worker group to serve it"
+            waited = f"waited {self.hold.timeout_s:g} s for a worker group to serve it"
             failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
             self._endings.enter(partial(self.refuse, self.in_flight[held.rid], failure))
         self.pump()

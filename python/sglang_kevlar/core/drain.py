@@ -1,8 +1,9 @@
-"""Drain: migrates the requests of groups that leave, that an operator drains, or that get new weights."""
+"""Drain: migrates the requests of groups that leave, stall, are drained by an operator, or get new weights."""
 
 from __future__ import annotations
 
 import asyncio
+import copy
 from typing import Any
 
 from sglang_kevlar.core import clock
@@ -42,6 +43,8 @@ class Drainer:
         for channel in list(self._groups.channels.values()):
             now = clock.monotonic()
             if not _drain_cause(channel.lifecycle):
+                if channel.lifecycle.is_stalled:
+                    await self._relieve(channel)
                 continue
             tried_at, received, heard_at = before.get(channel, (-RETRY_INTERVAL_S, -1, now))
             if now - tried_at < RETRY_INTERVAL_S:
@@ -73,17 +76,41 @@ class Drainer:
             going = [
                 entry for entry in entries if dispatcher.is_served(entry) and (as_lost or self._can_migrate(entry))
             ]
-            if not going:
-                return len(entries)
-            # The longest go first, as after a loss.
-            going.sort(key=lambda entry: entry.context_tokens, reverse=True)
-            for entry in going:
-                dispatcher.abort_attempt(dispatcher.in_flight[entry.rid])
-                dispatcher.end_for_migration(entry)
-            kind: LossKind = "left" if channel.lifecycle.is_exiting else "operator"
-            dispatcher.migrate_all(channel, going, self._groups.shadow_holder(group), cause, kind)
-            dispatcher.pump()
+            if going:
+                self._migrate(channel, going, cause, "left" if channel.lifecycle.is_exiting else "operator")
             return len(entries) - len(going)
+
+    async def _relieve(self, channel: Channel) -> None:
+        """Migrate what other groups have capacity for. The stalled group may only be compiling a kernel.
+
+        A request that has started without a token stays: it may have caused the hang, and must be blamed for it.
+        """
+        dispatcher = self._dispatcher
+        async with self._lock:
+            if channel.closed or channel.lifecycle.serves or dispatcher.hold.has_accepted():
+                return
+            free = [copy.copy(load) for load in self._groups.router.groups.values() if load.has_place]
+            entries = dispatcher.journal.running_on(channel.group, channel.epoch) if free else []
+            going = []
+            for entry in sorted(entries, key=lambda entry: not entry.delivered):
+                request, tokens = dispatcher.in_flight[entry.rid], entry.reserved_tokens
+                if (entry.had_token or not entry.started) and not request.is_probe and self._can_migrate(entry):
+                    able = dispatcher.able_to_take(request, [load for load in free if load.takes(tokens)])
+                    if able and not able[0].lifecycle.suspicions:
+                        able[0].requests, able[0].tokens = able[0].requests + 1, able[0].tokens + tokens
+                        going.append(entry)
+            if going:
+                self._migrate(channel, going, "; ".join(channel.lifecycle.suspicions), "hang")
+
+    def _migrate(self, channel: Channel, entries: list[Entry], cause: str, kind: LossKind) -> None:
+        dispatcher = self._dispatcher
+        # The longest go first, as after a loss.
+        entries.sort(key=lambda entry: entry.context_tokens, reverse=True)
+        for entry in entries:
+            dispatcher.abort_attempt(dispatcher.in_flight[entry.rid])
+            dispatcher.end_for_migration(entry)
+        dispatcher.migrate_all(channel, entries, self._groups.shadow_holder(channel.group), cause, kind)
+        dispatcher.pump()
 
     def _can_migrate(self, entry: Entry) -> bool:
         request = self._dispatcher.in_flight[entry.rid]

@@ -26,6 +26,7 @@ from sglang_kevlar.core.dispatcher import Dispatcher, RequestT
 from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.faults import Fault, Step
+from sglang_kevlar.core.feature_switches import culprit_in
 from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import Channel, TokenSink
@@ -266,9 +267,9 @@ class Failover(ABC, Generic[RequestT]):
             hook.on_group_lost(event.group, event.epoch)
         crashed_at = clock.monotonic() if event.kind in ("exit", "report") else None
         # No request is suspected if an operator ended the group, if a host or its network failed, or if the group has
-        # identified the poison request itself.
+        # identified the poison request or the faulty feature itself.
         on_purpose = event.kind in ("operator", "left")
-        innocent = on_purpose or event.kind == "network" or lifecycle.poison_found
+        innocent = on_purpose or event.kind == "network" or lifecycle.poison_found or bool(culprit_in(event.cause))
         entries = self.journal.fence(event.group, event.epoch, innocent, crashed_at, counted=not on_purpose)
         if entries or (lifecycle.has_joined and not removed):
             preferred = lifecycle.shadow_holder

@@ -7,6 +7,7 @@ Nothing here reads a clock.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Hashable, Sequence
 
@@ -53,6 +54,12 @@ COMPILE_TIME_S = 300.0
 LONG_PHASE_S = 1.0
 #: seconds between two samples of the CPU time of a process that is in a long phase
 CPU_SAMPLE_INTERVAL_S = 0.5
+#: A forward pass has stalled after this multiple of its usual time, and at least these seconds. Its streams migrate.
+STALL_FACTOR, MIN_STALL_S = 5.0, 3.0
+#: the suffix of the suspicion that names such a pass
+STALLED = "has stalled in a forward pass"
+#: the multiple of a pass's usual time that a wait for the GPU gets besides --hang-timeout
+DEVICE_DEADLINE_FACTOR = 10.0
 
 SUPERVISOR = "supervisor"
 _BUSY = (Phase.FORWARD, Phase.CONTROL)
@@ -78,6 +85,8 @@ class PhaseWatch:
         self.held_up = 0.0
         #: seconds in which a compiler ran, and which count as neither
         self.compiled = 0.0
+        #: watched seconds since the ranks began to do nothing but wait for their GPUs
+        self.on_device = 0.0
         self._sample: tuple[CpuTime, float] | None = None
         self._running = False
 
@@ -195,8 +204,9 @@ class EpochWatch:
         self._observe_held_up(obs.stopped | obs.traced, tick)
         suspicions += [*self.held_up, *self._suspicions_elsewhere]
         hang = self._observe_phases(obs, tick, now, suspicions)
+        hung_device = self._observe_passes(obs, tick, now, suspicions)
         self.suspicions = tuple(suspicions)
-        return loss or hang
+        return loss or hang or hung_device
 
     def _observe_stopped(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
         if not obs.stopped and not self._stopped:
@@ -259,3 +269,21 @@ class EpochWatch:
                     since = min(max(beat.since_ns / 1e9, 0.0), now - watch.watched)
                     loss = loss or Loss("hang", f"{what}, {beat.tokens} tokens", since)
         return loss
+
+    def _observe_passes(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
+        """Judge by measured times. Ranks wait for each other, so one with a reason to take longer excuses all."""
+        ranks = {name: (beat, self._phases[name]) for name, beat in obs.beats.items() if beat.phase in _BUSY}
+        if not ranks or any(why.endswith(HELD_UP) for why in suspicions):
+            return None
+        name, (slowest, watch) = max(ranks.items(), key=lambda item: item[1][0].usual_s)
+        usual_s = slowest.usual_s if all(beat.usual_s for beat, _ in ranks.values()) else math.inf
+        stalled_s = min(each.watched for _, each in ranks.values())
+        if stalled_s > max(MIN_STALL_S, STALL_FACTOR * usual_s) and self._args.detects_slow_groups:
+            suspicions.append(f"{name} {STALLED}")
+        # A stall alone kills nothing: Triton compiles inside the rank's process, which looks the same.
+        watch.on_device = watch.on_device + tick if all(beat.waits_for_device for beat, _ in ranks.values()) else 0.0
+        limit = self._args.hang_timeout + DEVICE_DEADLINE_FACTOR * usual_s
+        if watch.on_device <= limit or not self._args.measures_deadlines:
+            return None
+        what = f"{name} has waited for its GPU for {watch.on_device:.1f} s (limit {limit:.1f} s)"
+        return Loss("hang", f"{what}, {slowest.tokens} tokens", now - watch.watched)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Literal
 
-from sglang_kevlar.core.failure_detection import EXITING, HELD_UP, EpochWatch
+from sglang_kevlar.core.failure_detection import EXITING, HELD_UP, STALLED, EpochWatch
 from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
@@ -65,6 +65,8 @@ class GroupLifecycle:
         self.hardware = ""
         #: None in the configured layout
         self.reduced: ReducedLayout | None = None
+        #: the optional features that are switched off (`core.feature_switches`)
+        self.features_off: frozenset[str] = frozenset()
         #: how many times slower than others the group is (`core.slow_groups`); exactly 1 unless it `is_slow`
         self.slowdown = 1.0
         #: whether a slow group may have recovered, which only a request can show
@@ -138,6 +140,11 @@ class GroupLifecycle:
         """Whether its requests should migrate, because a process is held up or the group `is_exiting`. Remote groups
         report that in their suspicions."""
         return any(why.endswith((HELD_UP, EXITING)) for why in self.suspicions)
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a forward pass takes far longer than usual, as on a hung GPU."""
+        return any(why.endswith(STALLED) for why in self.suspicions)
 
     @property
     def is_exiting(self) -> bool:

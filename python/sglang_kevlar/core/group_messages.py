@@ -22,6 +22,14 @@ QUEUE_RULES = "queue_rules"
 HARDWARE = "hardware"
 #: TP size, PP size and share of a `core.layout.ReducedLayout`; absent in the configured layout
 REDUCED_LAYOUT = "reduced_layout"
+#: the group's `core.feature_switches.Switch` of each feature; absent if it runs a version without switches
+SWITCHES = "switches"
+#: whether a rank of the group's previous epoch has failed by itself
+HAD_CRASHED = "had_crashed"
+#: the seconds of the group's slowest start so far
+START_S = "start_s"
+#: by feature: how many tokens of KV it can keep through a crash
+KV_REUSE_TOKENS = "kv_reuse_tokens"
 #: the address at which ranks of other hosts reach the rank's shadow store
 SHADOW_ENDPOINT = "shadow_endpoint"
 #: whether the first rank can copy KV from other groups of its launch

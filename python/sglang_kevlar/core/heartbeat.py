@@ -17,8 +17,8 @@ import msgspec
 
 PAGE_SIZE = 4096
 MAGIC = 0x4B45564C
-#: magic, sequence, phase, batch tokens, phase start ns, beat ns, steps
-LAYOUT = struct.Struct("<IIIIQQQ")
+#: magic, sequence, phase, batch tokens, phase start ns, beat ns, steps, usual seconds, waits for the device
+LAYOUT = struct.Struct("<IIIIQQQd?")
 
 
 class Phase(IntEnum):
@@ -37,6 +37,10 @@ class Heartbeat(msgspec.Struct, frozen=True):
     phase_start_ns: int
     beat_ns: int
     steps: int
+    #: how long such a forward pass takes (`core.pass_times`); 0 if unknown, and in other phases
+    usual_s: float = 0.0
+    #: whether the process does nothing but wait for its GPU. CUDA spins meanwhile, so CPU time proves no progress.
+    waits_for_device: bool = False
 
     @property
     def since_ns(self) -> int:
@@ -45,17 +49,16 @@ class Heartbeat(msgspec.Struct, frozen=True):
 
 
 def pack(sequence: int, beat: Heartbeat) -> bytes:
-    return LAYOUT.pack(
-        MAGIC, sequence, beat.phase, min(beat.tokens, 2**32 - 1), beat.phase_start_ns, beat.beat_ns, beat.steps
-    )
+    phase, tokens, *others = msgspec.structs.astuple(beat)
+    return LAYOUT.pack(MAGIC, sequence, phase, min(tokens, 2**32 - 1), *others)
 
 
 def unpack(data: bytes) -> tuple[int, Heartbeat] | None:
     """``(sequence, heartbeat)``, or None when nobody has written the page yet or it is no heartbeat page."""
-    magic, sequence, phase, tokens, start, beat, steps = LAYOUT.unpack_from(data)
+    magic, sequence, phase, *others = LAYOUT.unpack_from(data)
     if magic != MAGIC or phase not in Phase._value2member_map_:
         return None
-    return sequence, Heartbeat(Phase(phase), tokens, start, beat, steps)
+    return sequence, Heartbeat(Phase(phase), *others)
 
 
 class CpuTime(msgspec.Struct, frozen=True):

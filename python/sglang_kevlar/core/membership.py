@@ -137,9 +137,14 @@ class GroupTable(Generic[G]):
             return [g.lifecycle.kill or KillGroupMessage(g.id, g.epoch, g.lifecycle.cause, "report")]
         return []
 
+    def explain(self, group: int, epoch: int, cause: str) -> str:
+        """Lets a subclass add to the cause of an epoch's end."""
+        return cause
+
     def _lose(self, g: G, loss: Loss, now: float, *, planned: bool = False, kill: bool = True) -> list[Event]:
         """``kill``: the group does not know yet that this epoch is over."""
         events: list[Event] = []
+        loss = msgspec.structs.replace(loss, cause=self.explain(g.id, g.epoch, loss.cause))
         if g.lifecycle.is_ready:
             events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, max(0.0, now - loss.since)))
         g.lifecycle.end(loss.cause)

@@ -96,10 +96,20 @@ def _parser() -> argparse.ArgumentParser:
     weights.add_argument("--load-format", metavar="FORMAT", help="Format of the weights. Default: as at startup.")
     weights.set_defaults(force=False)
     _add_device_commands(commands, common)
+    _add_feature_commands(commands, common)
     commands.add_parser(
         "sizing", add_help=False, help="Estimate the memory and bandwidth of KV cache replication (shadow_sizing)."
     )
     return parser
+
+
+def _add_feature_commands(commands: Any, common: argparse.ArgumentParser) -> None:
+    commands.add_parser("features", parents=[common], help="List the optional features of each group, and their state.")
+    for name, text in (
+        ("disable", "Turn an optional feature off in all groups, at once."),
+        ("enable", "Turn an optional feature on again. Each group checks and starts it at its next `restart`."),
+    ):
+        commands.add_parser(name, parents=[common], help=text).add_argument("feature", help="Its name, or all.")
 
 
 def _add_device_commands(commands: Any, common: argparse.ArgumentParser) -> None:
@@ -178,6 +188,12 @@ def run(args: argparse.Namespace) -> None:
         return
     if args.command == "audit":
         _audit(server, args.timeout, args.json)
+        return
+    if args.command in ("features", "enable", "disable"):
+        if args.command != "features":
+            server.switch_feature(args.feature, args.command)
+        features = server.status().get("features", [])
+        _show(args.json, features, tables.format_features(features))
         return
     if args.command in ("devices", "quarantine", "release", "restore"):
         _show(args.json, *_devices(server, args))

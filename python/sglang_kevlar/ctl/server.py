@@ -60,6 +60,12 @@ class Server:
         reply: dict[str, list[str]] = self._request("POST", f"{route}?{urllib.parse.urlencode(query)}", self._admin_key)
         return reply
 
+    def switch_feature(self, feature: str, action: str) -> dict[str, list[int]]:
+        """Raises CommandError."""
+        route = f"/kevlar/features/{urllib.parse.quote(feature, safe='')}/{action}"
+        reply: dict[str, list[int]] = self._request("POST", route, self._admin_key)
+        return reply
+
     def roll_weights(self, **fields: Any) -> None:
         """Raises CommandError."""
         self._request("POST", "/kevlar/weights", self._admin_key, json.dumps(fields).encode())

@@ -34,10 +34,18 @@ def format_groups(status: Json) -> str:
         for group in status["groups"]
         if group.get("cause")
     ]
+    if off := [row for row in status.get("features", []) if row["state"] != "on"]:
+        lines += ["", format_features(off)]
     if quarantined := [device for device in status.get("devices", []) if device["state"] == "quarantined"]:
         lines += ["", _devices(quarantined)]
     lines += [_layout(layout) for layout in status.get("layouts", []) if layout["displaced"] or layout["reason"]]
     return "\n".join(lines)
+
+
+def format_features(features: Sequence[Json]) -> str:
+    fields = ["group", "feature", "state", "cause", "reason"]
+    rows = [[_cell(row[name], 200) for name in fields] for row in features]
+    return _table([name.upper() for name in fields], rows) if rows else "none: no worker group has reported any"
 
 
 def format_devices(status: Json) -> str:

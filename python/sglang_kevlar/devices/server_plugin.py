@@ -145,6 +145,9 @@ class DevicesPlugin(ServerPlugin):
     def status(self) -> dict[str, Any]:
         return self._pool.inventory.status(clock.monotonic())
 
+    def has_doubtful_device(self, group_name: str) -> bool:
+        return any(each["group"] == group_name and each["state"] != "healthy" for each in self.status()["devices"])
+
     def update_metrics(self) -> None:
         status = self.status()
         devices = {(d["host"], str(d["index"]), d["uuid"]) for d in status["devices"] if d["state"] == "quarantined"}

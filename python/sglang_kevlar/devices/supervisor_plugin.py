@@ -9,13 +9,12 @@ import msgspec
 from sglang_kevlar.config.files import read_json, read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
 from sglang_kevlar.devices.protocol import GroupHealth, Orders
 from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
 
-#: The failure of an epoch that has served for this long is unrelated to earlier failures.
-UNRELATED_AFTER_S = 600.0
 #: how long a group that has never started is retried while no frontend has judged its devices
 VERDICT_TIMEOUT_S = 180.0
 _MAX_CAUSE_LENGTH = 300

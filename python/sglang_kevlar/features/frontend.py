@@ -23,7 +23,7 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
     register_wire_types(*wire_types())
     args = plan.kevlar
     found: list[ServerPlugin] = []
-    weights = cluster = integrity = None
+    weights = cluster = integrity = devices = None
     if is_installed("kv"):
         from sglang_kevlar.kv.server_plugin import KvPlugin
 
@@ -66,6 +66,10 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
         found.append(devices := DevicesPlugin(plan, paths, weights))
         if cluster is not None and devices.is_active:
             cluster.on_devices = devices.on_remote_report
+    if not args.only_routes:
+        from sglang_kevlar.server.feature_switches import SwitchesPlugin
+
+        found.append(SwitchesPlugin(paths) if devices is None else SwitchesPlugin(paths, devices.has_doubtful_device))
     return found
 
 

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 _PRELOADED = {
     "kv": ("kv.persistent.connector", "kv.replication.connector", "kv.hicache_storage"),
     "weights": ("weights.rank.plugin", "weights.rank.trainer_tensors"),
+    "integrity": ("integrity.self_check",),
     "cluster": ("cluster.weight_offers",),
     "streams": ("streams.shared_port.output_demux",),
 }
@@ -93,6 +94,10 @@ def _epoch_features(rank: Rank, weights: StartWeights | None, incarnation: Incar
 
         if (frontends := further_frontends(plan, paths, group, epoch)) is not None:
             plugins.append(SharedPortPlugin(frontends, bool(rank.server_args.skip_tokenizer_init)))
+    if plan.kevlar.audit_share and is_installed("integrity"):
+        from sglang_kevlar.integrity.self_check import ProbeChecks
+
+        plugins.append(ProbeChecks())
     if plan.kevlar.allow_chaos and is_installed("chaos"):
         from sglang_kevlar.chaos.fault_injection import FaultInjectionPlugin, FaultInjectionServer
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from array import array
 from collections import OrderedDict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from sglang_kevlar.core import clock
@@ -15,13 +15,14 @@ from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.budget import Account
+from sglang_kevlar.integrity.calibration import measure_rounding
 from sglang_kevlar.integrity.candidates import MIN_CONTEXT_TOKENS, Audit, Context, SharedPrefix
 from sglang_kevlar.integrity.known_answer import KnownAnswer
 from sglang_kevlar.integrity.kv_audit import KvAudit, Verdict
 from sglang_kevlar.integrity.probe import Ask, InconclusiveError, Probe
 from sglang_kevlar.integrity.repair import Repairs, WrongAnswer
 from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
-from sglang_kevlar.integrity.scores import HealthyLevel, Scores, difference
+from sglang_kevlar.integrity.scores import ROUNDING_MULTIPLE, HealthyLevel, Scores, difference
 from sglang_kevlar.integrity.sglang_probes import SglangProbes
 from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.server.failover import SglangFailover
@@ -82,6 +83,7 @@ class Auditor:
         self._right_at: dict[int, float] = {}
         #: held while all groups are asked because one has given a wrong answer
         self._asking_all = asyncio.Lock()
+        self._calibrating = asyncio.Lock()
 
     # ---- when ----------------------------------------------------------------------------------------------------
 
@@ -122,7 +124,13 @@ class Auditor:
 
     def _may_begin(self, schedule: _Schedule) -> bool:
         """An epoch's first known answer is short, and is asked for even if the group always has a queue."""
-        if self._probes.obstacle() is not None or schedule.channel.lifecycle.suspicions:
+        lifecycle = schedule.channel.lifecycle
+        # A KV audit needs the known answer too, to tell corrupt KV from corrupt weights.
+        if (
+            self._probes.obstacle() is not None
+            or lifecycle.suspicions
+            or "known-answer-audit" in lifecycle.features_off
+        ):
             return False
         return schedule.answered_at is None or self._is_spare(schedule)
 
@@ -170,12 +178,16 @@ class Auditor:
             if len(rows) == 1:
                 why = f"no request of {MIN_CONTEXT_TOKENS} or more tokens has left KV to audit"
                 if not self._may_audit_kv(schedule):
-                    why = "a finding is not repaired yet, or a weight update has left the cache unflushed"
+                    why = (
+                        "KV audits are off, a finding is not repaired, or a weight update has left the cache unflushed"
+                    )
                 rows.append(self._report.inconclusive(group, "kv", why))
             return rows
 
     def _may_audit_kv(self, schedule: _Schedule) -> bool:
         group = schedule.channel.group
+        if not schedule.channel.lifecycle.features_off.isdisjoint(("kv-audit", "known-answer-audit")):
+            return False
         return not (self._traffic.of(group).has_stale_kv or self._repairs.is_wrong(group) or self._repairs.discards)
 
     def _asker(self, schedule: _Schedule, account: Account | None) -> Ask:
@@ -237,7 +249,26 @@ class Auditor:
         await self._ask_known_answer(schedule, None)
         if self._repairs.is_wrong(schedule.channel.group):
             raise InconclusiveError("the group gives a wrong answer even without cached KV")
-        return await audit.confirm()
+        return await self._calibrated(schedule, await audit.confirm(), self._kv_level)
+
+    async def _calibrated(self, schedule: _Schedule, verdict: Verdict, level: HealthyLevel) -> Verdict:
+        """Judge again by the measured rounding. It is measured at the first finding, which most servers never have."""
+        if not verdict.is_corrupt:
+            return verdict
+        async with self._calibrating:
+            if level.may_be_rounding(verdict.difference):
+                # Preferably on another group, since this one is suspect.
+                others = (each for each in self._schedules.values() if each.model == schedule.model)
+                witness = min(others, key=lambda each: each is schedule or not self._may_begin(each), default=schedule)
+                try:
+                    rounding = await measure_rounding(self._asker(witness, None), self._prompt)
+                except InconclusiveError as error:
+                    logger.warning("Audits only report findings, because their calibration has failed: %s", error)
+                    return replace(verdict, is_uncertain=True)
+                logger.info("Audits are calibrated: rounding changes logprobs by up to %.3g nats", rounding)
+                self._kv_level.rounding = self._answer_level.rounding = rounding
+        threshold = max(verdict.threshold, ROUNDING_MULTIPLE * (level.rounding or 0.0))
+        return Verdict(verdict.difference, threshold, verdict.difference > threshold)
 
     def _conclude_kv(self, group: int, verdict: Verdict, context: Context, good_at: float) -> Json:
         row = self._report.audited(group, "kv", verdict)
@@ -312,6 +343,7 @@ class Auditor:
         verdict = Verdict(0.0, self._answer_level.threshold)
         for rank in range(1 if is_first and known.scores is answers[0] else 0, dp_size):
             verdict = await known_answer.check(partial(ask_rank, rank), known.scores, self._answer_level)
+            verdict = await self._calibrated(schedule, verdict, self._answer_level)
             if verdict.is_corrupt:
                 break
         return known, verdict, answers[-1]

@@ -15,6 +15,8 @@ class Verdict:
     difference: float
     threshold: float
     is_corrupt: bool = False
+    #: whether the corruption is only reported, because the healthy level could not be measured
+    is_uncertain: bool = False
 
 
 class KvAudit:

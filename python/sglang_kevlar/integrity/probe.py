@@ -21,6 +21,7 @@ class Probe:
     decode_steps: int = 0
     #: whether its KV stays in the group's radix tree; it never reaches a persistent pool's hashes or a shadow
     is_cached_afterwards: bool = False
+    temperature: float = 0.0
 
 
 class Ask(Protocol):

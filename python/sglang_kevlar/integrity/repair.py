@@ -69,6 +69,7 @@ class Repairs:
         return group in self._wrong and self._wrong[group].is_restarting
 
     async def _name(self, finding: Finding, since: float, first_block: int | None, warns: bool) -> None:
+        warns = warns and not finding.verdict.is_uncertain
         warning = f"{finding.description}, so tokens of this response may be wrong" if warns else ""
         finding.rids |= dict.fromkeys(await self._name_requests(finding.group, since, first_block, warning))
 
@@ -77,7 +78,7 @@ class Repairs:
     def on_corrupt_kv(self, group: int, verdict: Verdict, since: float, first_block: int | None) -> None:
         """``since``: when the KV was last known to be good. ``first_block``: of the audited context."""
         finding = Finding(group, "kv", verdict)
-        if self._args.on_corruption == "report":
+        if self._args.on_corruption == "report" or verdict.is_uncertain:
             self._report.found(finding, "POST /flush_cache discards the KV")
         else:
             finding.state = "repairing"
@@ -106,7 +107,8 @@ class Repairs:
                 wrong.answers.put_nowait((channel, False))
             return
         finding = Finding(group, "known_answer", answer.verdict)
-        wrong = self._wrong[group] = _WrongGroup(finding, self._args.on_corruption == "restart")
+        restarts = self._args.on_corruption == "restart" and not answer.verdict.is_uncertain
+        wrong = self._wrong[group] = _WrongGroup(finding, restarts)
         if wrong.is_restarting:
             finding.state = "repairing"
             self._report.found(finding, "The group is restarted")
@@ -131,7 +133,7 @@ class Repairs:
             while not (await wrong.answers.get())[1]:
                 pass
         problem = None
-        if self._args.on_corruption != "report":
+        if self._args.on_corruption != "report" and not finding.verdict.is_uncertain:
             # Other groups may have copied its KV, or have computed theirs with the same weights.
             problem = await self._failover.discards.now(f"Worker group {group} computed wrong KV, and is healthy again")
         await self._name(finding, finding.found_at, None, warns=False)

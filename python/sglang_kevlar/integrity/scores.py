@@ -12,6 +12,8 @@ from dataclasses import dataclass
 FLOAT32_FLOOR, HALF_FLOOR = 0.01, 0.15
 #: the threshold is this multiple of the median healthy difference, if that is above the floor
 HEALTHY_MULTIPLE = 4.0
+#: and this multiple of the largest difference that a calibration has found
+ROUNDING_MULTIPLE = 2.0
 #: how many healthy differences the median covers
 HEALTHY_SAMPLES = 256
 #: A difference is confirmed only if it is this multiple of the difference between two clean computations.
@@ -64,6 +66,8 @@ class HealthyLevel:
 
     def __init__(self, floor: float) -> None:
         self._floor = floor
+        #: the result of `integrity.calibration`; None until then
+        self.rounding: float | None = None
         self._recent: deque[float] = deque(maxlen=HEALTHY_SAMPLES)
 
     def add(self, healthy_difference: float) -> None:
@@ -77,7 +81,11 @@ class HealthyLevel:
 
     @property
     def threshold(self) -> float:
-        return max(self._floor, HEALTHY_MULTIPLE * self.median)
+        return max(self._floor, HEALTHY_MULTIPLE * self.median, ROUNDING_MULTIPLE * (self.rounding or 0.0))
+
+    def may_be_rounding(self, found: float) -> bool:
+        """Whether a difference above the threshold may be healthy all the same, for lack of a calibration."""
+        return self.rounding is None and found <= GROSS_DIFFERENCE
 
     def confirms(self, suspect: float, control: float) -> bool:
         """``control``: the difference between two computations of the same probe that share no suspect state."""

@@ -33,7 +33,7 @@ from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.integrity.probe import InconclusiveError, Probe
 from sglang_kevlar.integrity.scores import Scores
 from sglang_kevlar.upstream.adapter import kv_api, outputs_api
-from sglang_kevlar.worker.messages import PROBE_SUFFIX, WEIGHT_UPDATES
+from sglang_kevlar.worker.messages import PROBE_SUFFIX, WEIGHT_UPDATES, audit_feature
 
 #: includes the time in the scheduler's queue
 PROBE_TIMEOUT_S = 120.0
@@ -45,8 +45,6 @@ QUIET_S = 2.0
 SETTLE_S = 0.25
 #: after so many probes of one kind in a row have ended with the loss of their group, audits are suspended
 MAX_CRASHES = 3
-#: how long audits are suspended, at first, when a scheduler has identified a probe as the cause of its crash
-POISON_SUSPENSION_S = 3600.0
 
 
 @dataclass
@@ -67,7 +65,7 @@ class SglangProbes(RequestHooks):
         """
         self._release_discards_weights = release_discards_weights
         self._control_is_idle = control_is_idle
-        self._groups = failover.groups
+        self._groups, self._dispatcher = failover.groups, failover.dispatcher
         # With the frontend's mark, outputs come back to this frontend, and its successor aborts what is left.
         self._rid_prefix = f"{failover.journal.mark}kevlar-audit-{secrets.token_hex(8)}."
         self._numbers = itertools.count()
@@ -80,17 +78,18 @@ class SglangProbes(RequestHooks):
         self._weights_are_void = False
         #: by the probe's number of decode steps, which tells the known answer from KV audits
         self._crashes: defaultdict[int, CircuitBreaker] = defaultdict(lambda: CircuitBreaker(MAX_CRASHES))
-        self._poison = CircuitBreaker(1, POISON_SUSPENSION_S)
 
     def obstacle(self) -> str | None:
         """Why no probe may start now, or None."""
         now = clock.monotonic()
-        if any(breaker.is_open(now) for breaker in (self._poison, *self._crashes.values())):
+        if any(breaker.is_open(now) for breaker in self._crashes.values()):
             return "audits are suspended, because worker groups have crashed while they ran probes"
         if self._weights_are_void:
             return "the weights were released or reset, and have not been updated since"
         if now < self._quiet_until or not self._control_is_idle():
             return "generation is paused, or an admin call is in progress"
+        if not self._dispatcher.all_have_resumed():
+            return "migrated requests are resuming"
         return None
 
     async def run(self, channel: Channel, generation: int, probe: Probe) -> Scores:
@@ -99,10 +98,12 @@ class SglangProbes(RequestHooks):
             raise InconclusiveError("the group was lost, or an admin call has interrupted the audit")
         if (obstacle := self.obstacle()) is not None:
             raise InconclusiveError(obstacle)
+        if (feature := audit_feature(probe.decode_steps)) in channel.lifecycle.features_off:
+            raise InconclusiveError(f"{feature} is switched off; see `ctl features`")
         rid = f"{self._rid_prefix}{next(self._numbers)}{PROBE_SUFFIX}"
         running = self._running[rid] = _Running(channel, probe, asyncio.get_running_loop().create_future())
         try:
-            self._groups.send(channel, _request(rid, probe))
+            self._groups.send(channel, request_for(rid, probe))
             await asyncio.wait([running.ended], timeout=PROBE_TIMEOUT_S)
         except CannotSendError as error:
             running.ended.set_result(str(error))
@@ -145,7 +146,6 @@ class SglangProbes(RequestHooks):
             return
         if is_poison(reason):
             running.channel.lifecycle.poison_found = True  # so that no client's request is blamed
-            self._poison.failed(clock.monotonic())
         if is_non_finite(reason):
             running.ended.set_result(Scores([math.nan], cached_tokens=running.probe.scored_after))
         elif row is None or reason["type"] == "abort":
@@ -154,8 +154,10 @@ class SglangProbes(RequestHooks):
             running.ended.set_result(_scores_in(message, row, running.probe))
 
     def on_group_lost(self, group: int, epoch: int) -> None:
-        for running in self._running.values():
-            if running.channel.group == group and not running.ended.done():
+        for rid, running in self._running.items():
+            if running.channel.group != group:
+                self._groups.send(running.channel, AbortReq(rid=rid))  # the migrated requests go first
+            elif not running.ended.done():
                 running.ended.set_result("the group was lost")
                 self._crashes[running.probe.decode_steps].failed(clock.monotonic())
 
@@ -167,10 +169,13 @@ def _voids_weights(request: object, release_discards_weights: bool) -> bool:
     return isinstance(request, CheckWeightsReqInput) and request.action == "reset_tensors"
 
 
-def _request(rid: str, probe: Probe) -> TokenizedGenerateReqInput:
+def request_for(rid: str, probe: Probe) -> TokenizedGenerateReqInput:
     context = probe.context
     params = SamplingParams(
-        max_new_tokens=probe.decode_steps, temperature=0.0, ignore_eos=True, custom_params={"kevlar_shadow": False}
+        max_new_tokens=probe.decode_steps,
+        temperature=probe.temperature,
+        ignore_eos=True,
+        custom_params={"kevlar_shadow": False},
     )
     params.normalize(None)
     return TokenizedGenerateReqInput(

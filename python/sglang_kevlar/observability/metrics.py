@@ -27,6 +27,7 @@ from sglang_kevlar.core.interfaces import DiscardOutcome
 
 #: Gauges that are 1 for each set of labels to which a condition applies: their help text and their labels.
 CONDITIONS = {
+    "feature_off": ("An optional feature is off in a worker group.", ("group", "feature", "cause")),
     "device_quarantined": ("A GPU is quarantined, or its node is.", ("host", "device", "uuid")),
     "group_displaced": ("A worker group does not run on its own GPUs.", ("name", "layout")),
 }

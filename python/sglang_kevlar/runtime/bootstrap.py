@@ -192,6 +192,9 @@ def check_upstream(role: Role) -> None:
     from sglang_kevlar.upstream import contract, plugin
 
     contract.check(role)
+    if role == "rank":  # the results are cached; later, a starting scheduler has replaced some of these seams
+        contract.moved("kv-reuse")
+        contract.moved("audits")
     plugin.verify_applied()
 
 
@@ -201,13 +204,14 @@ def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
     ``computes``: whether this process is a member of a worker group, or forks members.
     """
     from sglang_cpu import torchvision_shim
-    from sglang_kevlar.upstream import known_warnings, missing_files, patches, saved_args
+    from sglang_kevlar.upstream import contract, known_warnings, missing_files, patches, saved_args
 
     # SGLang reads this at import. It affects only requests that are sent to a group without streaming, which are those
     # that no other group could resume (`server.in_flight`). They produce no output until they finish, so they can
     # simply be retried when their group is lost.
     if computes:
         os.environ["SGLANG_FORCE_STREAM_INTERVAL"] = str(_NEVER)
+    contract.set_switched_off(plan.kevlar.disable_features)
     keep_progress_bars_local()
     known_warnings.silence()
     patches.install()
@@ -286,9 +290,11 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
         status = EXIT_CONFIG  # no restart, since the installed SGLang will not change
         membership.status.send({"status": "error", "error": describe(mismatch)})
     except BaseException as error:
-        traceback.print_exc()
-        status = error.code if isinstance(error, SystemExit) and isinstance(error.code, int) else 1
-        membership.status.send({"status": "error", "error": describe(error)})
+        if isinstance(error, SystemExit) and isinstance(error.code, int):
+            status = error.code  # SGLang has logged the exception, which the supervisor quotes
+        else:
+            traceback.print_exc()
+            membership.status.send({"status": "error", "error": describe(error)})
     finally:
         sys.stdout.flush()
         sys.stderr.flush()

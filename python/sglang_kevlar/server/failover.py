@@ -18,6 +18,7 @@ from sglang_kevlar.core.resumability import ModelFacts, non_resumable_reason
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.client_sessions import ClientSessions
+from sglang_kevlar.server.first_start import StartHooks
 from sglang_kevlar.server.in_flight import SglangRequest, TokenizedRequest
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.output_processor import OutputProcessor
@@ -50,7 +51,7 @@ class SglangFailover(Failover[SglangRequest]):
         self.model = ModelFacts()
         self.sessions = ClientSessions(self.groups)
         self.outputs = OutputProcessor(clients, self.dispatcher, self.retries, self.groups.router, events, self.hooks)
-        self.hooks += [self.sessions, self.outputs.stalls]
+        self.hooks += [self.sessions, self.outputs.stalls, StartHooks(plan, self.dispatcher.hold)]
         self.hooks += (make(self) for make in hooks)  # one by one, so that a hook can find earlier ones
 
     def hook(self, kind: type[HookT]) -> HookT:

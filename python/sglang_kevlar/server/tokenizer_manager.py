@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 import fastapi
+from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.managers.io_struct import (
     AbortReq,
     BatchTokenizedEmbeddingReqInput,
@@ -132,7 +133,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         )
         owner = "" if plan.frontends == 1 else f"{paths.frontend}."
         self._media = MediaMemory(
-            plan.launch_id, plan.kevlar.media_memory << 20, server_args.mm_feature_transport, owner
+            plan.launch_id, plan.kevlar.media_memory << 20, resolving_view(server_args).mm_feature_transport, owner
         )
         self._attach_plugins()
         registry = RouterAdapterRegistry if plan.kevlar.only_routes else AdapterRegistry

@@ -3,6 +3,7 @@
 Each name that we import, call, override or read is a *seam*. ``v1_0/seams_1_0_1.txt`` lists them all and documents the
 syntax; the tables of older releases are diffs against it. If an essential seam has changed, the process does not start
 (`check`). If an optional seam has changed, its feature is disabled (`holds`), so a new release works on its first day.
+A flag, a failed self-check or a crash disables a feature in the same way (`set_switched_off`).
 ``scripts/check_upstream.py`` checks the same tables against the source of a release that is not installed.
 """
 
@@ -34,6 +35,11 @@ logger = logging.getLogger(__name__)
 #: The optional features, each with what it means for the operator when the feature is off.
 OPTIONAL = {
     "kv-reuse": "KV cache persistence and replication are off, and resumed requests are recomputed",
+    "kv-replication": "KV cache replication is off, so resumed requests may be recomputed",
+    "kv-promotion": "Replicated KV is not used, so resumed requests may be recomputed",
+    "persistent-kv": "KV cache persistence is off, so resumed requests may be recomputed",
+    "forced-decode": "The last tokens of a resumed request are prefilled, which rounds differently in half precision",
+    "self-check": "Optional features run without having been checked on this model and device",
     "warm-standby": "No warm standby is prepared, so a crashed worker group takes longer to restart",
     "kv-transfer": "SGLang's KV transfer is not used between prefill and decode groups",
     "exact-speculation": "With speculative decoding, a seeded request may get other tokens after a failover",
@@ -53,9 +59,17 @@ OPTIONAL = {
     "large-batches": "Very large batch requests are prepared in one step, and stall other streams meanwhile",
     "settings-reload": "After a rollout, the router needs a restart to pick up the workers' new settings",
     "audits": "KV cache and weights are not audited for silent corruption",
+    "known-answer-audit": "KV cache and weights are not audited for silent corruption",
+    "kv-audit": "The KV cache is not audited for silent corruption",
     "pipeline-check": "After the loss of a GPU, pipeline stages are tried even for a model that does not support them",
     "cookbook": "A model that is served without flags gets default flags instead of the cookbook's",
 }
+#: the features that have the seams of a larger one, and are off with it
+_PART_OF = {
+    **dict.fromkeys(("kv-replication", "kv-promotion", "persistent-kv", "forced-decode"), "kv-reuse"),
+    **dict.fromkeys(("known-answer-audit", "kv-audit"), "audits"),
+}
+_switched_off: set[str] = set()
 
 
 class Shape(msgspec.Struct, frozen=True):
@@ -117,19 +131,30 @@ def check(role: Role) -> None:
 def moved(feature: str) -> tuple[str, ...]:
     """What has changed about the seams of an optional feature. This imports SGLang's modules."""
     assert feature in OPTIONAL, feature
+    if feature in _PART_OF:
+        return moved(_PART_OF[feature])
     return _problems(seam for seam in declarations(tested_version()) if seam.feature == feature)
 
 
+def set_switched_off(features: Iterable[str]) -> None:
+    """Turn exactly these features off in this process, besides those whose seams have moved."""
+    _switched_off.clear()
+    _switched_off.update(features)
+    _switched_off.update(part for part, whole in _PART_OF.items() if whole in _switched_off)
+
+
 def holds(feature: str) -> bool:
-    """Whether an optional feature can be used. Every process of a server gets the same result."""
-    return not moved(feature)
+    """Whether an optional feature can be used. All ranks of a worker group get the same result."""
+    return feature not in _switched_off and not moved(feature)
 
 
 def holds_or_warn(feature: str) -> bool:
     """Like `holds`, but logs a warning. Only one process should call this for each feature."""
     if problems := moved(feature):
         logger.warning("%s, because SGLang %s has changed: %s.", OPTIONAL[feature], release(), "; ".join(problems))
-    return not problems
+    elif feature in _switched_off:
+        logger.warning("%s, because of --disable-features %s.", OPTIONAL[feature], feature)
+    return holds(feature)
 
 
 def _problems(seams: Iterable[Seam]) -> tuple[str, ...]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import importlib
 import os
-from typing import TYPE_CHECKING
+from functools import cache
+from typing import TYPE_CHECKING, Any
 
-from sglang.srt.plugins.hook_registry import HookRegistry
+from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
 import sglang_cpu
 from sglang_kevlar.upstream import contract, patches
@@ -29,7 +30,22 @@ def hooks() -> list[Hook]:
         return []
     from sglang_kevlar.upstream.adapter import hooks_api
 
-    return [hook for hook in hooks_api.hooks() if hook.feature is None or contract.holds(hook.feature)]
+    return [_switchable(hook) for hook in hooks_api.hooks() if hook.feature is None or not contract.moved(hook.feature)]
+
+
+@cache
+def _switchable(hook: Hook) -> Hook:
+    """SGLang cannot remove a hook, so the hook of a feature that is switched off does nothing instead."""
+    feature, function, wraps = hook.feature, hook.function, hook.kind is HookType.AROUND
+    if feature is None:
+        return hook
+
+    def if_on(first: Any, /, *args: Any, **options: Any) -> Any:
+        if contract.holds(feature):
+            return function(first, *args, **options)
+        return first(*args, **options) if wraps else None
+
+    return hook._replace(function=if_on)
 
 
 def enabled() -> bool:

@@ -91,7 +91,8 @@ def mark_results(model_worker: Any, when_sampled: Callable[[Any, Callable[[Any],
 
     def forward_and_mark(*args: Any, **options: Any) -> Any:
         result = forward(*args, **options)
-        when_sampled(result, _mark)
+        if contract.holds("sampling-guard"):
+            when_sampled(result, _mark)
         return result
 
     model_worker.forward_batch_generation = forward_and_mark

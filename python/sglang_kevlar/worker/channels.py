@@ -19,6 +19,8 @@ class RewritingReceiver(SchedulerRequestReceiver):  # type: ignore[misc]
     """Lets the first rank rewrite a step's messages before they are broadcast to all ranks."""
 
     rewrite: Callable[[list[Any]], list[Any]]
+    #: messages that the first rank itself has for all ranks
+    own_messages: Callable[[], list[Any]] = list
     #: None without DP attention
     dp_router: DpAttentionRouter | None = None
 
@@ -26,9 +28,10 @@ class RewritingReceiver(SchedulerRequestReceiver):  # type: ignore[misc]
         # `super()` without arguments does not work here, because the decorator makes a second class with slots.
         messages: list[Any] | None = SchedulerRequestReceiver._pull_raw_reqs(self)
         # Only the first pipeline stage rewrites messages. The later stages get the result.
-        if messages is None or get_parallel().pp_rank > 0 or self.dp_router is not None:
+        if messages is None or get_parallel().pp_rank > 0:
             return messages
-        return self.rewrite(messages)
+        messages += self.own_messages()
+        return self.rewrite(messages) if self.dp_router is None else messages
 
     def _broadcast_reqs_across_ranks(self, recv_reqs: list[Any] | None, local_reqs: list[Any] | None = None) -> Any:
         if self.dp_router is None or get_parallel().pp_rank > 0:

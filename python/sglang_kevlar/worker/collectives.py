@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
 from sglang.srt.runtime_context import get_parallel
+
+T = TypeVar("T")
 
 
 def min_over_ranks(numbers: np.ndarray) -> np.ndarray:
@@ -21,6 +23,15 @@ def min_over_dp_rank(numbers: np.ndarray) -> np.ndarray:
     if parallel.attn_dp_size == 1:
         return min_over_ranks(numbers)
     return _all_reduce_min(numbers, parallel.attn_tp_group, parallel.attn_tp_size)
+
+
+def gather_from_ranks(value: T) -> list[T]:
+    """The value of each rank of the worker group."""
+    parallel = get_parallel()
+    values = [value] * (parallel.tp_size * parallel.pp_size)
+    if len(values) > 1:
+        torch.distributed.all_gather_object(values, value, group=parallel.world_group.cpu_group)
+    return values
 
 
 def _all_reduce_min(numbers: np.ndarray, group: Any, ranks: int) -> np.ndarray:

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
 
 if TYPE_CHECKING:
@@ -31,14 +30,17 @@ if TYPE_CHECKING:
 MAX_FORCED_TOKENS = 32
 
 
-def tokens_to_keep(req: Req, scheduler: Scheduler) -> int | None:
-    """How many delivered tokens ``req`` keeps, so that it decodes the others again. None: prefill all that lack KV."""
+def is_useful(scheduler: Scheduler) -> bool:
     # In float32, prefill and decode lead to the same tokens, and a prefill is faster.
     if scheduler.model_config.dtype == torch.float32 or not scheduler.spec_algorithm.is_none():
-        return None
-    if not contract.holds("kv-reuse") or not kv_api.has_radix_core(scheduler) or not kv_api.is_keyed_by_tokens(req):
-        return None
-    if scheduler.use_ngram_embedding:  # such a model reads the sampled tokens, not their replacements
+        return False
+    # A model with n-gram embeddings reads the sampled tokens, not their replacements.
+    return kv_api.has_radix_core(scheduler) and not scheduler.use_ngram_embedding
+
+
+def tokens_to_keep(req: Req, scheduler: Scheduler) -> int | None:
+    """How many delivered tokens ``req`` keeps, so that it decodes the others again. None: prefill all that lack KV."""
+    if not is_useful(scheduler) or not kv_api.is_keyed_by_tokens(req):
         return None
     tokens = array("q", req.origin_input_ids) + req.output_ids
     key = RadixKey(tokens, req.extra_key, cache_salt=req.cache_salt)
@@ -66,7 +68,7 @@ class ForcedDecode:
         self._pending: torch.Tensor | None = None
         self._forward: Callable[..., Any] = model_worker.forward_batch_generation
         model_worker.forward_batch_generation = self._forward_and_force
-        scheduler_api.before_tokens_are_counted(model_worker, lambda tokens: _force_tokens(tokens, self._pending))
+        scheduler_api.before_tokens_are_counted(model_worker, self._force_pending)
 
     def begin(self, req: Req, keep: int) -> None:
         """Truncate the output of ``req`` to ``keep`` tokens, and force the others. Call this before it is queued."""
@@ -97,6 +99,10 @@ class ForcedDecode:
             return None
         return torch.tensor([rows, tokens], pin_memory=torch.device(batch.device).type == "cuda")
 
+    def _force_pending(self, sampled: torch.Tensor) -> None:
+        if self._pending is not None:
+            _force_tokens(sampled, self._pending)
+
     def _forward_and_force(self, *args: Any, **kwargs: Any) -> Any:
         result = self._forward(*args, **kwargs)
         if (known := self._pending) is not None:
@@ -124,9 +130,9 @@ class ForcedDecode:
         self._forced.discard(req)
 
 
-def _force_tokens(sampled: torch.Tensor | None, known: torch.Tensor | None) -> None:
+def _force_tokens(sampled: torch.Tensor | None, known: torch.Tensor) -> None:
     """Replace tokens, on the CUDA stream that samples them. ``sampled`` is None before the last pipeline stage."""
-    if sampled is None or known is None:
+    if sampled is None:
         return
     rows, tokens = known.to(sampled.device, non_blocking=True)
     sampled[rows] = tokens.to(sampled.dtype)

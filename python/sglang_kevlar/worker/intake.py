@@ -27,6 +27,7 @@ from sglang.srt.managers.io_struct import (
 )
 
 from sglang_kevlar.upstream.adapter import messages_api, scheduler_api
+from sglang_kevlar.worker.blame import feature_of
 from sglang_kevlar.worker.messages import MEMORY_REQUESTS, REQUESTS, WEIGHT_UPDATES, RefusedReqOutput, tag_of
 from sglang_kevlar.worker.poison_bisect import harmless
 
@@ -121,6 +122,8 @@ class GuardedIntake:
         except NotStartedError as reason:
             return RefusedReqOutput(request=tag_of(type(message)), message=str(reason)[:_MAX_CAUSE_CHARS])
         except self._caught as error:
+            if feature_of(error) not in (None, "sampling-guard"):  # here, the guard only validates parameters
+                raise
             self._rejected_in_a_row += 1
             if isinstance(message, self._changes_model):
                 self._report_partial_update(message, error)

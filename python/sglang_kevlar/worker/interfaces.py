@@ -7,7 +7,7 @@ worker group have the same lists and call the same hooks in the same step, unles
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 #: Takes one message. A result other than None is sent to the frontend as the reply.
 Handler: TypeAlias = Callable[[Any], Any]
+#: Yields tokenized requests, and is sent each as a finished `Req` (`worker.self_check`).
+CheckSteps: TypeAlias = Generator[list[Any], list[Any], None]
+Check: TypeAlias = Callable[[], CheckSteps]
 
 
 class StandbyUnavailableError(Exception):
@@ -43,6 +46,10 @@ class SchedulerHooks:
     def start(self, scheduler: Scheduler) -> bool:
         """Restore state and start threads. Returns whether the feature is active; only then are later hooks called."""
         return True
+
+    def self_checks(self) -> Mapping[str, Check]:
+        """What has to pass before the group first serves, by the name of the optional feature that it proves."""
+        return {}
 
     def add_init_info(self, info: dict[str, Any]) -> None:
         """Add to what the rank reports when it is ready (keys in `core.group_messages`)."""
@@ -74,6 +81,8 @@ class KVConnector(SchedulerHooks):
     #: Message types that resumed requests usually follow at once. After one of these the scheduler receives a second
     #: time in the same step, so that one prefill covers all those requests. Applies even to an inactive connector.
     followed_by_requests: ClassVar[tuple[type, ...]] = ()
+    #: the optional features (`upstream.contract.OPTIONAL`) that must all be on
+    needs: ClassVar[tuple[str, ...]] = ()
 
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
         """First rank only: insert, remove or defer messages before they are broadcast to the other ranks.
@@ -129,6 +138,10 @@ class KVConnector(SchedulerHooks):
 
     def after_flush(self) -> None:
         """The cache was flushed. Discard every copy of its KV."""
+
+    def switch_off(self) -> list[Any]:
+        """A feature in `needs` is off. Called in place of `start`, or as the last hook. Returns deferred messages."""
+        return []
 
     def on_crash(self) -> None:
         """The scheduler's loop has raised an exception, and the process will exit. Other ranks may not call this."""

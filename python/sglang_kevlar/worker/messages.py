@@ -8,6 +8,7 @@ from typing import Any
 from sglang.srt.managers import io_struct
 from sglang.srt.managers.io_struct import BaseReq, TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
 
+from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.resume_state import ResumeState
 
 #: A scheduler queues these requests and runs them in forward passes; it handles all other messages at once. A frontend
@@ -70,9 +71,15 @@ class CloseSessionsReq(BaseReq, kw_only=True, tag="CloseSessionsReq"):  # type: 
     """Frontend to a group of its host: close all sessions of clients. They belong to an earlier frontend."""
 
 
+class SwitchFeaturesReq(BaseReq, kw_only=True, tag="SwitchFeaturesReq"):  # type: ignore[call-arg, misc]
+    """Frontend to group: set these switches, by feature. There is no reply."""
+
+    switches: dict[str, Switch]
+
+
 def register_wire_types(*feature_types: type) -> None:
     """Let SGLang's sockets carry the messages above and ``feature_types``. Both ends call this; calls add up."""
-    base = (ResumedGenerateReqInput, StartedReqOutput, RefusedReqOutput, CloseSessionsReq)
+    base = (ResumedGenerateReqInput, StartedReqOutput, RefusedReqOutput, CloseSessionsReq, SwitchFeaturesReq)
     io_struct.hook_custom_types(*base, *feature_types)
 
 
@@ -84,6 +91,11 @@ def resume_of(message: object) -> ResumeState | None:
 def is_audit_probe(request: Any) -> bool:
     """``request``: a tokenized request, or the scheduler's `Req`."""
     return bool(request.rid and request.rid.endswith(PROBE_SUFFIX))
+
+
+def audit_feature(decode_steps: int) -> str:
+    """The optional feature that an audit's probe belongs to."""
+    return "known-answer-audit" if decode_steps else "kv-audit"
 
 
 def is_probe(request: Any) -> bool:

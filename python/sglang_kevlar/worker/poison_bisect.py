@@ -110,18 +110,18 @@ class PoisonBisect:
         self._loop = loop
         self._deadline = clock.monotonic() + SEARCH_TIMEOUT_S
 
-    def run(self, error: Exception) -> None:
-        """The scheduler has raised ``error``. If a request is the cause, tell its frontend."""
+    def run(self, error: Exception) -> Any:
+        """The scheduler has raised ``error``. If a request is the cause, tell its frontend, and return its message."""
         # Shortest output first: the newest requests have not yet shown that they can be computed.
         suspects = sorted(suspects_of(error), key=lambda req: len(req.output_ids))
         messages = [message for req in suspects if (message := _replay_message(req)) is not None]
         if not messages or not _all_ranks_raised():
-            return
+            return None
         with outputs_discarded(self._scheduler):
             # Some faults appear only in a batch with requests of another type, and some only without them.
             found = self._search(messages) or self._search(messages, with_neighbor=True)
         if found is None:
-            return
+            return None
         message, raised = found
         cause = " ".join(f"{type(raised).__name__}: {raised}".split())[:300]
         took = SEARCH_TIMEOUT_S - self._deadline + clock.monotonic()
@@ -132,6 +132,7 @@ class PoisonBisect:
         abort = AbortReq(rid=message.rid, finished_reason=reason)
         self._scheduler.ipc_channels.send_to_tokenizer.send_output(abort, message)
         time.sleep(_SEND_DELAY_S)
+        return message
 
     def _search(self, suspects: list[Any], with_neighbor: bool = False) -> tuple[Any, Exception] | None:
         """The message of the request that makes the scheduler raise, and that exception."""
@@ -171,6 +172,12 @@ class PoisonBisect:
 def outputs_discarded(scheduler: Scheduler) -> Iterator[None]:
     """Discard the scheduler's outputs in this context. KV that it computes, now or later, is never exposed."""
     scheduler.stop_exposing_kv()
+    with nothing_sent(scheduler):
+        yield
+
+
+@contextmanager
+def nothing_sent(scheduler: Scheduler) -> Iterator[None]:
     senders = [scheduler.ipc_channels.send_to_tokenizer, scheduler.ipc_channels.send_to_detokenizer]
     for sender in senders:
         sender.send_output = lambda *_, **__: None

@@ -49,10 +49,14 @@ MakeFeatures = Callable[[Incarnation], EpochFeatures]
 class _ReadyPipe:
     """Replaces the pipe through which SGLang's scheduler process reports that it is ready."""
 
-    def __init__(self, incarnation: Incarnation) -> None:
-        self._incarnation = incarnation
+    def __init__(self, incarnation: Incarnation, created: list[KevlarScheduler]) -> None:
+        """``created`` has the scheduler by the time of `send`."""
+        self._incarnation, self._created = incarnation, created
 
-    def send(self, init_info: dict[str, Any]) -> None:
+    def send(self, _: dict[str, Any]) -> None:
+        self._created[0].when_ready(self._report)
+
+    def _report(self, init_info: dict[str, Any]) -> None:
         plan = self._incarnation.plan
         is_prefill = self._incarnation.group < plan.kevlar.prefill_groups
         if plan.devices is not None and plan.is_reduced:
@@ -104,7 +108,9 @@ class Rank:
         original, upstream.Scheduler = upstream.Scheduler, create
         place = (self.gpu_id, self.tp_rank, self.pp_rank, plan.attn_dp_rank(self.tp_rank))
         # This function also returns after an exception, which it has logged.
-        upstream.run_scheduler_process(self.server_args, incarnation.port_args(), *place, _ReadyPipe(incarnation))
+        upstream.run_scheduler_process(
+            self.server_args, incarnation.port_args(), *place, _ReadyPipe(incarnation, created)
+        )
         upstream.Scheduler = original  # `create` would keep the scheduler and its KV pool alive
         return created.pop() if created else None
 
@@ -117,6 +123,7 @@ def _create_scheduler(
 
     from sglang_kevlar.worker import replicas
     from sglang_kevlar.worker.scheduler import KevlarScheduler
+    from sglang_kevlar.worker.switches import RankSwitches
 
     def wait_for_promotion() -> None:
         incarnation.heartbeat.start()
@@ -131,6 +138,7 @@ def _create_scheduler(
             connectors=features.connectors,
             plugins=features.plugins,
             heartbeat=incarnation.heartbeat,
+            switches=RankSwitches(incarnation),
             replica=(incarnation.group, incarnation.plan.kevlar.worker_groups),
             wait_for_promotion=wait_for_promotion if incarnation.ahead else None,
         )

@@ -19,6 +19,7 @@ from sglang.srt.managers.schedule_batch import Req
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.worker.blame import feature_of
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ def resume_or_abort(req: Req, resume: ResumeState, scheduler: Scheduler) -> None
     try:
         apply_resume(req, resume, scheduler)
     except Exception as error:
+        if feature_of(error) is not None:
+            raise  # the group restarts without that feature, and the request resumes
         undo_resume(req)
         req.set_finish_with_abort(
             _cannot_resume(req.rid, error),

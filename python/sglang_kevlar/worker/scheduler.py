@@ -16,6 +16,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any
 
+import msgspec
 import torch
 from sglang.srt.managers.io_struct import (
     AbortReq,
@@ -28,35 +29,45 @@ from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOu
 from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule
 from sglang.srt.server_args import PortArgs, ServerArgs
 
-from sglang_kevlar.core.group_messages import HARDWARE, QUEUE_RULES, REQUEST_PLACES
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.feature_switches import Switch, is_peer_loss
+from sglang_kevlar.core.group_messages import HARDWARE, KV_REUSE_TOKENS, QUEUE_RULES, REQUEST_PLACES, SWITCHES
+from sglang_kevlar.core.pass_times import PassTimes
 from sglang_kevlar.core.queue_rules import QUEUE_FLAG_NAMES, QueueRules
 from sglang_kevlar.core.resumability import non_resumable_reason
 from sglang_kevlar.core.step_times import hardware_name
+from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
 from sglang_kevlar.upstream.sampling_guard import check_parameters, mark_results
-from sglang_kevlar.worker import resume
+from sglang_kevlar.worker import forced_decode, resume
+from sglang_kevlar.worker.blame import feature_of
 from sglang_kevlar.worker.channels import RewritingReceiver, ToDetokenizer
 from sglang_kevlar.worker.dp_attention import DpAttentionRouter
 from sglang_kevlar.worker.forced_decode import ForcedDecode, ForcedOutputStreamer, tokens_to_keep
 from sglang_kevlar.worker.guarded_requests import place_embeddings
 from sglang_kevlar.worker.intake import GuardedIntake, guard_payloads, guard_profiler
-from sglang_kevlar.worker.interfaces import Handler, KVConnector, RankPlugin, SchedulerHooks
+from sglang_kevlar.worker.interfaces import Check, Handler, KVConnector, RankPlugin, SchedulerHooks
 from sglang_kevlar.worker.messages import (
     MISSING_ADAPTER,
     REQUESTS,
     CloseSessionsReq,
     ResumedGenerateReqInput,
     StartedReqOutput,
+    SwitchFeaturesReq,
+    audit_feature,
     is_audit_probe,
     register_wire_types,
     resume_of,
 )
-from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay
+from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay, suspects_of
 from sglang_kevlar.worker.probe_metrics import ProbeMetrics
 from sglang_kevlar.worker.replicas import as_replica
 from sglang_kevlar.worker.sampler_warmup import compile_sampler
+from sglang_kevlar.worker.sampling_checks import check_forced_decode, check_sampling_guard
+from sglang_kevlar.worker.self_check import NextStepReq, SelfCheck, can_check
+from sglang_kevlar.worker.switches import RankSwitches
 from sglang_kevlar.worker.warmup import warm_up
 
 logger = logging.getLogger(__name__)
@@ -65,7 +76,9 @@ logger = logging.getLogger(__name__)
 class _NoHeartbeat:
     """The heartbeat of a scheduler that no supervisor watches."""
 
-    def forward(self, tokens: int) -> None: ...
+    def forward(self, tokens: int, usual_s: float = 0.0) -> None: ...
+
+    def wait_for_device(self, is_waiting: bool) -> None: ...
 
     def control(self) -> None: ...
 
@@ -80,6 +93,14 @@ class KevlarScheduler(scheduler_api.Scheduler):
     trial: Trial | None = None
     #: the LoRA adapters that other groups have and this group could not load: the error for their requests, by id
     missing_adapters: Mapping[str, str] = {}
+
+    #: None if no supervisor restarts this rank, so that all features stay as they are
+    _switches: RankSwitches | None = None
+    #: not None from the construction until the group is ready
+    _self_check: SelfCheck | None = None
+    _report_ready: Callable[[dict[str, Any]], None]
+    #: what connectors had deferred when they were switched off
+    _deferred: Sequence[Any] = ()
 
     #: the features whose `start` has returned True; `_features` is always the first list followed by the second
     _connectors: Sequence[KVConnector] = ()
@@ -113,6 +134,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         connectors: Sequence[KVConnector] = (),
         plugins: Sequence[RankPlugin] = (),
         heartbeat: HeartbeatWriter | None = None,
+        switches: RankSwitches | None = None,
         replica: tuple[int, int] = (0, 1),
         wait_for_promotion: Callable[[], None] | None = None,
     ) -> None:
@@ -121,31 +143,58 @@ class KevlarScheduler(scheduler_api.Scheduler):
             server_args, port_args: As for SGLang's scheduler.
             connectors, plugins: The features of this epoch.
             heartbeat: Where the loop reports its phase, so that a hang can be told from a long forward pass.
+            switches: Which optional features are off, and which have passed the self-check.
             replica: This worker group's number, and the number of groups.
             wait_for_promotion: Makes this a warm standby. Called after warm-up; returns when the serving epoch is over.
         """
         register_wire_types()
         self._all_connectors, self._all_plugins = connectors, plugins
         self._followed_by_requests = tuple(kind for each in connectors for kind in each.followed_by_requests)
-        self._replica = replica
+        self._replica, self._switches = replica, switches
         if heartbeat is not None:
             self.heartbeat = heartbeat
         with ExitStack() as stack:
             for feature in (*connectors, *plugins):
                 stack.enter_context(feature.around_init(server_args))
             super().__init__(server_args, port_args)
+            if switches is not None:
+                switches.load()
             self.set_features([each for each in connectors if not each.exposes_kv and each.start(self)])
             self._init_failover()
             if wait_for_promotion is not None:
                 self.warm_up()
                 wait_for_promotion()
+                if switches is not None:
+                    switches.load()  # a feature may have ended the previous epoch
                 for plugin in plugins:
                     plugin.on_promoted()
             # From here on, the rank may use memory and addresses that the previous epoch has used.
-            started = [each for each in connectors if each.exposes_kv and each.start(self)]
+            started = [each for each in connectors if each.exposes_kv and self._start_connector(each)]
             self.set_features([*self._connectors, *started], [each for each in plugins if each.start(self)])
         for plugin in self._plugins:
             self._run_batch = plugin.wrap_forward(self._run_batch)  # type: ignore[method-assign]
+        may_check = wait_for_promotion is None and contract.holds("self-check") and can_check(self)
+        if switches is not None and may_check and self._due_checks():
+            self._self_check = SelfCheck(self, switches, self._due_checks)
+
+    def _start_connector(self, connector: KVConnector) -> bool:
+        if not all(map(contract.holds, connector.needs)):
+            connector.switch_off()
+            return False
+        try:
+            return connector.start(self)
+        except Exception as error:
+            self._blame(feature_of(error), error, is_serving=False)
+            raise
+
+    def _due_checks(self) -> dict[str, Check]:
+        assert self._switches is not None
+        checks: dict[str, Check] = {"sampling-guard": partial(check_sampling_guard, self)}
+        if contract.holds("forced-decode") and forced_decode.is_useful(self):
+            checks["forced-decode"] = partial(check_forced_decode, self)
+        for feature in self._features:
+            checks |= feature.self_checks()
+        return {name: check for name, check in checks.items() if self._switches.is_unchecked(name)}
 
     def _init_failover(self) -> None:
         parallel = get_parallel()
@@ -153,6 +202,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         #: The token counts of the batches that may be running now. A step's deadline is computed from their sum,
         #: because a step may have to wait for the previous batch, and in a pipeline for all microbatches.
         self._running_batch_tokens: deque[int] = deque(maxlen=depth)
+        self._pass_times = PassTimes()
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
         if contract.holds("sampling-guard"):
@@ -172,11 +222,21 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._connectors, self._plugins, self._features = connectors, plugins, (*connectors, *plugins)
         self._exposes_kv = any(connector.exposes_kv for connector in connectors)
 
+    def set_switches(self, switches: Mapping[str, Switch]) -> None:
+        """All ranks call this in the same step. It never turns a feature on."""
+        assert self._switches is not None
+        for feature, switch in switches.items():
+            self._switches.set(feature, switch)
+        stopped = [each for each in self._connectors if not all(map(contract.holds, each.needs))]
+        self.set_features([each for each in self._connectors if each not in stopped], self._plugins)
+        for connector in stopped:
+            self._deferred = [*connector.switch_off(), *self._deferred]
+
     def warm_up(self) -> None:
-        with self._without_metrics():
+        with self.without_metrics():
             warm_up(self, super().run_event_loop)
 
-    def _without_metrics(self) -> AbstractContextManager[None]:
+    def without_metrics(self) -> AbstractContextManager[None]:
         return nullcontext() if self._probe_metrics is None else self._probe_metrics.muted()
 
     def init_ipc_channels(self, port_args: PortArgs) -> None:
@@ -221,6 +281,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         handlers: defaultdict[type, list[Handler]] = defaultdict(list)
         handlers[ResumedGenerateReqInput].append(self.handle_resumed_request)
         handlers[CloseSessionsReq].append(self.close_sessions)
+        handlers[SwitchFeaturesReq].append(lambda order: self.set_switches(order.switches))
         for feature in (*self._all_connectors, *self._all_plugins):
             for kind, handler in feature.handlers().items():
                 handlers[kind].append(handler)
@@ -239,20 +300,30 @@ class KevlarScheduler(scheduler_api.Scheduler):
         dp_router = DpAttentionRouter(self._port_args.instance_id) if get_parallel().attn_dp_size > 1 else None
         original: Any = self.request_receiver  # type: ignore[has-type]
         fields = {field.name: getattr(original, field.name) for field in dataclasses.fields(original)}
-        self.request_receiver = RewritingReceiver(**fields, rewrite=self.rewrite_messages, dp_router=dp_router)
+        self.request_receiver = RewritingReceiver(
+            **fields, rewrite=self.rewrite_messages, own_messages=self._own_messages, dp_router=dp_router
+        )
 
     def get_output_streamer_class(self) -> type[SchedulerOutputStreamer]:
         return ForcedOutputStreamer
 
     def get_init_info(self) -> dict[str, Any]:
-        info = {**super().get_init_info(), REQUEST_PLACES: self.max_running_requests}
+        info = {**super().get_init_info(), REQUEST_PLACES: self.max_running_requests, KV_REUSE_TOKENS: {}}
         # The groups of a server agree in all other flags that matter to their speed.
         layout = {"tp_size": get_parallel().tp_size, "pp_size": get_parallel().pp_size}
         device = torch.cuda.get_device_name() if self.device == "cuda" else socket.gethostname()
         info |= {QUEUE_RULES: [*self._queue_rules], HARDWARE: hardware_name(device, layout)}
         for feature in self._features:
             feature.add_init_info(info)
+        if self._switches is not None:
+            info[SWITCHES] = msgspec.to_builtins(self._switches.switches)
         return info
+
+    def when_ready(self, report: Callable[[dict[str, Any]], None]) -> None:
+        """Call ``report`` with the init info: now, or from the loop when the self-check has ended."""
+        self._report_ready = report
+        if self._self_check is None:
+            report(self.get_init_info())
 
     # --- the loop
 
@@ -269,18 +340,35 @@ class KevlarScheduler(scheduler_api.Scheduler):
         except Exception as error:
             for connector in self._connectors:
                 connector.on_crash()
-            try:
-                with self._without_metrics():
-                    PoisonBisect(self, loop).run(error)
-            except Exception:
-                logger.exception("Could not determine whether a request crashed the scheduler.")
+            if self._self_check is not None:
+                self._blame(feature_of(error) or self._self_check.feature, error, is_serving=False)
+            else:
+                self._blame(feature_of(error) or self._find_poison(error, loop), error, is_serving=True)
             raise error
+
+    def _find_poison(self, error: Exception, loop: Callable[[], None]) -> str | None:
+        """Report the request that has caused ``error``. Returns a feature if that was probably an audit's probe."""
+        suspects = suspects_of(error)
+        try:
+            with self.without_metrics():
+                poison = PoisonBisect(self, loop).run(error)
+            suspects = suspects if poison is None else [poison]
+        except Exception:
+            logger.exception("Could not determine whether a request crashed the scheduler.")
+        probes = filter(is_audit_probe, suspects)
+        return next((audit_feature(probe.sampling_params.max_new_tokens) for probe in probes), None)
+
+    def _blame(self, feature: str | None, error: Exception, is_serving: bool) -> None:
+        if feature is not None and self._switches is not None and not is_peer_loss(describe(error)):
+            self._switches.blame(feature, describe(error), is_serving)
 
     def stop_exposing_kv(self) -> None:
         """Keep all KV that is computed from now on out of the persistent cache and the replicas."""
         self.set_features([each for each in self._connectors if not each.exposes_kv], self._plugins)
 
     def close_features(self) -> None:
+        if self._self_check is not None:
+            self._self_check.close()
         for feature in (*self._all_connectors, *self._all_plugins):
             feature.close()
 
@@ -313,12 +401,24 @@ class KevlarScheduler(scheduler_api.Scheduler):
             self.heartbeat.wait()
         return super()._pp_recv_proxy_tensors()
 
+    def _own_messages(self) -> list[Any]:
+        return [NextStepReq()] if self._self_check is not None and self.is_fully_idle() else []
+
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
+        if self._deferred:
+            messages, self._deferred = [*self._deferred, *messages], ()
         for connector in self._connectors:
             messages = connector.rewrite_messages(messages)
         return messages
 
     def process_input_requests(self, recv_reqs: list[Any]) -> None:
+        if self._self_check is not None and _has_any(recv_reqs, (NextStepReq,)):
+            self._release_next_stage(recv_reqs)
+            requests = self._self_check.next_step()
+            if requests is None:
+                self._self_check = None
+                self._report_ready(self.get_init_info())
+            recv_reqs = [*(requests or ()), *(each for each in recv_reqs if not isinstance(each, NextStepReq))]
         in_lockstep = False
         if recv_reqs and not all(isinstance(recv_req, REQUESTS) for recv_req in recv_reqs):
             self.heartbeat.control()
@@ -332,7 +432,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
             feature.after_messages()
         # Scheduling the new requests has a deadline, too. If they yield no batch, the loop reports that it is idle.
         if recv_reqs or (self._later_stage and self._running_batch_tokens):
-            self.heartbeat.forward(sum(self._running_batch_tokens))
+            self.heartbeat.forward(sum(self._running_batch_tokens), 0.0 if recv_reqs else self._pass_times.usual_s)
 
     def _release_next_stage(self, messages: list[Any]) -> None:
         """Send the next pipeline stage all that it needs to reach this step's ``messages``.
@@ -404,6 +504,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
             req.kevlar_message, state = for_replay(self._arriving), resume_of(self._arriving)
         if self.trial is not None:
             self.trial.begin(req)
+        if self._self_check is not None and not is_retracted:
+            self._self_check.reqs.append(req)
         if self._probe_metrics is not None:
             self._probe_metrics.on_queued(req)
         if state is None:
@@ -420,7 +522,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def begin_forced_decode(self, req: Req) -> None:
         """If only the last few delivered tokens lack KV, compute it by decoding (`worker.forced_decode`)."""
-        if (keep := tokens_to_keep(req, self)) is not None:
+        if contract.holds("forced-decode") and (keep := tokens_to_keep(req, self)) is not None:
             self._forced.begin(req, keep)
 
     def _abort_on_queued_limit(self, recv_req: Req) -> bool:
@@ -461,6 +563,10 @@ class KevlarScheduler(scheduler_api.Scheduler):
                 connector.after_flush()
         return flushed
 
+    def empty_radix_tree(self) -> None:
+        """For self-checks: forget all cached KV as a crash does, without telling the connectors."""
+        super().flush_cache(empty_cache=False)
+
     def on_weights_update_failed(self) -> None:
         for plugin in self._plugins:
             plugin.on_weights_update_failed()
@@ -482,7 +588,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
             if self._probe_metrics is not None:
                 self._probe_metrics.before_prefill(batch)
         self._running_batch_tokens.append(self._tokens_of(batch))
-        self.heartbeat.forward(sum(self._running_batch_tokens))
+        self._time_pass(batch)
+        self.heartbeat.forward(sum(self._running_batch_tokens), self._pass_times.usual_s)
         for connector in self._connectors:
             connector.before_forward(batch)
         with self._forced.in_step(batch):
@@ -490,6 +597,15 @@ class KevlarScheduler(scheduler_api.Scheduler):
         for connector in self._connectors:
             connector.after_forward(batch, result)
         return result
+
+    def _time_pass(self, batch: ScheduleBatch) -> None:
+        is_prefill = self._last_was_prefill or (self._dp_size > 1 and batch.is_extend_in_batch)
+        has_media = self._last_was_prefill and any(req.multimodal_inputs is not None for req in batch.reqs)
+        # The oldest request stands for all, so that a decode step needs no loop.
+        reqs = batch.reqs if is_prefill else batch.reqs[:1]
+        context = max((len(req.origin_input_ids) + len(req.output_ids) for req in reqs), default=0)
+        kind = None if has_media else "prefill" if is_prefill else "decode"
+        self._pass_times.on_launch(kind, self._running_batch_tokens[-1], context, clock.monotonic())
 
     def _report_started(self, batch: ScheduleBatch) -> None:
         """Tell the frontend which requests are about to run here for the first time.
@@ -515,8 +631,9 @@ class KevlarScheduler(scheduler_api.Scheduler):
         return int(extend or self.step_tokens * len(batch.reqs))
 
     def process_batch_result(self, batch: ScheduleBatch, result: Any) -> None:
-        if self._exposes_kv:
+        if self._exposes_kv or self.device == "cuda":
             self._wait_for_forward(result)
+        self._pass_times.on_result(clock.monotonic())
         for connector in self._connectors:
             connector.before_result(batch, result)
         if self._probe_metrics is not None and self._probe_metrics.running:
@@ -534,10 +651,15 @@ class KevlarScheduler(scheduler_api.Scheduler):
         If another rank has crashed, the pass may have computed garbage, which must not be replicated. A rank that
         leaves its epoch is interrupted here at the latest.
         """
-        if result.copy_done is not None:
+        # A rank of another host may be compiling a kernel, which this host cannot see.
+        self.heartbeat.wait_for_device(self.device == "cuda" and self.server_args.nnodes == 1)
+        if getattr(result, "copy_done", None) is not None:
             result.copy_done.synchronize()
-        elif self.device == "cuda" and get_parallel().pp_size == 1:  # the pipeline loop has waited already
+        elif (
+            self._exposes_kv and self.device == "cuda" and get_parallel().pp_size == 1
+        ):  # a pipeline has waited already
             torch.cuda.current_stream().synchronize()
+        self.heartbeat.wait_for_device(False)
 
     # --- idle
 
@@ -552,6 +674,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._report_idle()
         if self.trial is not None:
             return  # SGLang's leak check would miss the memory of the requests that the trial has dropped
+        if self._self_check is not None or self._deferred:
+            return  # the scheduler must not block on its socket
         for connector in reversed(self._connectors):
             if connector.on_idle():
                 return
@@ -564,6 +688,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def _report_idle(self) -> None:
         self._running_batch_tokens.clear()
+        self._pass_times.on_idle()
         self.heartbeat.idle()
 
 

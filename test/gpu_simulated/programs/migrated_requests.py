@@ -21,7 +21,7 @@ class Moves(DrivenScheduler):
         self.whole, self.answers.tokens = self.answers.tokens, {}
         assert self.flush_cache()
         torch.cuda.synchronize()
-        for buffer in self.rows._buffers:
+        for buffer in self.rows.buffers:
             buffer.fill_(float("nan"))
         assert self.replication.exporter is not None
         self.replication.exporter.content = ""
@@ -39,7 +39,7 @@ class Moves(DrivenScheduler):
             slots = exporter._cached(sequence).cpu().long().split(exporter._block)
             for key, part in zip(sequence.chain.keys, slots, strict=False):
                 if key in copies.blocks and len(part) == exporter._block:
-                    rows = [buffer.cpu()[part].view(torch.uint8).numpy().tobytes() for buffer in self.rows._buffers]
+                    rows = [buffer.cpu()[part].view(torch.uint8).numpy().tobytes() for buffer in self.rows.buffers]
                     there += 1
                     same += b"".join(rows) == copies.blocks[key]
         return there, same

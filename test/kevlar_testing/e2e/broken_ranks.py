@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from kevlar_testing.e2e import planted_faults
 from sglang_kevlar.kv.replication import sender
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
@@ -98,3 +99,41 @@ def on_simulated_gpu() -> None:
 
     Incarnation.begin_ahead = begin_standby  # type: ignore[method-assign]
     persistent_gpu._MIN_LARGE_BYTES = 1 << 14  # the model is tiny
+
+
+def with_planted_faults() -> None:
+    planted_faults.install()
+
+
+def with_planted_faults_on_simulated_gpu() -> None:
+    on_simulated_gpu()
+    planted_faults.install()
+
+
+def emulated_fp8() -> None:
+    """Not broken: linear layers round weights and inputs to block FP8, and each decode step rounds differently.
+
+    A prefill repeats itself, so a control that only prefills finds no difference at all.
+    """
+    from sglang.srt.layers.linear import LinearBase
+    from sglang.srt.model_executor.model_runner import ModelRunner
+
+    def rounded(values: torch.Tensor) -> torch.Tensor:
+        blocks = values.float().unflatten(-1, (-1, 64))
+        scale = blocks.abs().amax(-1, keepdim=True).clamp_min(1e-10) / 448
+        return ((blocks / scale).to(torch.float8_e4m3fn).float() * scale).flatten(-2)
+
+    def linear(layer: Any, inputs: torch.Tensor, bias: None = None) -> torch.Tensor:
+        outputs = rounded(inputs) @ layer.rounded_weight.T
+        return (outputs * (1 + noise * torch.randn_like(outputs)) if noise else outputs).to(inputs.dtype)
+
+    def forward_in_fp8(runner: Any, batch: Any, *args: Any, **options: Any) -> Any:
+        nonlocal noise
+        for layer in runner.model.modules() if noise is None else ():
+            if isinstance(layer, LinearBase):
+                layer.rounded_weight, layer.quant_method.apply = rounded(layer.weight), linear
+        noise = 1e-6 if batch.forward_mode.is_decode() else 0.0
+        return forward(runner, batch, *args, **options)
+
+    forward, noise = ModelRunner.forward, None
+    ModelRunner.forward = forward_in_fp8

@@ -85,6 +85,13 @@ def sleep_in_first_epoch(member: Member, seconds: float) -> None:
         time.sleep(seconds)
 
 
+def download(member: Member, seconds: int) -> None:
+    with open(os.devnull, "wb") as file:
+        for _ in range(10 * seconds):
+            file.write(bytes(1 << 20))
+            time.sleep(0.1)
+
+
 def wait_for_file(member: Member, name: str) -> None:
     while not member.has_file(name):
         time.sleep(0.01)

@@ -147,7 +147,7 @@ class ReadRows(PoolRows):
 
     def write(self, slots: torch.Tensor, blocks: np.ndarray, skip: int) -> None:
         super().write(slots, blocks, skip)
-        torch.index_select(self._buffers[0], 0, slots)
+        torch.index_select(self.buffers[0], 0, slots)
 
 
 class Shadow:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from sglang.kernels.ops.memory import small_copy
 from sglang.srt.layers import logsumexp
 from sglang.srt.platforms import current_platform
 from sglang.srt.platforms.cuda import CudaDeviceMixin
+from triton.runtime.interpreter import InterpretedFunction
+from triton.runtime.jit import JITFunction
 
 from kevlar_testing.gpu_simulated import simulated_gpu
 from sglang_cpu.platform import TorchCpuPlatform
@@ -41,11 +45,26 @@ class _Simulated(TorchCpuPlatform):
         server_args.device = device
 
 
-def _row_logsumexp(logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """The maximum of each row, and the row's logsumexp relative to that maximum."""
-    rows = logits.float()
-    largest = rows.amax(-1, keepdim=True)
-    return largest.squeeze(-1), (rows - largest).logsumexp(-1)
+class _Interpreted:
+    """Runs a Triton kernel in Triton's interpreter, on copies in host memory. Unlike a launch, that waits."""
+
+    def __init__(self, kernel: JITFunction, outputs: slice) -> None:
+        """``outputs``: the arguments that the kernel writes."""
+        self._kernel, self._outputs = InterpretedFunction(kernel.fn), outputs
+
+    def __getitem__(self, grid: tuple[int, ...]) -> Callable[..., None]:
+        def launch(*args: Any, **options: Any) -> None:
+            on_host = [_on_host(each) if isinstance(each, torch.Tensor) else each for each in args]
+            with patch.object(JITFunction, "__call__", lambda inner, *a, **k: InterpretedFunction(inner.fn)(*a, **k)):
+                self._kernel[grid](*on_host, **options)
+            for output, result in zip(args[self._outputs], on_host[self._outputs], strict=True):
+                output.copy_(result)
+
+        return launch
+
+
+def _on_host(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.empty_strided(tensor.shape, tensor.stride()).copy_(tensor.float().cpu())
 
 
 def prepare() -> None:
@@ -54,9 +73,10 @@ def prepare() -> None:
     current_platform.__class__ = _Simulated
     # The CPU platform replaces this method with a no-op.
     del torch.Tensor.pin_memory
-    # Triton kernels do not run here. SGLang falls back to torch operations for this one.
+    # The interpreter's waits would hide missing synchronization in this Triton kernel. SGLang falls back to torch.
     small_copy.try_small_copy = lambda *_: False
     # SGLang has no fallback for the log-probs of prompts, which an audit may ask for at any time.
-    logsumexp.row_logsumexp = _row_logsumexp
+    if isinstance(logsumexp._row_logsumexp_kernel, JITFunction):
+        logsumexp._row_logsumexp_kernel = _Interpreted(logsumexp._row_logsumexp_kernel, outputs=slice(1, 3))
     # As with CUDA. Without the barrier the scheduler overwrites what a forward pass still reads.
     os.environ["SGLANG_ENABLE_WAR_BARRIER"] = "1"

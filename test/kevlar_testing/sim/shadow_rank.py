@@ -95,7 +95,7 @@ class SimRank:
 
     @property
     def store(self) -> Any:
-        return self.shadow._store
+        return self.shadow.store
 
     def end(self) -> None:
         """The process is dead."""

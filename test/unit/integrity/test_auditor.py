@@ -30,13 +30,16 @@ class ScriptedProbes(SglangProbes):
         self.count = 0
         #: what every probe returns for each token; None makes probes inconclusive
         self.logprob: float | None = -1.0
+        #: what a sampled token gets in its decode step; None if the group returns no such logprobs
+        self.decoded_logprob: float | None = None
 
     async def run(self, channel, generation, probe) -> Scores:
         self.count += 1
         if self.logprob is None:
             raise InconclusiveError("the probe was aborted")
         scored = len(probe.context.tokens) - probe.scored_after - 1
-        return Scores([self.logprob] * scored, cached_tokens=probe.scored_after)
+        sampled = [(7, self.decoded_logprob)] * probe.decode_steps if probe.temperature and self.decoded_logprob else ()
+        return Scores([self.logprob] * scored, sampled, cached_tokens=probe.scored_after)
 
 
 class Audits:
@@ -124,5 +127,32 @@ def test_a_finding_says_when_its_requests_reach_back_beyond_the_history(monkeypa
             await audits.finish_request(str(number))
         assert audits.traffic.affected(0, began[47], None, "warning") == (["47", "48", "49"], True)
         assert audits.traffic.affected(0, began[10], None, "warning") == (["45", "46", "47", "48", "49"], False)
+
+    play_audits(script)
+
+
+@pytest.mark.parametrize(
+    ("decoded_logprob", "uncertain"), [(-1.35, []), (-1.21, [False]), (None, [True]), (-9.0, [True])]
+)
+def test_a_difference_counts_only_above_the_measured_rounding_and_is_uncertain_without_one(decoded_logprob, uncertain):
+    async def script(audits: Audits) -> None:
+        assert await audits.result_of("known_answer") == "healthy"
+        audits.probes.logprob, audits.probes.decoded_logprob = -1.2, decoded_logprob
+        await audits.result_of("known_answer")
+        assert [finding.verdict.is_uncertain for finding in audits.report.findings] == uncertain
+
+    play_audits(script)
+
+
+def test_no_probe_starts_until_a_migrated_stream_has_resumed():
+    async def script(audits: Audits) -> None:
+        world = audits.world
+        world.submit("a", 3)
+        await world.output(0, (world.wire("a"), [7], "x", None))
+        await world.ready(1)
+        await world.lose(0)
+        assert audits.probes.obstacle() == "migrated requests are resuming"
+        await world.output(1, (world.wire("a"), [8], "xy", None))
+        assert audits.probes.obstacle() is None
 
     play_audits(script)

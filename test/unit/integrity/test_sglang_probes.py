@@ -27,10 +27,14 @@ PROBE = Probe(Context(array("q", range(100))), scored_after=67)
 class World:
     def __init__(self, release_discards_weights=True) -> None:
         self.sent = []
-        self.channel = SimpleNamespace(group=0, closed=False, lifecycle=SimpleNamespace(poison_found=False))
+        lifecycle = SimpleNamespace(poison_found=False, features_off=frozenset())
+        self.channel = SimpleNamespace(group=0, closed=False, lifecycle=lifecycle)
+        dispatcher = SimpleNamespace(all_have_resumed=lambda: True)
         groups = SimpleNamespace(send=lambda _, message: self.sent.append(message))
         self.probes = SglangProbes(
-            SimpleNamespace(groups=groups, journal=SimpleNamespace(mark="")), lambda: True, release_discards_weights
+            SimpleNamespace(groups=groups, dispatcher=dispatcher, journal=SimpleNamespace(mark="")),
+            lambda: True,
+            release_discards_weights,
         )
 
     async def begin(self) -> asyncio.Task:
@@ -81,12 +85,15 @@ async def test_a_group_that_never_replies_delays_neither_probe_nor_control_reque
 
 
 @in_a_world
-async def test_a_poison_probe_suspends_audits_and_no_client_is_blamed(world):
+async def test_a_poison_probe_is_not_repeated_and_no_client_is_blamed(world):
     probe = await world.begin()
     world.abort(type="abort", err_type=POISON_ERR_TYPE)
     with pytest.raises(InconclusiveError):
         await probe
-    assert world.channel.lifecycle.poison_found and "suspended" in world.probes.obstacle()
+    assert world.channel.lifecycle.poison_found
+    world.channel.lifecycle.features_off = frozenset({"kv-audit", "known-answer-audit"})  # as its next epoch reports
+    with pytest.raises(InconclusiveError, match="switched off"):
+        await (await world.begin())
 
 
 @in_a_world

@@ -44,10 +44,10 @@ class World:
         core = SimpleNamespace(match_full_device_prefix=lambda key: (self.cached.get(tuple(key.token_ids), 0), 0, 0))
         tree = SimpleNamespace(tree_core=core)
         self.rank = RankShadow.__new__(RankShadow)
-        self.rank._store = self.store
+        self.rank.store = self.store
         self.rank._ahead_at = 0.0
-        self.rank._lookups = Lookups(self.store, BLOCK, BLOCK_BYTES, tree, lambda: self.audit, self.counters)
-        self.rank.awaited = KvPrefetcher(self.rank._lookups)
+        self.rank.lookups = Lookups(self.store, BLOCK, BLOCK_BYTES, tree, lambda: self.audit, self.counters)
+        self.rank.awaited = KvPrefetcher(self.rank.lookups)
         self.rank.content = "old"
         self.rank._flushing = self.rank._flushed = False
         self.rank.exporter, self.rank._sender = Mock(Exporter), Mock(ShadowSender)
@@ -199,7 +199,7 @@ def test_promotion_ahead_of_failover_is_limited_by_capacity_size_and_interval(wo
     world.store.end(b"short")
     world.store.end(b"long")
     world.put(LONG, b"long again")
-    world.rank._lookups._max_ahead_tokens = 2 * BLOCK
+    world.rank.lookups._max_ahead_tokens = 2 * BLOCK
     assert world.ahead() == [(LONG[: 2 * BLOCK], 0, 2)]
     world.cached = {tuple(LONG): 2 * BLOCK}
     assert world.ahead() == [(LONG, 2, 2)]
@@ -275,7 +275,7 @@ def test_blocks_that_some_rank_lacks_are_offered_again_after_a_delay(monkeypatch
 
 def test_a_step_promotes_at_most_one_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     world = PendingHandoff(monkeypatch)
-    world.rank._lookups._piece = 3
+    world.rank.lookups._piece = 3
     world.put(LONG)
     assert world.take() == [(0, 3)] and world.take() == [(3, 1)]
     assert world.take() == [] and world.missing() == [0]

@@ -102,6 +102,13 @@ def test_member_that_never_becomes_ready_is_started_again(group: Group) -> None:
     group.ready(after=1)
 
 
+def test_a_download_does_not_count_against_the_start_timeout(group: Group) -> None:
+    group.configure(start_timeout=6.0)
+    group.behave("rank0", member_behaviors.download, 9)
+    group.start()
+    assert group.ready().epoch == 1
+
+
 def test_member_that_is_stopped_during_startup_is_detected(group: Group) -> None:
     group.configure(stop_grace=0.5)
     group.behave("rank1", member_behaviors.sleep_in_first_epoch, 1000)

@@ -38,7 +38,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure_detection import EXITING
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.observability.rare_log import RareLog
-from sglang_kevlar.worker.messages import StartedReqOutput
+from sglang_kevlar.worker.messages import StartedReqOutput, SwitchFeaturesReq
 
 logger = logging.getLogger(__name__)
 
@@ -272,7 +272,7 @@ class SharedGroup:
             if isinstance(message, wire.CHANGES):
                 self._changed_by = self._joined[number]
                 self._on_change()
-            if not isinstance(message, ShadowPlanReq):
+            if not isinstance(message, ShadowPlanReq | SwitchFeaturesReq):
                 self._controller = number
             self.group.send(message)
         elif not isinstance(message, ShadowPlanReq):

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sglang.srt.runtime_context import get_parallel
 
-from sglang_kevlar.core.group_messages import COPIES_KV
-from sglang_kevlar.kv.messages import ShadowPlanReq
+from sglang_kevlar.core.group_messages import COPIES_KV, KV_REUSE_TOKENS
+from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
 from sglang_kevlar.kv.persistent.pool import PersistentPool
+from sglang_kevlar.kv.persistent.self_check import check_restore
 from sglang_kevlar.kv.persistent.startup import PoolStart
-from sglang_kevlar.worker.interfaces import Handler, KVConnector
+from sglang_kevlar.worker.interfaces import Check, Handler, KVConnector
 from sglang_kevlar.worker.messages import WEIGHT_WRITERS
 
 if TYPE_CHECKING:
@@ -27,6 +29,7 @@ class PersistentKVConnector(KVConnector):
 
     exposes_kv = True
     followed_by_requests = (ShadowPlanReq,)  # the first plan restores the cache, which takes a while
+    needs = ("persistent-kv",)
 
     #: the same as `pool`, for the hooks of an active connector
     _pool: PersistentPool
@@ -42,6 +45,8 @@ class PersistentKVConnector(KVConnector):
         #: Whether restored pages may enter the radix tree on demand. Must be False if anything else looks up the tree
         #: to find out which KV to load, or if the ranks do not see the same requests in the same step.
         self.restores_lazily = False
+        #: whether the pool would be persistent if the feature were on
+        self.is_switched_off = False
         self._pipelined = False
         #: what `PersistentPool.begin_pass` has returned for the pass that is being launched
         self._begun: Any = None
@@ -57,10 +62,16 @@ class PersistentKVConnector(KVConnector):
         if self.pool is None:
             return False
         parallel = get_parallel()
-        self._pool, self._pipelined = self.pool, parallel.pp_size > 1
+        self._scheduler, self._pool, self._pipelined = scheduler, self.pool, parallel.pp_size > 1
         only_source = self.peers is None and not scheduler.enable_hierarchical_cache
         self.restores_lazily = only_source and parallel.attn_dp_size == 1 and not self._pipelined
         return True
+
+    def self_checks(self) -> Mapping[str, Check]:
+        return {"persistent-kv": partial(check_restore, self._scheduler, self._pool)}
+
+    def add_init_info(self, info: dict[str, Any]) -> None:
+        info[KV_REUSE_TOKENS]["persistent-kv"] = int(self._pool.allocator.size) * get_parallel().attn_dp_size
 
     def _on_plan(self, plan: ShadowPlanReq) -> None:
         if self.pool is not None:
@@ -97,6 +108,12 @@ class PersistentKVConnector(KVConnector):
     def after_flush(self) -> None:
         self._pool.clear()
 
+    def switch_off(self) -> list[Any]:
+        if self.pool is not None:
+            self.pool.stop()
+        self.pool, self.is_switched_off = None, self._pool_start.give_up()
+        return []
+
     def on_crash(self) -> None:
         self._pool.after_exception()
 
@@ -105,6 +122,7 @@ class PeerCopyConnector(KVConnector):
     """Copies the KV that a request lacks from the pools of other groups (`kv.persistent.peer_copy`)."""
 
     exposes_kv = True
+    needs = ("persistent-kv",)
 
     _peers: PeerPools
 
@@ -115,8 +133,12 @@ class PeerCopyConnector(KVConnector):
         self._deferred: Sequence[Any] = ()
 
     def handlers(self) -> Mapping[type, Handler]:
-        # Only `rewrite_messages` makes this message, and then the connector is active on all ranks.
-        return {CopyKvReq: lambda order: self._peers.copy(order)}
+        # Only `rewrite_messages` makes a `CopyKvReq`, and then the connector is active on all ranks.
+        return {
+            CopyKvReq: lambda order: None if self._persistent.pool is None else self._peers.copy(order),
+            # This arrives only if the connector that would have taken it is switched off.
+            CopyKvEarlyReq: lambda request: CopiedKvOutput(rid=request.rid, missing=len(request.tokens)),
+        }
 
     def start(self, scheduler: Scheduler) -> bool:
         if self._persistent.peers is None:
@@ -140,3 +162,6 @@ class PeerCopyConnector(KVConnector):
 
     def on_idle(self) -> bool:
         return bool(self._deferred or self._peers.early)
+
+    def switch_off(self) -> list[Any]:
+        return [*self._deferred]

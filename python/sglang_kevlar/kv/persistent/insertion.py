@@ -49,3 +49,12 @@ def insert_copies(
         return copied
     finally:
         tree.dec_lock_ref(match.last_device_node, lock.to_dec_params())
+
+
+def cached_slots(tree: Any, key: RadixKey) -> torch.Tensor:
+    """The slots of the cached prefix of ``key``. This does not change the tree, so a single rank may call it."""
+    matched, node, _ = tree.tree_core.match_full_device_prefix(key)
+    if not matched:
+        return torch.empty(0, dtype=torch.int64)
+    slots: torch.Tensor = tree.tree_core.collect_full_device_indices(node, tree.root_node_handle(key.extra_key))
+    return slots[:matched]

@@ -271,6 +271,19 @@ class PersistentPool:
         if self._taken_over:
             self._forget_all()
 
+    def begin_anew(self) -> None:
+        """For the self-check: become a pool whose rank has just started. The next `follow` restores its pages."""
+        self.content, self._cached_of, self._taken_over = "", None, False
+        self._counts = Counts(restored=0, copied=0)
+        self._memory.count(self._counts)
+        self._memory.prove(True)
+
+    def stop(self) -> None:
+        """No other method is called after this one."""
+        self._place_rest()
+        for name in _ALLOCATIONS:
+            delattr(self.allocator, name)
+
     def _forget_all(self) -> None:
         self._left = None
         self._end_takeover()

@@ -99,6 +99,7 @@ class PoolStart:
             number: paths.pool(*place) for number, place in enumerate(same_shard) if place != (group, rank)
         }
         self._ownership = ownership
+        self._is_owner = False
         self._memory: PoolMemory | None = None
         #: the pool's GPU memory; None on a CPU
         self._tensors: DeviceTensors | None = None
@@ -147,6 +148,20 @@ class PoolStart:
             logger.warning("KV cache persistence is off: cannot open the pool's memory: %s", error)
             return PoolMemory(f"/proc/{os.getpid()}/fd/{os.memfd_create('kevlar', os.MFD_CLOEXEC)}")
 
+    def _own(self, memory: PoolMemory) -> None:
+        if not self._is_owner:
+            self._is_owner = True
+            memory.take_over(self._ownership.afresh)
+            if isinstance(self._tensors, BorrowedTensors):
+                self._tensors.promote()
+
+    def give_up(self) -> bool:
+        """Use the memory as an ordinary pool, which no other rank reads. Returns whether it was persistent."""
+        if self._memory is not None:
+            self._own(self._memory)
+            self._memory.disown()
+        return self._memory is not None
+
     def take_over(self, scheduler: Scheduler) -> tuple[PersistentPool | None, PeerPools | None]:
         """Returns the pool and the reader of other groups' pools, or None for each that is unavailable.
 
@@ -154,9 +169,7 @@ class PoolStart:
         """
         if self._memory is None:
             return None, None
-        self._memory.take_over(self._ownership.afresh)
-        if isinstance(self._tensors, BorrowedTensors):
-            self._tensors.promote()
+        self._own(self._memory)
         auxiliary = auxiliary_states_of(scheduler)
         if auxiliary is None:
             kind = type(scheduler.token_to_kv_pool_allocator.get_kvcache())

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from sglang_kevlar.core.group_messages import SHADOW_ENDPOINT
+from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, SHADOW_ENDPOINT
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.connector import PersistentKVConnector
 from sglang_kevlar.kv.persistent.prefetch import POLL_INTERVAL_S
@@ -14,10 +15,12 @@ from sglang_kevlar.kv.replication import rank as replication
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.rank import RankShadow
+from sglang_kevlar.kv.replication.self_check import ReplicationCheck
 from sglang_kevlar.kv.replication.sender import FaultInjector
 from sglang_kevlar.runtime.bootstrap import Incarnation
+from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import scheduler_api
-from sglang_kevlar.worker.interfaces import Handler, KVConnector
+from sglang_kevlar.worker.interfaces import Check, Handler, KVConnector
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 
 class ReplicationConnector(KVConnector):
     exposes_kv = True
+    needs = ("kv-replication", "kv-promotion")
 
     #: None on a rank whose KV is the same as another rank's (MLA): that rank sends and stores it
     shadow: RankShadow | None = None
@@ -38,11 +42,13 @@ class ReplicationConnector(KVConnector):
         self._incarnation, self._rank, self._persistent, self._faults = incarnation, rank, persistent, faults
 
     def handlers(self) -> Mapping[type, Handler]:
-        # Only `rewrite_messages` makes a `PromoteReq`, and then the connector is active on all ranks.
-        return {PromoteReq: lambda order: self.promoter.apply(order), ShadowPlanReq: self._on_plan}
+        return {PromoteReq: self._promote, ShadowPlanReq: self._on_plan}
 
     def start(self, scheduler: Scheduler) -> bool:
         incarnation, persistent = self._incarnation, self._persistent
+        is_local = not incarnation.plan.on_device and incarnation.plan.kevlar.advertise is None
+        if persistent.is_switched_off and is_local and not replication.always_replicates(incarnation.plan):
+            return False  # the other groups read each other's pools, and have no store
         place = (incarnation.plan, incarnation.paths, incarnation.group, incarnation.epoch, self._rank)
         self.shadow, promoter = replication.start(scheduler, *place, self._faults, persistent.peers)
         if promoter is None:
@@ -52,9 +58,18 @@ class ReplicationConnector(KVConnector):
             persistent.restores_lazily = False  # promotions are for what the radix tree lacks
         return True
 
+    def self_checks(self) -> Mapping[str, Check]:
+        check = partial(ReplicationCheck, self._scheduler, self.shadow, self.promoter)
+        return {"kv-replication": lambda: check().replication(), "kv-promotion": lambda: check().promotion()}
+
     def add_init_info(self, info: dict[str, Any]) -> None:
         if self.shadow is not None:
             info[SHADOW_ENDPOINT] = self.shadow.endpoint
+            info[KV_REUSE_TOKENS]["kv-replication"] = self.shadow.counters.store_capacity_tokens
+
+    def _promote(self, order: PromoteReq) -> None:
+        if all(map(contract.holds, self.needs)):  # an earlier message of this step may have switched them off
+            self.promoter.apply(order)
 
     def _on_plan(self, plan: ShadowPlanReq) -> None:
         if self.shadow is not None:
@@ -107,6 +122,12 @@ class ReplicationConnector(KVConnector):
     def after_flush(self) -> None:
         if self.shadow is not None:
             self.shadow.flushed()
+
+    def switch_off(self) -> list[Any]:
+        self.close()
+        self.shadow = None
+        vars(self).pop("promoter", None)  # frees the store's memory
+        return []
 
     def close(self) -> None:
         if self.shadow is not None:

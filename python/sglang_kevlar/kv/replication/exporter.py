@@ -15,8 +15,10 @@ import torch
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.kv.persistent.insertion import cached_slots
 from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.loopback import LoopbackSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.sender import ShadowSender
@@ -47,7 +49,7 @@ class Exporter:
         block: int,
         req_to_token: torch.Tensor,
         tree: Any,
-        sender: ShadowSender,
+        sender: ShadowSender | LoopbackSender,
         min_context: int,
         counters: ShadowCounters,
     ) -> None:
@@ -265,13 +267,5 @@ class Exporter:
             self._behind.pop()
 
     def _cached(self, sequence: SentSequence) -> torch.Tensor:
-        """The slots of the sequence's cached prefix. Must not change the tree: ranks call this in different steps."""
-        core = self._tree.tree_core
         extra_key, cache_salt = sequence.origin
-        key = RadixKey(sequence.tokens, extra_key, cache_salt=cache_salt)
-        matched, node, _ = core.match_full_device_prefix(key)
-        if not matched:
-            return torch.empty(0, dtype=torch.int64)
-        root = self._tree.root_node_handle(extra_key)
-        slots: torch.Tensor = core.collect_full_device_indices(node, root)
-        return slots[:matched]
+        return cached_slots(self._tree, RadixKey(sequence.tokens, extra_key, cache_salt=cache_salt))

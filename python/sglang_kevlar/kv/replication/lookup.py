@@ -76,7 +76,7 @@ class Lookups:
         self._reached: dict[bytes, int] = {}
         self._declined: set[bytes] = set()
 
-    def find(self, message: Any, content: str) -> PromoteReq | None:
+    def find(self, message: Any, content: str, audits: bool = True) -> PromoteReq | None:
         """What to promote for a request that has just arrived; None for most."""
         if not len(self._store) or not content or (context := context_of(message)) is None:
             return None
@@ -94,7 +94,7 @@ class Lookups:
         chain.grow(tokens[(first + 1) * self._block : usable * self._block])
         self._counters.hits += 1
         promote = self._promotion(tokens, origin, first, chain.keys[first:])
-        return dataclasses.replace(promote, audited=message.rid) if self._audit() else promote
+        return dataclasses.replace(promote, audited=message.rid) if audits and self._audit() else promote
 
     def ahead(self, content: str, spare_tokens: int) -> list[PromoteReq]:
         """A bounded part of the running requests' KV that is not in the pool yet, longest request first."""

@@ -44,6 +44,7 @@ class ShadowPlans:
         places = {
             group: replace(channel.place, version=f"{names[group]} {channel.lifecycle.reduced_layout}")
             for group, channel in up.items()
+            if channel.lifecycle.features_off.isdisjoint(("kv-replication", "kv-promotion"))
         }
         self.targets = partners(places, draining, self.targets)
         wanted: dict[tuple[int, int], ShadowPlanReq] = {}

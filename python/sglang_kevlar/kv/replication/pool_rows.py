@@ -51,13 +51,13 @@ class PoolRows:
             raise ValueError(f"the KV layout {pool.kv_cache_layout!r} is not supported")
         if not self.replicated and pool.is_quantized_kv_cache:
             raise ValueError(f"KV that is quantised ({pool.quant_method.name}) is not supported")
-        self._buffers = buffers_of(pool)
+        self.buffers = buffers_of(pool)
         self._stream = stream
         self._to_host = None if stream is None else torch.cuda.Stream(stream.device)
         self.capacity_tokens = int(pool.size)
         self._dtype: torch.dtype = pool.dtype  # the buffers of fp8 pools are of bytes
         self.dtype = str(pool.dtype).removeprefix("torch.")
-        self.row_bytes = [buffer[0].numel() * buffer.element_size() for buffer in self._buffers]
+        self.row_bytes = [buffer[0].numel() * buffer.element_size() for buffer in self.buffers]
 
     @property
     def token_bytes(self) -> int:
@@ -81,7 +81,7 @@ class PoolRows:
         with self._in_forward_order(slots):
             rows = torch.empty(len(slots) * self.token_bytes, dtype=torch.uint8, device=slots.device)
             at = 0
-            for buffer, row in zip(self._buffers, self.row_bytes, strict=True):
+            for buffer, row in zip(self.buffers, self.row_bytes, strict=True):
                 part = rows[at : at + len(slots) * row].view(buffer.dtype).view(len(slots), *buffer.shape[1:])
                 torch.index_select(buffer, 0, slots, out=part)
                 at += len(slots) * row
@@ -107,7 +107,7 @@ class PoolRows:
         column = 0
         with self._in_forward_order(slots):
             data = host if self._stream is None else host.pin_memory().to(slots.device, non_blocking=True)
-            for buffer, row in zip(self._buffers, self.row_bytes, strict=True):
+            for buffer, row in zip(self.buffers, self.row_bytes, strict=True):
                 width = block_tokens * row
                 part = data[:, column : column + width].reshape(-1, row)[skip:]
                 buffer.index_copy_(0, slots, part.view(buffer.dtype).view(len(part), *buffer.shape[1:]))

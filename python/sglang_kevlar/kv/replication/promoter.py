@@ -155,7 +155,7 @@ class Promoter:
         """
         self.auditor = Auditor(rows, block, req_to_token, counters)
         self._blocks = blocks
-        self._rows = rows
+        self.rows = rows
         self._block = block
         self._tree = tree
         self._allocator = allocator
@@ -167,7 +167,7 @@ class Promoter:
         available = int(self._allocator.available_size())
         if self._standby:
             return available + int(self._tree.evictable_size())
-        return max(0, available - int(self._rows.capacity_tokens * RESERVED_SHARE))
+        return max(0, available - int(self.rows.capacity_tokens * RESERVED_SHARE))
 
     def apply(self, promote: PromoteReq) -> None:
         with self._blocks.held(promote.keys) as held:
@@ -188,12 +188,12 @@ class Promoter:
         """Write the ``held`` blocks, which follow ``cached`` tokens, to ``slots``. The tree has ``have`` tokens by
         now."""
         begin, skip = divmod(have - cached, self._block)
-        step = max(1, WRITE_BYTES // (self._rows.token_bytes * self._block))
+        step = max(1, WRITE_BYTES // (self.rows.token_bytes * self._block))
         at = 0
         for start in range(begin, len(held), step):
             blocks = held[start : start + step]
             count = len(blocks) * self._block - skip
-            self._rows.write(slots[at : at + count], self._blocks.read(blocks), skip)
+            self.rows.write(slots[at : at + count], self._blocks.read(blocks), skip)
             at += count
             skip = 0
         assert at == len(slots)

@@ -5,7 +5,10 @@ from __future__ import annotations
 import logging
 import math
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -25,6 +28,7 @@ from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import block_tokens
 from sglang_kevlar.kv.replication.links import LOOPBACK, Links
 from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq
+from sglang_kevlar.kv.replication.loopback import LoopbackSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout, ShadowCounters, ShadowTarget, StoreAddress
@@ -109,7 +113,7 @@ class RankShadow:
         except TransportError:
             network.close()  # this process continues without replication
             raise
-        self._store = ShadowStore(capacity, layout.block_bytes, shared=place.sharers > 1)
+        self.store = ShadowStore(capacity, layout.block_bytes, shared=place.sharers > 1)
         ports.append(Port(listen(paths.channel(group, epoch, f"shadow{rank}")), [links.near]))
         #: the name of the weights; empty while they change
         self.content = ""
@@ -117,20 +121,16 @@ class RankShadow:
         self._flushing = self._flushed = False
         bandwidth = args.shadow_bandwidth * 1e6
         self._sender = ShadowSender(place.plan.launch_id, at, layout, bandwidth, links, self.counters, faults)
-        self.exporter = Exporter(
-            place.rows,
-            layout.block_tokens,
-            scheduler.req_to_token_pool.req_to_token,
-            scheduler.tree_cache,
-            self._sender,
-            args.shadow_min_context,
-            self.counters,
+        self._layout = layout
+        self._make_exporter = partial(
+            Exporter, place.rows, layout.block_tokens, scheduler.req_to_token_pool.req_to_token, scheduler.tree_cache
         )
+        self.exporter = self._make_exporter(self._sender, args.shadow_min_context, self.counters)
         report = CountersFile(paths.shadow_counters(group, epoch, rank), self.counters)
-        self._server = ShadowServer(ports, layout, self._store, self.counters, report)
-        self.promoter = _promoter(scheduler, place, self._store, self.counters)
-        self._lookups = Lookups(
-            self._store,
+        self._server = ShadowServer(ports, layout, self.store, self.counters, report)
+        self.promoter = _promoter(scheduler, place, self.store, self.counters)
+        self.lookups = Lookups(
+            self.store,
             layout.block_tokens,
             layout.block_bytes,
             scheduler.tree_cache,
@@ -138,7 +138,7 @@ class RankShadow:
             self.counters,
         )
         #: prefetches the KV of requests that are handed over to this group
-        self.awaited = KvPrefetcher(self._lookups)
+        self.awaited = KvPrefetcher(self.lookups)
         #: the earliest monotonic time for the next promotion ahead
         self._ahead_at = math.inf if args.shadow_audit else 0.0
         self._server.start()
@@ -147,14 +147,31 @@ class RankShadow:
     def stop(self) -> None:
         """Stop the threads in the background. The stored KV is lost, as in a crash."""
         # The thread must not reference `self`, which would keep the scheduler's pools and process groups alive.
-        parts = (self._sender, self._server, self._store, self._network)
+        parts = (self._sender, self._server, self.store, self._network)
         threading.Thread(target=_end, args=parts, name="kevlar-shadow-end", daemon=True).start()
+
+    @contextmanager
+    def replicating_to_itself(self, content: str) -> Iterator[None]:
+        """For the self-check."""
+        serving = self.exporter
+        self.exporter = self._make_exporter(LoopbackSender(self.store, self._layout), 0, ShadowCounters())
+        self.exporter.set_content(content)
+        try:
+            yield
+        finally:
+            self.exporter = serving
+
+    @contextmanager
+    def uncounted(self) -> Iterator[None]:
+        """For the self-check."""
+        yield
+        self.counters.lookups = self.counters.hits = self.counters.promoted_tokens = 0
 
     def follow(self, plan: ShadowPlanReq) -> None:
         if plan.content != self.content or (self._flushed and not plan.flushing):
             # The stored KV is of other weights, and could only match if their name came back. Or it came from a group
             # that was flushed later than this one.
-            self._store.clear()
+            self.store.clear()
             self._flushed = False
         self.content, self._flushing = plan.content, plan.flushing
         self.exporter.set_content(plan.content)
@@ -170,7 +187,7 @@ class RankShadow:
     def flushed(self) -> None:
         """The cache was flushed: clear this rank's store, and the replica of this rank's KV."""
         self._flushed = True
-        self._store.clear()
+        self.store.clear()
         self.exporter.forget()
         self._sender.flushed()
 
@@ -181,7 +198,7 @@ class RankShadow:
         for message in messages:
             if isinstance(message, CopyKvEarlyReq):
                 # The last token is computed in any case, for its logits.
-                names = self._lookups.names_of(content, (message.extra_key, message.cache_salt), message.tokens[:-1])
+                names = self.lookups.names_of(content, (message.extra_key, message.cache_salt), message.tokens[:-1])
                 deadline = clock.monotonic() + ARRIVAL_TIMEOUT_S if content else 0.0
                 self.awaited.add(Context.of(message, names, deadline))
                 continue
@@ -189,7 +206,7 @@ class RankShadow:
                 # This message is not applied yet. Later requests must not get KV from before it.
                 content = ""
                 self.awaited.stop()
-            if (promote := self._lookups.find(message, content)) is not None:
+            if (promote := self.lookups.find(message, content)) is not None:
                 result.append(promote)
             result.append(message)
         if self.awaited and (promote := self.awaited.next()) is not None:
@@ -198,9 +215,9 @@ class RankShadow:
 
     def promotions_ahead(self) -> list[PromoteReq]:
         """First rank only, when the group has nothing else to do."""
-        if clock.monotonic() < self._ahead_at or not len(self._store) or not self.content or self._flushing:
+        if clock.monotonic() < self._ahead_at or not len(self.store) or not self.content or self._flushing:
             return []
-        promotions = self._lookups.ahead(self.content, self.promoter.spare_tokens())
+        promotions = self.lookups.ahead(self.content, self.promoter.spare_tokens())
         self._ahead_at = clock.monotonic() + AHEAD_INTERVAL_S
         return promotions
 
@@ -285,11 +302,13 @@ def _make(
 
 def _reads_peer_pools(peers: PeerPools | None, plan: LaunchPlan) -> bool:
     """Whether this server's groups need no replicas of each other, because they read each other's pools."""
+    return peers is not None and peers.are_readable and not always_replicates(plan)
+
+
+def always_replicates(plan: LaunchPlan) -> bool:
     # A standby group promotes KV before it is needed, and learns of that KV from its store. Injecting faults into
     # replication needs a store, too.
-    args = plan.kevlar
-    readable = peers is not None and peers.are_readable
-    return readable and not args.standby_groups and not args.allow_chaos
+    return bool(plan.kevlar.standby_groups or plan.kevlar.allow_chaos)
 
 
 def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:

@@ -327,6 +327,9 @@ class Launcher:
                 if role.name == FRONTEND:
                     self._standby.schedule()
                 role.ready_at = role.ready_at or clock.monotonic()
+            elif message["status"] == "new plan":
+                if self._internal.front == GATEWAY and self._ending is None:
+                    self._follow_group_plan()
             else:
                 role.cause = str(message.get("cause", ""))
         if role.status.closed:

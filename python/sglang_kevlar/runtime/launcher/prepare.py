@@ -118,6 +118,7 @@ def prepare(
     environment, search_path = dict(os.environ), list(sys.path)
     _check_flags(kevlar, request, plugins)
     upstream_check.load()
+    contract.set_switched_off(kevlar.disable_features)
 
     # Parse SGLang's flags, and take over those that start processes.
     argv = _choose_argv(argv, plugins)
@@ -163,6 +164,9 @@ def prepare(
     plan = _extend_plan(plan, launch, plugins)
     why_no_standby = _why_no_standby(plan, launch, node, plugins)
     plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
+    # The launch of a multi-node server passes that default to its frontend as a flag.
+    is_default = not kevlar.worker_groups and kevlar.hold_timeout == SINGLE_GROUP_HOLD_TIMEOUT_S
+    plan = msgspec.structs.replace(plan, measures_hold_timeout=is_default or "hold_timeout" in left_open)
     plan = _with_process_environments(plan, kevlar, server_args)
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_atomically(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
@@ -172,6 +176,8 @@ def prepare(
         logger.info("SGLang-Kevlar: %s.", text)
         _warn_of_frontend_limits(plan, why_fewer)
         if not kevlar.only_routes:
+            dtype = str(getattr(_model_config(server_args), "dtype", server_args.dtype)).removeprefix("torch.")
+            logger.info("%s.", fates(used, kinds, dtype, plan.on_device))
             _log_fault_tolerance(kevlar, plan, used, kinds, why_no_standby)
     return plan
 
@@ -330,8 +336,7 @@ def _warn_of_frontend_limits(plan: LaunchPlan, why_fewer: str) -> None:
 def _log_fault_tolerance(
     kevlar: KevlarArgs, plan: LaunchPlan, used: list[Served], kinds: list[Kind], why_no_standby: str | None
 ) -> None:
-    """Log what a failure does to requests, which recovery flags have no effect, and what no test has covered."""
-    logger.info("%s.", fates(used, kinds))
+    """Log which recovery flags have no effect, and what no test has covered."""
     if (kevlar.reform == "on" or kevlar.spare_ranks) and not plan.on_device:
         logger.warning("--reform on and --spare-ranks are for GPUs and change nothing here. See --next-epoch.")
     if kevlar.next_epoch == "on" and why_no_standby is not None:
@@ -483,6 +488,7 @@ def _resolve(server_args: ServerArgs) -> None:
         model_config = _model_config(server_args)
         if model_config is not None:
             compute_whole(server_args, model_config.hf_config.architectures or ())
+        _keep_media_in_host_memory(server_args)
         _set_envs_and_config(server_args)
         server_args.check_server_args()
         view = _decided(server_args)
@@ -496,6 +502,15 @@ def _resolve(server_args: ServerArgs) -> None:
             model += "" if os.path.exists(server_args.model_path) else ", which is not a local directory"
             raise LaunchRefusedError(f"cannot load the model {model}: {describe_error(error)}") from error
         raise LaunchRefusedError(f"SGLang refuses these flags: {describe_error(error)}") from error
+
+
+def _keep_media_in_host_memory(server_args: ServerArgs) -> None:
+    """A handle to GPU memory serves one attempt on one group. SGLang chooses that transport itself for some models."""
+    from sglang.srt.arg_groups.overrides import declare_resolution
+
+    if (transport := _decided(server_args).mm_feature_transport) in ("cuda_ipc", "cuda_vmm"):
+        logger.warning("--mm-feature-transport: cpu is used instead of %s, so that requests can fail over.", transport)
+        declare_resolution(server_args, "sglang_kevlar", mm_feature_transport="cpu")
 
 
 _ENCODERS = ("Bert", "Contriever", "XLMRoberta")

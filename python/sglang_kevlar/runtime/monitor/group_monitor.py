@@ -27,6 +27,7 @@ from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
 from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS
+from sglang_kevlar.runtime.switch_files import SwitchFiles
 
 logger = logging.getLogger(__name__)
 
@@ -52,13 +53,24 @@ class _Watched:
         return next((w for ref, w in self.processes.items() if ref.name == SUPERVISOR), None)
 
 
+class _Membership(GroupMembership):
+    """A rank's exit is seen before its supervisor's report, which would name a faulty feature."""
+
+    def __init__(self, args: KevlarArgs, paths: Paths) -> None:
+        super().__init__(args)
+        self._paths = paths
+
+    def explain(self, group: int, epoch: int, cause: str) -> str:
+        return SwitchFiles(self._paths, group).explain(epoch, cause)
+
+
 class GroupMonitor(GroupSource):
     """Monitors the local groups. The subclass in `runtime.monitor.local_groups` adds the channels to them."""
 
     table: GroupMembership
 
     def __init__(self, paths: Paths, args: KevlarArgs, on_event: Callable[[Event], None]) -> None:
-        super().__init__(GroupMembership(args), on_event)
+        super().__init__(_Membership(args, paths), on_event)
         self._paths = paths
         self._args = args
         self._decoder = msgspec.msgpack.Decoder(GroupReportMessage)

@@ -12,6 +12,7 @@ import mmap
 import os
 import struct
 import time
+from functools import lru_cache
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.heartbeat import LAYOUT, PAGE_SIZE, Heartbeat, Phase, pack, unpack
@@ -32,7 +33,7 @@ class HeartbeatWriter:
         self._steps = 0
         self._phase = Phase.STARTING
         self._phase_start = time.monotonic_ns()
-        self._tokens = 0
+        self._tokens, self._usual_s = 0, 0.0
         self._file = os.memfd_create("kevlar heartbeat", os.MFD_CLOEXEC)
         os.ftruncate(self._file, PAGE_SIZE)
         self._page = mmap.mmap(self._file, PAGE_SIZE)
@@ -49,9 +50,13 @@ class HeartbeatWriter:
         """The process is not ready to serve, although it may have run a warm-up already."""
         self._begin(Phase.STARTING, 0)
 
-    def forward(self, tokens: int) -> None:
-        """A forward step over ``tokens`` tokens begins."""
-        self._begin(Phase.FORWARD, tokens)
+    def forward(self, tokens: int, usual_s: float = 0.0) -> None:
+        """A forward step over ``tokens`` tokens begins. ``usual_s``: see `Heartbeat`."""
+        self._begin(Phase.FORWARD, tokens, usual_s)
+
+    def wait_for_device(self, is_waiting: bool) -> None:
+        """Within the current phase, a wait for the GPU begins or ends."""
+        self._page[LAYOUT.size - 1] = is_waiting
 
     def control(self) -> None:
         """A control request begins."""
@@ -76,12 +81,12 @@ class HeartbeatWriter:
     def _continue(self, phase: Phase) -> None:
         now = time.monotonic_ns()
         if self._phase is not phase:
-            self._phase, self._phase_start, self._tokens = phase, now, 0
+            self._phase, self._phase_start, self._tokens, self._usual_s = phase, now, 0, 0.0
         self._write(now)
 
-    def _begin(self, phase: Phase, tokens: int) -> None:
+    def _begin(self, phase: Phase, tokens: int, usual_s: float = 0.0) -> None:
         now = time.monotonic_ns()
-        self._phase, self._phase_start, self._tokens = phase, now, tokens
+        self._phase, self._phase_start, self._tokens, self._usual_s = phase, now, tokens, usual_s
         self._steps += 1
         self._write(now)
 
@@ -89,7 +94,7 @@ class HeartbeatWriter:
         # On x86, other processes see these stores in order. On other architectures a reader could see a torn write,
         # which the next heartbeat corrects.
         odd = self._sequence + 1
-        beat = Heartbeat(self._phase, self._tokens, self._phase_start, now, self._steps)
+        beat = Heartbeat(self._phase, self._tokens, self._phase_start, now, self._steps, self._usual_s)
         _SEQUENCE.pack_into(self._page, _SEQUENCE_OFFSET, odd)
         self._page[: LAYOUT.size] = pack(odd, beat)
         self._sequence = (odd + 1) & 0xFFFFFFFE
@@ -144,4 +149,8 @@ class HeartbeatReader:
 
 def loop_heartbeat(paths: Paths) -> HeartbeatWriter:
     """The heartbeat of this process, if the launcher watches its loop (`runtime.launcher.hangs`)."""
-    return HeartbeatWriter(paths.loop_heartbeat(os.getpid()))
+    return _writer_of_process(paths.loop_heartbeat(os.getpid()))
+
+
+#: The launcher maps a process's page once, and a supervisor may be succeeded within its process.
+_writer_of_process = lru_cache(maxsize=1)(HeartbeatWriter)

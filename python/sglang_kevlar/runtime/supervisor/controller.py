@@ -33,6 +33,8 @@ _STUCK_AFTER_S = 15.0
 _STOP_TIMEOUT_S = 5.0
 #: how long to wait for the exit of a member that sent SIGQUIT; its exit status says more about the cause
 _QUIT_GRACE_S = 2.0
+#: how often a start is checked for a download or a compilation, and how much of either is not counted at most
+PROGRESS_INTERVAL_S, MAX_PROGRESS_S = 2.0, 12 * 3600.0
 
 
 class Running(Protocol):
@@ -135,6 +137,7 @@ class EpochController(ABC, Generic[M]):
         self._kind: LossKind | None = None
         self._ready_at: float | None = None
         self._start_deadline = float("inf")
+        self._progress_checked_at = 0.0
         self._start_watch = EpochWatch(kevlar, 0.0)
         self._next_start = 0.0
         #: the epoch after whose end there is no backoff
@@ -195,6 +198,10 @@ class EpochController(ABC, Generic[M]):
 
         ``ahead``: the epoch is a warm standby, whose ranks wait before they touch the memory of the serving epoch.
         """
+
+    def _is_start_progressing(self) -> bool:
+        """Whether a download or a compilation has progressed since the last call."""
+        return False
 
     def _why_no_standby(self) -> str:
         """Why a warm standby cannot be started now; empty if it can."""
@@ -266,6 +273,11 @@ class EpochController(ABC, Generic[M]):
 
     def _check_deadlines(self) -> None:
         now = self._clock()
+        unchecked_s = now - max(self._progress_checked_at, self._started_at)
+        if self._phase == "starting" and unchecked_s >= PROGRESS_INTERVAL_S:
+            self._progress_checked_at = now
+            if now - self._started_at < MAX_PROGRESS_S and self._is_start_progressing():
+                self._start_deadline += unchecked_s
         if self._phase == "starting" and now >= self._start_deadline:
             # The supervisor itself may have been stopped, so first read the messages that arrived in time.
             for member in list(self._members.values()):

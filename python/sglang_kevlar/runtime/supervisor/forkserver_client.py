@@ -61,6 +61,18 @@ class ForkServerClient:
         self.suspect = False
         self._breaker = CircuitBreaker()
 
+    def hand_to(
+        self,
+        log: Callable[[str], None],
+        watch: Callable[[int, Callable[[], None]], None],
+        unwatch: Callable[[int], None],
+    ) -> None:
+        """Another supervisor of this process takes over."""
+        self._log, self._watch, self._unwatch = log, watch, unwatch
+        self.forget()  # starts have failed because of the devices that the group now leaves
+        if self._channel is not None:
+            watch(self._channel.fileno(), self._on_message)
+
     # -- for the supervisor's loop
 
     @property

@@ -28,9 +28,13 @@ import zmq
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, EXIT_WEIGHTS_GONE, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.feature_switches import culprit_in, is_peer_loss
 from sglang_kevlar.core.group_messages import (
+    HAD_CRASHED,
     REPORT_INTERVAL_S,
     SHADOW_ENDPOINT,
+    START_S,
+    SWITCHES,
     WEIGHTS_AT,
     WEIGHTS_FROM,
     GroupReportMessage,
@@ -55,7 +59,9 @@ from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member
 from sglang_kevlar.runtime.supervisor.orders import Order, Rendezvous
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
 from sglang_kevlar.runtime.supervisor.standby_capacity import why_no_capacity
+from sglang_kevlar.runtime.supervisor.start_progress import StartProgress
 from sglang_kevlar.runtime.supervisor.stderr import PassThrough
+from sglang_kevlar.runtime.switch_files import SwitchFiles
 
 #: After these signals, a GPU may have written to arbitrary memory.
 _FAULT_SIGNALS = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
@@ -65,6 +71,13 @@ _REPORT_DELIVERY_S = 0.05
 _STACKS_WITHIN_S = 0.3
 #: How long killed members may delay a new plan. A rank on a dead GPU may never exit.
 _NEW_PLAN_TIMEOUT_S = 10.0
+
+
+class NewPlanError(Exception):
+    """Ends a supervisor whose successor runs in the same process, so that SGLang need not be imported again."""
+
+    def __init__(self, forks: ForkServerClient) -> None:
+        self.forks = forks
 
 
 class Supervisor(EpochController[Member]):
@@ -78,15 +91,15 @@ class Supervisor(EpochController[Member]):
         commands: Commands,
         meet: Callable[[], Rendezvous],
         *,
-        fork_server: Sequence[str] | None = None,
+        fork_server: Sequence[str] | ForkServerClient | None = None,
         status: StatusWriter | None = None,
         exit_on_failed_start: bool = False,
         plugins: Sequence[type[SupervisorPlugin]] = (),
     ) -> None:
         """``commands``: the command line of each member. ``meet``: returns the rendezvous address of the next epoch.
-        ``fork_server``: the command line of the fork server; None for cold starts only. ``status``: the pipe to the
-        launcher. ``exit_on_failed_start``: see `EpochController`. ``plugins``: the features' classes, which are
-        instantiated here and called in this order.
+        ``fork_server``: the command line of the fork server, or a predecessor's; None for cold starts only. ``status``:
+        the pipe to the launcher. ``exit_on_failed_start``: see `EpochController`. ``plugins``: the features' classes,
+        which are instantiated here and called in this order.
         """
         os.environ.update(plan.rank_environment)  # for the fork server, and for cold starts
         self._paths = paths
@@ -103,6 +116,12 @@ class Supervisor(EpochController[Member]):
         #: dead members whose files and child processes still have to be removed
         self._dead: list[Member] = []
         self._next_report = 0.0
+        self._switches = SwitchFiles(paths, group)
+        #: whether the last epoch that served has failed by itself
+        self._had_crashed = False
+        self._slowest_start_s = 0.0
+        # At the first start, a rank may wait for the download or the compiler of another group.
+        self._progress = StartProgress(os.getppid() if exit_on_failed_start else os.getpid())
         #: when to exit for a new plan even if members are left
         self._new_plan_deadline = float("inf")
         #: the newest report, encoded
@@ -110,7 +129,12 @@ class Supervisor(EpochController[Member]):
         self._handlers: dict[object, Callable[[], None]] = {}
         self._poller = zmq.Poller()
         self._terminal = PassThrough()
-        self._forks = ForkServerClient(fork_server, plan.kevlar.start_timeout, self._log, self._watch, self._unwatch)
+        loop = self._log, self._watch, self._unwatch
+        if isinstance(fork_server, ForkServerClient):
+            self._forks = fork_server
+            self._forks.hand_to(*loop)
+        else:
+            self._forks = ForkServerClient(fork_server, plan.kevlar.start_timeout, *loop)
         context = SupervisorContext(paths, plan, group)
         self._plugins = [plugin(context) for plugin in plugins]
         self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
@@ -131,7 +155,10 @@ class Supervisor(EpochController[Member]):
     # -- the loop
 
     def run(self) -> int:
-        """Run until SIGTERM, or until a failure that a retry would not fix. Returns the exit status."""
+        """Run until SIGTERM, or until a failure that a retry would not fix. Returns the exit status.
+
+        Raises NewPlanError.
+        """
         self._clean_up()  # in case an earlier supervisor was killed, and left processes
         group_files.remove_of_all_processes(self._plan.launch_id, self._group)
         group_files.remove(self._paths, self._plan.launch_id, self._group)
@@ -155,11 +182,23 @@ class Supervisor(EpochController[Member]):
                 if (handler := self._handlers.get(source)) is not None:
                     handler()
             self._check_deadlines()
-        self._forks.end()
+        if not (hands_over := self._can_hand_over()):
+            self._forks.end()
         self._phase = "stopped"
         self._report()
         self._disconnect()
+        if hands_over:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # until the successor handles it
+            signal.set_wakeup_fd(-1)
+            self._on_signal()
+            if self._exit_status == EXIT_NEW_PLAN:
+                raise NewPlanError(self._forks)
         return self._exit_status
+
+    def _can_hand_over(self) -> bool:
+        if self._exit_status != EXIT_NEW_PLAN or self._all() or self._exit_on_failed_start:
+            return False
+        return bool(self._forks.pids) and not group_plan(self._paths, self._group).why_idle
 
     def _stop_for_new_plan(self, now: float) -> None:
         self._exit_status, self._new_plan_deadline = EXIT_NEW_PLAN, now + _NEW_PLAN_TIMEOUT_S
@@ -221,7 +260,12 @@ class Supervisor(EpochController[Member]):
         if member.ready_closed:
             self._unwatch(member.ready_fd)
 
+    def _become_ready(self, now: float) -> None:
+        self._slowest_start_s = max(self._slowest_start_s, now - self._started_at)
+        super()._become_ready(now)
+
     def _on_ready(self) -> None:
+        self._progress = StartProgress(os.getpid())
         for each in self._members.values():
             each.stderr.forget()
         if self._plan.makes_next:
@@ -231,7 +275,18 @@ class Supervisor(EpochController[Member]):
         for plugin in self._plugins:
             plugin.on_ready(clock.monotonic() - self._started_at)
 
+    def _is_start_progressing(self) -> bool:
+        return self._progress.has_progressed()
+
     def _end_epoch(self, end: EpochEnd) -> None:
+        is_own_fault = end.by_itself and not is_peer_loss(end.cause)
+        if self._phase == "ready":
+            self._had_crashed = is_own_fault and "--allow-chaos" not in end.cause
+        elif is_own_fault:
+            self._switches.blame_unfinished_check(self._epoch, end.cause)
+        if culprit_in(cause := self._switches.explain(self._epoch, end.cause)):
+            # The next epoch lacks that feature, and the restart method is not to blame.
+            end = dataclasses.replace(end, cause=cause, by_itself=False, passing=True)
         for plugin in self._plugins:
             plugin.on_epoch_end(end)
         super()._end_epoch(end)
@@ -421,7 +476,11 @@ class Supervisor(EpochController[Member]):
             return None
         origins = dict.fromkeys(str(each.get(WEIGHTS_FROM, "")) for each in self._rank_infos())
         offers = [str(each.get(WEIGHTS_AT, "")) for each in self._rank_infos()]
-        return {**first.init_info, WEIGHTS_FROM: ", ".join(filter(None, origins)), WEIGHTS_AT: offers}
+        info = {**first.init_info, WEIGHTS_FROM: ", ".join(filter(None, origins)), WEIGHTS_AT: offers}
+        if SWITCHES in info:  # they may have changed since, and a new frontend has to know
+            info |= {SWITCHES: self._switches.read() or info[SWITCHES], HAD_CRASHED: self._had_crashed}
+            info[START_S] = self._slowest_start_s
+        return info
 
     def _rank_infos(self) -> list[dict[str, object]]:
         """The ready message of each rank on this host, in rank order."""
@@ -445,11 +504,15 @@ class Supervisor(EpochController[Member]):
         return ours
 
     def _on_signal(self) -> None:
-        numbers = self._wakeup.recv(64)
+        try:
+            numbers = self._wakeup.recv(64)
+        except BlockingIOError:
+            return
         self._reap_adopted()
         if signal.SIGQUIT in numbers:
             self._on_quit()
         if signal.SIGTERM in numbers:
+            self._exit_status = 0 if self._exit_status == EXIT_NEW_PLAN else self._exit_status
             self._on_shutdown()
 
     def _stop(self) -> None:
@@ -508,4 +571,10 @@ def main(run: RunSupervisor = run_on_one_host) -> int:
         "fork_server": command if plan.kevlar.warm_start == "auto" and not plan.why_idle else None,
         "exit_on_failed_start": args.exit_on_failed_start,
     }
-    return run(paths, plan, args.group, status, options)
+    while True:
+        try:
+            return run(paths, plan, args.group, status, options)
+        except NewPlanError as handover:
+            plan, options = group_plan(paths, args.group), {"fork_server": handover.forks}
+        if status is not None:
+            status.send({"status": "new plan"})

@@ -1,0 +1,47 @@
+"""Keeps a worker group's feature switches in the run directory, where its later epochs find them.
+
+Each feature has its own file, so that ranks and supervisor need no lock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+import msgspec
+
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.core.feature_switches import Switch, with_culprit
+
+
+class SwitchFiles:
+    def __init__(self, paths: Paths, group: int) -> None:
+        self._directory = Path(paths.switches(group))
+
+    def read(self) -> dict[str, Switch]:
+        found = {}
+        with contextlib.suppress(OSError):  # descriptors have run out
+            for file in sorted(self._directory.glob("*.json")):
+                with contextlib.suppress(FileNotFoundError):
+                    found[file.stem] = msgspec.json.decode(file.read_bytes(), type=Switch)
+        return found
+
+    def write(self, feature: str, switch: Switch) -> None:
+        with contextlib.suppress(OSError):  # the disk is full; the switch then lasts for this epoch
+            self._directory.mkdir(exist_ok=True)
+            draft = self._directory / f"{feature}.{os.getpid()}"
+            draft.write_bytes(msgspec.json.encode(switch))
+            draft.replace(draft.with_suffix(".json"))
+
+    def blame_unfinished_check(self, epoch: int, cause: str) -> None:
+        """An epoch has failed by itself. A rank that hangs or gets a fatal signal cannot blame a feature."""
+        switches = {feature: switch for feature, switch in self.read().items() if switch.epoch == epoch}
+        if not any(switch.is_off for switch in switches.values()):
+            for feature in switches:
+                self.write(feature, Switch("off", "self-check", cause, epoch))
+
+    def explain(self, epoch: int, cause: str) -> str:
+        """The cause of an epoch's end, with the feature that is to blame, if one is."""
+        blamed = (feature for feature, switch in self.read().items() if switch.is_off and switch.epoch == epoch)
+        return cause if (feature := next(blamed, None)) is None else with_culprit(cause, feature)

@@ -1,0 +1,170 @@
+"""Runs the `SwitchBoard` in a frontend: its orders to the groups, its routes, and what operators and clients see."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+from fastapi import FastAPI, HTTPException
+from fastapi.responses import JSONResponse, Response
+
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.feature_switches import KV_REUSE, SWITCHABLE, Switch, SwitchBoard
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_messages import HAD_CRASHED, SWITCHES
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.runtime.switch_files import SwitchFiles
+from sglang_kevlar.server.admin_routes import error_response
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import http_api
+from sglang_kevlar.worker.messages import SwitchFeaturesReq
+
+logger = logging.getLogger(__name__)
+
+#: without any of these, a resumed request rounds differently in half precision
+_FOR_EXACTNESS = KV_REUSE | {"forced-decode"}
+_POLL_INTERVAL_S = 1.0
+
+
+class SwitchesPlugin(ServerPlugin):
+    def __init__(self, paths: Paths, has_doubtful_device: Callable[[str], bool] = lambda name: False) -> None:
+        """``has_doubtful_device``: whether a device of the group with this name is being tested, or has failed."""
+        self._paths, self._has_doubtful_device = paths, has_doubtful_device
+
+    def attach(self, frontend: Frontend) -> None:
+        self._frontend, self._board = frontend, SwitchBoard(frontend.failover.journal)
+        self._hooks = _Hooks(frontend, self._board, self._paths, self._has_doubtful_device)
+        frontend.failover.hooks.append(self._hooks)
+
+    async def prepare_group(self, channel: Channel) -> None:
+        self._hooks.send_orders(channel)
+
+    def add_routes(self, app: FastAPI) -> None:
+        async def switch_feature(feature: str, action: str) -> Response:
+            name = feature.strip().lower().replace("_", "-")
+            if name not in (*SWITCHABLE, "all") or action not in ("enable", "disable"):
+                why = f"a running server can enable or disable all, or one of {', '.join(SWITCHABLE)}"
+                return error_response(HTTPException(404, why))
+            if not self._board.switches or not all(map(self._hooks.may_order, self._hooks.channels())):
+                return error_response(HTTPException(409, "this frontend is not the primary of its worker groups"))
+            restart: set[int] = set()
+            for each in SWITCHABLE if name == "all" else [name]:
+                if action == "enable":
+                    restart.update(self._board.enable(each))
+                else:
+                    self._board.disable(each, Switch("off", "operator", "`ctl disable`"))
+            self._hooks.send_all_orders()
+            return JSONResponse({"restart": sorted(restart)})
+
+        http_api.add_admin_route(app, "/kevlar/features/{feature}/{action}", switch_feature, methods=["POST"])
+
+    def status(self) -> dict[str, Any]:
+        rows = [
+            {"group": group, "feature": feature, "state": each.state, "cause": each.cause, "reason": each.reason}
+            for group, switches in sorted(self._board.switches.items())
+            for feature, each in switches.items()
+            if each.is_off or (each.state == "on" and feature in SWITCHABLE)
+        ]
+        return {"features": rows}
+
+    def update_metrics(self) -> None:
+        off = [row for row in self.status()["features"] if row["state"] != "on" and self._paths.frontend == 0]
+        labels = {(str(row["group"]), row["feature"], row["cause"]) for row in off}
+        self._frontend.metrics.conditions("feature_off", labels)
+
+
+class _Hooks(RequestHooks):
+    def __init__(
+        self, frontend: Frontend, board: SwitchBoard, paths: Paths, has_doubtful_device: Callable[[str], bool]
+    ) -> None:
+        self._failover, self._board, self._paths = frontend.failover, board, paths
+        self._has_doubtful_device = has_doubtful_device
+        self._is_float32 = str(frontend.manager.model_config.dtype) == "torch.float32"
+        #: by group: its connected epoch, and when it connected
+        self._epochs: dict[int, tuple[GroupLifecycle, float]] = {}
+        #: by group: the features that the log has reported as off
+        self._logged: dict[int, frozenset[str]] = {}
+        self._poll_at = 0.0
+
+    def channels(self) -> list[Channel]:
+        return [channel for group, channel in self._failover.groups.channels.items() if group in self._epochs]
+
+    def may_order(self, channel: Channel) -> bool:
+        return self._paths.frontend == 0 and channel.assigns_shadow()
+
+    def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        try:
+            switches = msgspec.convert(ready.init_info.get(SWITCHES), dict[str, Switch])
+        except msgspec.ValidationError:  # an external worker, or a group of another version
+            return
+        self._epochs[ready.group] = ready.lifecycle, clock.monotonic()
+        self._board.on_ready(ready.group, switches, bool(ready.init_info.get(HAD_CRASHED)))
+        self._follow(ready.lifecycle)
+
+    def on_group_lost(self, group: int, epoch: int) -> None:
+        if group not in self._epochs:
+            return
+        (lifecycle, since), entries = self._epochs.pop(group), self._failover.journal.running_on(group, epoch)
+        for entry in entries:
+            self._mark_approximate(entry, lifecycle, KV_REUSE)
+        suspects = None if lifecycle.poison_found else entries
+        self._board.on_lost(group, lifecycle.cause, clock.monotonic() - since, suspects)
+        self._follow(lifecycle)
+        self.send_all_orders()  # ahead of the requests that migrate
+
+    def on_dispatch(self, request: InFlight, message: Any) -> None:
+        if request.entry.delivered and (attempt := request.entry.attempt) and attempt.group in self._epochs:
+            self._mark_approximate(request.entry, self._epochs[attempt.group][0], _FOR_EXACTNESS)
+
+    async def poll(self) -> None:
+        if clock.monotonic() < self._poll_at:
+            return
+        self._poll_at = clock.monotonic() + _POLL_INTERVAL_S
+        for group in self._board.switches.keys() - {*self._failover.worker_groups.ids(), *self._epochs}:
+            self._board.forget(group)
+            self._logged.pop(group, None)
+        for channel in self.channels():
+            group, name = channel.group, channel.place.name
+            if self._paths.frontend and not channel.remote:  # the first frontend gives the orders
+                self._board.switches[group] = SwitchFiles(self._paths, group).read()
+            elif self.may_order(channel) and self._board.needs_safe_mode(group) and not self._has_doubtful_device(name):
+                self._board.enter_safe_mode(group)
+        self.send_all_orders()
+
+    def send_all_orders(self) -> None:
+        for channel in self.channels():
+            if channel.lifecycle.is_up_to_date:
+                self.send_orders(channel)
+
+    def send_orders(self, channel: Channel) -> None:
+        if channel.group not in self._epochs or channel.closed:
+            return
+        if (orders := self._board.take_orders(channel.group)) and self.may_order(channel):
+            self._failover.groups.send(channel, SwitchFeaturesReq(switches=orders))
+        if self._follow(channel.lifecycle):
+            self._failover.groups.notify_hooks()
+
+    def _follow(self, lifecycle: GroupLifecycle) -> bool:
+        """Note and log what is off. Returns whether that has changed."""
+        group, before = lifecycle.group, lifecycle.features_off
+        lifecycle.features_off = self._board.features_off(group)
+        for feature in sorted(lifecycle.features_off - self._logged.get(group, frozenset())):
+            switch, effect = self._board.switches[group][feature], contract.OPTIONAL.get(feature, "")
+            said = "The feature %s is off in worker group %d (%s: %s). %s. See `ctl features`."
+            logger.warning(said, feature, group, switch.cause, switch.reason, effect)
+        self._logged[group] = lifecycle.features_off
+        return lifecycle.features_off != before
+
+    def _mark_approximate(self, entry: Entry, lifecycle: GroupLifecycle, needed: frozenset[str]) -> None:
+        if (off := lifecycle.features_off & needed) and entry.delivered and not (self._is_float32 or entry.approximate):
+            why = f"{min(off)} is off in worker group {lifecycle.group}, and recomputed KV rounds differently"
+            self._failover.events.approximate(entry.rid, why, first=True)
+            self._failover.journal.mark_approximate(entry, why)

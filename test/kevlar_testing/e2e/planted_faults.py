@@ -1,0 +1,68 @@
+"""Faults in a rank's optional features and forward passes. Files in KEVLAR_TEST_PLANTED turn them on, at any time.
+
+``FEATURE.raises`` and ``FEATURE.wrong`` apply to all ranks. ``PID.spins`` and ``PID.aborts`` apply to decode steps.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from pathlib import Path
+
+from sglang_kevlar.kv.persistent.page_hashing import PageHasher
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.upstream import sampling_guard
+from sglang_kevlar.worker import forced_decode
+from sglang_kevlar.worker.messages import audit_feature
+from sglang_kevlar.worker.scheduler import KevlarScheduler
+
+
+def _is_planted(name: str) -> bool:
+    return Path(os.environ["KEVLAR_TEST_PLANTED"], name).exists()
+
+
+def _plant(feature: str, owner, name: str, wrong) -> None:
+    """``wrong`` gets the original function, and its arguments."""
+    original = getattr(owner, name)
+
+    def faulty(*args, **options):
+        if _is_planted(f"{feature}.raises"):
+            raise RuntimeError(f"planted in {feature}")
+        return wrong(original, *args, **options) if _is_planted(f"{feature}.wrong") else original(*args, **options)
+
+    setattr(owner, name, faulty)
+
+
+def install() -> None:
+    from sglang.srt.model_executor.model_runner import ModelRunner
+
+    def hash_other_pages(original, hasher, ended, req, pages, *more):
+        return original(hasher, ended, req, pages[::-1].copy(), *more)
+
+    _plant("sampling-guard", sampling_guard, "guard", lambda *_: None)
+    _plant("forced-decode", forced_decode, "_force_tokens", lambda *_: None)
+    _plant("kv-replication", PoolRows, "read", lambda original, rows, slots: original(rows, slots + 1))
+    _plant("kv-promotion", PoolRows, "write", lambda *_: None)
+    _plant("persistent-kv", PageHasher, "hash_context", hash_other_pages)
+    process, forward = KevlarScheduler.process_batch_result, ModelRunner.forward
+
+    def process_probes(scheduler, batch, result):
+        probes = [req for req in batch.reqs if req.sampling_params.custom_params and batch.forward_mode.is_extend()]
+        features = [audit_feature(req.sampling_params.max_new_tokens) for req in probes]
+        for feature in features:
+            if _is_planted(f"{feature}.raises"):
+                raise RuntimeError(f"planted in {feature}")
+        process(scheduler, batch, result)
+        for req, feature in zip(probes, features, strict=True):
+            if _is_planted(f"{feature}.wrong"):
+                scores = req.logprob.input_token_logprobs_val
+                scores[1:] = [random.uniform(-50, -25) for _ in scores[1:]]
+
+    def forward_or_fail(runner, batch, *args, **options):
+        while batch.forward_mode.is_decode() and _is_planted(f"{os.getpid()}.spins"):
+            pass
+        if batch.forward_mode.is_decode() and _is_planted(f"{os.getpid()}.aborts"):
+            os.abort()
+        return forward(runner, batch, *args, **options)
+
+    KevlarScheduler.process_batch_result, ModelRunner.forward = process_probes, forward_or_fail

@@ -1,0 +1,95 @@
+"""When a frontend turns a feature off everywhere, and when it orders safe mode."""
+
+from __future__ import annotations
+
+import pytest
+
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.feature_switches import (
+    PENDING,
+    SAFE_MODE_CRASHES,
+    UNRELATED_AFTER_S,
+    Switch,
+    SwitchBoard,
+    culprit_in,
+    with_culprit,
+)
+from sglang_kevlar.core.journal import Journal
+from sglang_kevlar.runtime.switch_files import SwitchFiles
+
+CRASH = with_culprit("rank0 exited", "kv-promotion")
+
+
+@pytest.fixture
+def journal() -> Journal:
+    return Journal(KevlarArgs(), "f")
+
+
+@pytest.fixture
+def board(journal) -> SwitchBoard:
+    board = SwitchBoard(journal)
+    for group in range(3):
+        board.on_ready(group, {}, had_crashed=False)
+    return board
+
+
+def test_a_second_group_confirms_a_crash_for_all_groups_and_for_later_ones(board):
+    for _ in range(2):
+        board.on_lost(0, CRASH, 1.0, [])
+    assert board.take_orders(2) == {}
+    board.on_lost(1, f"node 1 (b): {CRASH}", 1.0, [])
+    board.on_ready(3, {}, had_crashed=False)
+    assert [board.take_orders(group)["kv-promotion"].cause for group in (2, 3)] == ["other groups"] * 2
+
+
+def test_a_feature_that_is_enabled_while_its_groups_are_down_is_not_confirmed_again(board):
+    for group in (0, 1):
+        board.on_lost(group, CRASH, 1.0, [])
+    assert board.enable("kv-promotion") == [0, 1, 2]
+    for group in (0, 1):
+        board.on_ready(group, {"kv-promotion": Switch("off", "crash")}, had_crashed=True)
+    assert [board.take_orders(group) for group in range(3)] == [{"kv-promotion": PENDING}] * 3
+
+
+def test_a_clients_text_in_an_error_blames_no_feature():
+    assert culprit_in(f"rank0 exited: ValueError: {CRASH}") is None
+
+
+@pytest.mark.parametrize(
+    ("cause", "served_s", "requests", "by_itself", "expected"),
+    [
+        ("rank0 exited", 1.0, [], True, True),
+        ("rank0 exited", 1.0, [], False, False),
+        ("rank0 exited", 1.0, None, True, False),
+        ("rank0 exited", UNRELATED_AFTER_S + 1, [], True, False),
+        (CRASH, 1.0, [], True, False),
+    ],
+)
+def test_only_repeated_unexplained_crashes_lead_to_safe_mode(board, cause, served_s, requests, by_itself, expected):
+    for _ in range(10 * SAFE_MODE_CRASHES):
+        board.on_lost(0, cause, served_s, requests)
+        board.on_ready(0, {}, had_crashed=by_itself)
+    assert board.needs_safe_mode(0) == expected
+
+
+def test_poison_requests_that_only_the_frontend_identifies_never_lead_to_safe_mode(board, journal):
+    for number in range(10):
+        entry = journal.open(str(number), 5, 5)
+        while journal.refusal(entry) is None:
+            journal.begin_attempt(entry, 0, 1)
+            journal.mark_started(entry, 0)
+            board.on_lost(0, "rank0 was killed by SIGSEGV", 1.0, [entry])
+            journal.fence(0, 1)
+            board.on_ready(0, {}, had_crashed=True)
+            assert not board.needs_safe_mode(0)
+        journal.close(entry.rid)
+        assert not board.needs_safe_mode(0)
+
+
+def test_a_check_that_its_rank_does_not_survive_is_blamed_for_that_epoch_only(tmp_path):
+    files = SwitchFiles(Paths(str(tmp_path)), 0)
+    files.write("kv-audit", Switch("checking", epoch=3))
+    files.blame_unfinished_check(4, "out of memory")
+    assert not files.read()["kv-audit"].is_off
+    files.blame_unfinished_check(3, "SIGSEGV")
+    assert [culprit_in(files.explain(epoch, "exit")) for epoch in (3, 4)] == ["kv-audit", None]

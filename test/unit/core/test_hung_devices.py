@@ -1,0 +1,71 @@
+"""Deadlines from measured times, for ranks that spin."""
+
+from __future__ import annotations
+
+import pytest
+
+from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import STALLED, EpochWatch
+from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
+from sglang_kevlar.core.pass_times import MAX_IN_FLIGHT, PassTimes
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
+
+
+@pytest.mark.parametrize(
+    ("ranks", "tokens", "flags", "stalled_s", "killed_s"),
+    [
+        pytest.param([(0.02, True)] * 2, 2, {}, 3, 30, id="decode"),
+        pytest.param([(1.0, True)] * 2, 8192, {}, 5, 40, id="prefill"),
+        pytest.param([(0.02, True), (0.02, False)], 2, {}, 3, 120, id="one rank compiles"),
+        pytest.param([(0.02, True), (0.0, True)], 2, {}, None, 120, id="one rank has no estimate"),
+        pytest.param([(0.02, True)], 2, {"hang_timeout": 50.0}, 3, 200, id="a given timeout"),
+    ],
+)
+def test_spinning_ranks_stall_and_are_killed_in_time(monkeypatch, ranks, tokens, flags, stalled_s, killed_s):
+    monkeypatch.delenv(NO_SLOW_DETECTION_ENVIRONMENT, raising=False)
+    beats = {f"rank{n}": Heartbeat(Phase.FORWARD, tokens, 0, 0, 1, *each) for n, each in enumerate(ranks)}
+    watch, now, stalled_at = EpochWatch(KevlarArgs(**flags), 0.0), 0.0, None
+    while watch.observe(Observation(beats, cpu=dict.fromkeys(beats, CpuTime(now, 0.0))), now) is None:
+        if stalled_at is None and any(why.endswith(STALLED) for why in watch.suspicions):
+            stalled_at = round(now)
+        now += 0.1
+    assert (stalled_at, round(now)) == (stalled_s, killed_s)
+
+
+def run(times: PassTimes, kind: str | None, tokens: int, seconds: float) -> float:
+    times.on_launch(kind, tokens, tokens, 0.0)
+    usual_s = times.usual_s
+    times.on_result(seconds)
+    return usual_s
+
+
+def test_a_prefill_of_ten_times_the_tokens_is_expected_to_take_more_than_ten_times_as_long():
+    times = PassTimes()
+    assert run(times, "prefill", 3000, 1.0) == 0 == run(times, "decode", 8, 0.02) == run(times, None, 3000, 9.0)
+    assert run(times, "prefill", 30_000, 25.0) > 25 and run(times, None, 3000, 9.0) == 0
+
+
+def test_a_compilation_does_not_hide_the_next_hang():
+    times = PassTimes()
+    for seconds in (0.02, 60.0):
+        run(times, "decode", 8, seconds)
+    assert run(times, "decode", 8, 0.02) < 0.04
+
+
+def test_passes_without_results_are_bounded():
+    times = PassTimes()
+    for _ in range(10 * MAX_IN_FLIGHT):
+        times.on_launch("decode", 1, 1, 0.0)
+    assert len(times._in_flight) == MAX_IN_FLIGHT
+
+
+def test_a_wait_for_the_device_stays_in_the_phase_of_its_pass(tmp_path):
+    writer, reader = HeartbeatWriter(str(tmp_path / "beat")), HeartbeatReader(str(tmp_path / "beat"))
+    writer.forward(8, 0.02)
+    before = reader.read()
+    writer.wait_for_device(True)
+    beat = reader.read()
+    assert (beat.waits_for_device, beat.usual_s, beat.since_ns) == (True, 0.02, before.since_ns)
+    writer.idle()
+    assert not reader.read().waits_for_device and not reader.read().usual_s
