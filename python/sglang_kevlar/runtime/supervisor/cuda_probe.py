@@ -38,6 +38,9 @@ def from_a_child() -> Iterator[None]:
         yield
         return
     importing = True
+    # FlashInfer imports the CuTe DSL, which would ask the driver itself. It too looks only at the first device.
+    major, minor = devices[0]["major"], devices[0]["minor"]
+    os.environ.setdefault("CUTE_DSL_ARCH", f"sm_{major}{minor}{'a' if major >= 9 else ''}")
 
     def stubbed(name: str, result: Callable[[Any], Any]) -> Callable[..., Any]:
         original = getattr(torch.cuda, name)

@@ -1,0 +1,1 @@
+"""SGLang's real CUDA code paths up to the first kernel: CUDA PyTorch, a stub driver, and mocked devices."""
