@@ -78,7 +78,7 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 3
           resources:
-            # Memory: what loading takes, --shadow-memory (4 GiB) for each rank, and /dev/shm.
+            # Memory: what loading takes, and /dev/shm. Replicated KV takes up to a quarter of what is free.
             requests: {cpu: "8", memory: 64Gi}
             # For a part of a GPU (MIG) the name is such as nvidia.com/mig-3g.40gb. Some clusters need
             # `runtimeClassName: nvidia` for the pod.

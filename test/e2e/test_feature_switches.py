@@ -24,6 +24,8 @@ ALL_FEATURES = ("--keep-kv", "on", "--allow-chaos")
 DEVICES = ["cpu", "simulated GPU"]
 SLOW_ON_GPU = ["cpu", pytest.param("simulated GPU", marks=pytest.mark.slow)]
 NEW_TOKENS = 120
+#: The kernel needs a real GPU.
+CHECKED = {*SWITCHABLE} - {"kv-copy-kernel"}
 
 
 @pytest.fixture
@@ -91,7 +93,7 @@ def test_the_self_check_finds_each_faulty_feature_before_the_server_is_ready(
     serve, tmp_path, device, fault, kv_feature
 ):
     """Replication and promotion are off together, so only one of them is faulty in each run."""
-    faulty = {*SWITCHABLE} - {"kv-replication", "kv-promotion"} | {kv_feature}
+    faulty = CHECKED - {"kv-replication", "kv-promotion"} | {kv_feature}
     for feature in faulty:
         (tmp_path / f"{feature}.{fault}").touch()
     with serve(device, *ALL_FEATURES, "--enable-metrics") as server:
@@ -174,7 +176,7 @@ def test_unexplained_crashes_lead_to_safe_mode_and_kills_do_not(serve, tmp_path)
 def test_an_operator_disables_all_features_of_a_pipeline_under_load(serve):
     with serve("cpu", "--dtype", "float32", "--pp-size", "2", *ALL_FEATURES) as server:
         checked = {(row["feature"], row["state"], row["reason"]) for row in server.status()["features"]}
-        assert checked == {(feature, "on", "") for feature in SWITCHABLE if feature != "forced-decode"}
+        assert checked == {(feature, "on", "") for feature in CHECKED if feature != "forced-decode"}
         expected, streams = run_all(server, cases(0)), start_on(server, 0, cases(0))
         httpx.post(f"{server.url}/kevlar/features/all/disable").raise_for_status()
         assert_same(expected, streams.answers())

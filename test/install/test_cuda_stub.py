@@ -46,6 +46,9 @@ def test_each_cookbook_command_is_prepared_and_gets_a_layout_or_a_reason_without
     print(counts)
     assert [row for row in rows if "error" in row] == []
     assert all(row.get("ranks", 0) < 8 and row.get("transport", "cpu") == "cpu" for row in rows)
-    # SGLang refuses some flags for the stand-in models, or for another vendor's GPU.
-    assert [row for row in rows if not all(why.startswith("SGLang refuses") for why in row.get("refused", ()))] == []
-    assert counts["refused"] < counts.total() / 4
+    # SGLang refuses some flags for the stand-in models, or for another vendor's GPU. We refuse one feature.
+    reasons = {why for row in rows for why in row.get("refused", ())}
+    assert all(why.startswith(("SGLang refuses", "cannot load the model")) or "--uocr-" in why for why in reasons), (
+        reasons
+    )
+    assert counts["refused"] < counts.total() / 10

@@ -3,7 +3,7 @@
 Each message is listed here with the fields that it had when this protocol version was introduced. A message in
 `BY_NAME` is sent with its field names, and unknown fields are rejected: a new field may only be sent when it differs
 from its default (`omit_defaults`), or else needs a new protocol version. A message in `BY_POSITION` is sent as an
-array: a new field must come last and have a default.
+array: a new field must come last and have a default. `ShadowCounters` ignores unknown fields.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from sglang_kevlar.kv.replication import protocol as shadow
 BY_NAME = """
 ShadowCounters ranks to linked lag_tokens lag_ms token_bytes sent_tokens sent_bytes shadowed_tokens saved_tokens
   dropped_tokens resyncs store_tokens store_capacity_tokens evicted_tokens rejected_frames lookups hits
-  promoted_tokens promoted_ahead_tokens audited_blocks wrong_blocks scheduler_cpu_s
+  promoted_tokens promoted_ahead_tokens audited_blocks wrong_blocks scheduler_cpu_s running_tokens covered_tokens
 Identity kind name host instance url
 Configuration version upstream model model_digest tp pp dtype quantization kv_cache_dtype page_size context_length other
 GroupState epoch phase init_info cause kind primary suspicions pids role loads shadow shadow_endpoints shadow_ranks busy

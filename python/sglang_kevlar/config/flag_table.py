@@ -403,16 +403,17 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = 4
     shadow_memory: Annotated[
-        float,
+        float | None,
         Flag(
             "Maximum host memory per rank, in GiB, for KV cache replicated from another worker group (the shadow), so "
             "that migrated requests need no recomputation. Allocated on demand. 0 disables replication. Groups of the "
-            "same launch do not need it where --keep-kv works.",
-            _non_negative_number,
+            "same launch do not need it where --keep-kv works. Default: as much as the KV pool holds, and for all "
+            "ranks together at most a quarter of the host memory that is free at startup.",
+            lambda gib: None if gib is None else _non_negative_number(gib),
             metavar="GIB",
             remote="inherited",
         ),
-    ] = 4.0
+    ] = None
     shadow_min_context: Annotated[
         int,
         Flag("Do not replicate the KV cache of contexts with fewer tokens than this.", at_least(0), remote="inherited"),

@@ -142,6 +142,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     has_own_limits: bool = False
     #: The scheduler's init info, as reported by the first external worker. None if a worker group supplies it.
     init_info: dict[str, int | str] | None = None
+    #: Bytes of host memory that were free within the container's limit before the groups started.
+    free_memory: int = 0
     #: Whether the hold time follows the measured start, because --hold-timeout was not given.
     measures_hold_timeout: bool = False
     #: Modules that the launcher runs beside the groups (`runtime.launcher.helpers`).
@@ -269,6 +271,10 @@ class Paths:
     def switches(self, group: int) -> str:
         """Directory with the state of the group's optional features (`runtime.switch_files`)."""
         return f"{self.run_dir}/g{group}.switches"
+
+    def promotion_speeds(self, group: int, rank: int) -> str:
+        """What the rank's self-check has measured, for its successors (`kv.replication.payoff`)."""
+        return f"{self.run_dir}/g{group}.rank{rank}.speeds"
 
     def epoch_file(self, group: int) -> str:
         return f"{self.run_dir}/g{group}.epoch"

@@ -19,7 +19,7 @@ from sglang_kevlar.core.journal import Entry, Journal
 #: the features with which a resumed request reuses KV
 KV_REUSE = frozenset({"kv-replication", "kv-promotion", "persistent-kv"})
 #: Those of `upstream.contract.OPTIONAL` that can be switched while the server runs. Safe mode has none of them.
-SWITCHABLE = (*sorted(KV_REUSE), "forced-decode", "sampling-guard", "known-answer-audit", "kv-audit")
+SWITCHABLE = (*sorted(KV_REUSE), "kv-copy-kernel", "forced-decode", "sampling-guard", "known-answer-audit", "kv-audit")
 #: after so many unexplained crashes in a row, a group is in safe mode
 SAFE_MODE_CRASHES = 3
 #: The failure of an epoch that has served for this long is unrelated to earlier failures.
@@ -29,7 +29,7 @@ _CULPRIT = re.compile(r"(?:node \d+[^:]*: )?the feature ([a-z-]+) has failed: ")
 #: in the errors with which gloo and NCCL report that another rank has gone
 _PEER_LOSS = re.compile(r"by peer|Broken pipe|gloo/transport|NCCL|Dist(Backend|Network|Store)Error")
 
-Cause = Literal["", "flag", "operator", "self-check", "crash", "other groups", "safe mode"]
+Cause = Literal["", "flag", "operator", "self-check", "no gain", "crash", "other groups", "safe mode"]
 
 
 class Switch(msgspec.Struct, frozen=True):

@@ -13,7 +13,7 @@ _AUDIT_KINDS = {"kv": "KV cache", "known_answer": "known answer"}
 
 def format_groups(status: Json) -> str:
     head = ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS", "RUNNING", "QUEUED"]
-    head += ["KV REPLICA", "LAG", "WEIGHTS", "HOST", "LINK"]
+    head += ["KV REPLICA", "LAG", "WEIGHTS", "HOST", "LINK", "KV COVERED"]
     rows = [_group(group) for group in status["groups"]]
     engine = f"on SGLang {_cell(status['upstream'])}" if status.get("upstream") else "without SGLang"
     lines = [
@@ -132,6 +132,7 @@ def _group(group: Json) -> list[str]:
         _cell(group.get("weight_version")),
         _cell(group.get("host")),
         _cell(group.get("link")),
+        f"{shadow['coverage']:.0%}" if isinstance(shadow.get("coverage"), float) else "-",
     ]
 
 

@@ -13,7 +13,7 @@ class KVPreparation(PreparationPlugin):
     """Checks the transport of KV cache replication, and plans PD disaggregation."""
 
     def check_flags(self, kevlar: KevlarArgs, request: LaunchRequest) -> None:
-        if kevlar.shadow_memory and (kevlar.worker_groups > 1 or kevlar.advertise is not None):
+        if kevlar.shadow_memory != 0 and (kevlar.worker_groups > 1 or kevlar.advertise is not None):
             try:
                 transport.require(kevlar.shadow_transport)
             except transport.TransportError as error:

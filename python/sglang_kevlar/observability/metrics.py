@@ -58,6 +58,7 @@ AuditResult = Literal["healthy", "corrupt", "inconclusive"]
 #: gauges about KV that a group did not compute, or keeps for others; they start from zero with each epoch of the group
 KV_GAUGES = {
     "shadow_linked": "1 while another group keeps a replica of its KV cache.",
+    "shadow_coverage": "Share of the KV of running requests that the shadow has; 1 if none runs.",
     "shadow_lag_tokens": "Tokens of KV that the shadow lacks, for the rank that is furthest behind.",
     "shadow_lag_seconds": "Age of the oldest KV on its way to the shadow.",
     "shadow_sent_bytes": "Bytes that all ranks sent to the shadow since the group started.",

@@ -37,6 +37,7 @@ OPTIONAL = {
     "kv-reuse": "KV cache persistence and replication are off, and resumed requests are recomputed",
     "kv-replication": "KV cache replication is off, so resumed requests may be recomputed",
     "kv-promotion": "Replicated KV is not used, so resumed requests may be recomputed",
+    "kv-copy-kernel": "Replicated KV is copied layer by layer, which takes more of the scheduler's time",
     "persistent-kv": "KV cache persistence is off, so resumed requests may be recomputed",
     "forced-decode": "The last tokens of a resumed request are prefilled, which rounds differently in half precision",
     "self-check": "Optional features run without having been checked on this model and device",

@@ -7,8 +7,8 @@ and the scheduler crashes with all its requests.
 Here such a row samples an arbitrary token, which is replaced by a marker in the result. The marker travels with the
 tokens, so all ranks and pipeline stages see it at the same position, and abort the request there.
 
-Nothing here synchronizes with a GPU. Each step launches a few more operations, the largest of which read the logits
-once and write them once. The hooks that differ between release lines are in each line's ``hooks_api``.
+Nothing here synchronizes with a GPU. Each step launches a few more operations, the largest of which reads the logits
+once. The hooks that differ between release lines are in each line's ``hooks_api``.
 """
 
 from __future__ import annotations
@@ -75,7 +75,12 @@ def guard(logits: torch.Tensor) -> torch.Tensor | None:
     possible = peak.abs() < _MAX_ABS_LOGIT  # also false for NaN
     if logits.device.type == "cpu" and possible.all():
         return None
-    logits.masked_fill_(~possible, 0.0)
+    if logits.is_cuda and torch.version.cuda and logits.dim() == 2 and logits.stride(1) == 1 and len(logits):
+        from sglang_kevlar.upstream.sampling_kernel import zero_invalid_rows
+
+        zero_invalid_rows(logits, possible)
+    else:
+        logits.masked_fill_(~possible, 0.0)
     return torch.where(peak < 0, IMPOSSIBLE, NON_FINITE).masked_fill_(possible, 0)
 
 

@@ -10,11 +10,17 @@ from sglang_kevlar.upstream import contract
 
 #: Modules and packages, by feature. An earlier feature may call the code of a later one.
 _CODE = {
-    "kv-promotion": ("kv.replication.promoter", "kv.replication.lookup", "kv.replication.common_blocks"),
+    "kv-copy-kernel": ("kv.replication.copy_kernel",),
+    "kv-promotion": (
+        "kv.replication.promoter",
+        "kv.replication.promotion_",
+        "kv.replication.lookup",
+        "kv.replication.common_blocks",
+    ),
     "kv-replication": ("kv.replication.connector", "kv.replication.self_check"),
     "persistent-kv": ("kv.persistent.",),
     "forced-decode": ("worker.forced_decode",),
-    "sampling-guard": ("upstream.sampling_guard", "upstream.v1_0.hooks_api", "upstream.v0_5.hooks_api"),
+    "sampling-guard": ("upstream.sampling_", "upstream.v1_0.hooks_api", "upstream.v0_5.hooks_api"),
 }
 #: These call SGLang only for their own ends. Other modules also wrap SGLang's functions, whose errors are SGLang's.
 _CALLERS = (".connector", ".self_check")

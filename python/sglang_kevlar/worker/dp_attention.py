@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import numpy as np
 from sglang.srt.distributed.communication_op import attn_cp_tp_broadcast_pyobj
 from sglang.srt.managers.load_snapshot import ShmLoadSnapshotReader, shm_path_for
 from sglang.srt.runtime_context import get_parallel
@@ -19,7 +20,8 @@ from sglang.srt.utils import broadcast_pyobj
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.runtime.monitor.loads import of_dp_ranks
-from sglang_kevlar.worker.messages import REQUESTS
+from sglang_kevlar.worker.collectives import min_over_ranks
+from sglang_kevlar.worker.messages import REQUESTS, resume_of
 
 logger = logging.getLogger(__name__)
 
@@ -27,9 +29,13 @@ logger = logging.getLogger(__name__)
 class DpAttentionRouter:
     """Every rank has one; only the first rank's makes routing decisions."""
 
-    def __init__(self, instance_id: str) -> None:
-        """``instance_id``: SGLang's name for the group, under which schedulers publish their loads."""
+    def __init__(self, instance_id: str, stored_tokens: Callable[[Any], int] = lambda request: 0) -> None:
+        """``instance_id``: SGLang's name for the group, under which schedulers publish their loads.
+
+        ``stored_tokens``: see `KVConnector.stored_tokens`.
+        """
         parallel = get_parallel()
+        self._stored_tokens = stored_tokens
         self._dp_size = int(parallel.attn_dp_size)
         self._choice = DpRankChoice(self._dp_size, KevlarArgs())
         self._loads_file = shm_path_for(instance_id)
@@ -47,10 +53,23 @@ class DpAttentionRouter:
         first = group.rank == group.ranks[0]
         routed = [] if not first or messages is None else [*self._route(messages)]
         routed = broadcast_pyobj(routed, group.rank, group.cpu_group, src=group.ranks[0])
+        if parallel.pp_size == 1:
+            self._follow_stored_kv(routed)
         ours = [message for dp_rank, message in routed if dp_rank is None or dp_rank == parallel.attn_dp_rank]
         if parallel.attn_tp_rank == 0 and parallel.attn_cp_rank == 0:
             ours = rewrite(ours) + local
         return attn_cp_tp_broadcast_pyobj(ours)
+
+    def _follow_stored_kv(self, routed: list[tuple[int | None, Any]]) -> None:
+        """Send each resumed request to the DP rank that its KV was replicated to. A collective call."""
+        if not (resumed := [at for at, (_, message) in enumerate(routed) if resume_of(message) is not None]):
+            return
+        stored = np.zeros((len(resumed), self._dp_size), np.int64)
+        stored[:, get_parallel().attn_dp_rank] = [self._stored_tokens(routed[at][1]) for at in resumed]
+        for at, tokens in zip(resumed, -min_over_ranks(-stored), strict=True):
+            dp_rank, message = routed[at]
+            if tokens[dp_rank] < tokens.max():
+                routed[at] = int(tokens.argmax()), message
 
     def _route(self, messages: Sequence[Any]) -> Iterator[tuple[int | None, Any]]:
         """Each message with the DP rank that it is for, or with None if it is for all."""

@@ -84,6 +84,10 @@ class KVConnector(SchedulerHooks):
     #: the optional features (`upstream.contract.OPTIONAL`) that must all be on
     needs: ClassVar[tuple[str, ...]] = ()
 
+    def stored_tokens(self, request: Any) -> int:
+        """With DP attention: how many tokens of a resumed request only this DP rank could load. The most wins."""
+        return 0
+
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
         """First rank only: insert, remove or defer messages before they are broadcast to the other ranks.
 

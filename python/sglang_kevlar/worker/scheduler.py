@@ -297,7 +297,9 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def init_request_receiver(self) -> None:
         super().init_request_receiver()
-        dp_router = DpAttentionRouter(self._port_args.instance_id) if get_parallel().attn_dp_size > 1 else None
+        dp_router = None
+        if get_parallel().attn_dp_size > 1:
+            dp_router = DpAttentionRouter(self._port_args.instance_id, self._stored_tokens)
         original: Any = self.request_receiver  # type: ignore[has-type]
         fields = {field.name: getattr(original, field.name) for field in dataclasses.fields(original)}
         self.request_receiver = RewritingReceiver(
@@ -400,6 +402,9 @@ class KevlarScheduler(scheduler_api.Scheduler):
         if self._later_stage:
             self.heartbeat.wait()
         return super()._pp_recv_proxy_tensors()
+
+    def _stored_tokens(self, request: Any) -> int:
+        return max((connector.stored_tokens(request) for connector in self._connectors), default=0)
 
     def _own_messages(self) -> list[Any]:
         return [NextStepReq()] if self._self_check is not None and self.is_fully_idle() else []

@@ -50,6 +50,10 @@ class CannotCheckError(Exception):
     """The model or its flags do not allow a check. The feature stays on."""
 
 
+class NoGainError(Exception):
+    """The feature works, but is slower than doing without it."""
+
+
 class NextStepReq:
     """The first rank has finished the requests of the current step."""
 
@@ -156,6 +160,8 @@ class SelfCheck:
             return Switch("on")
         except CannotCheckError as reason:
             return Switch("on", reason=f"was not checked, because {reason}")
+        except NoGainError as reason:
+            return Switch("off", "no gain", f"gains nothing: {reason}")
         except WrongResultError as reason:
             return Switch("off", "self-check", f"gave a wrong result: {reason}")
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,7 +15,9 @@ import numpy as np
 import torch
 
 from kevlar_testing.e2e import planted_faults
-from sglang_kevlar.kv.replication import sender
+from sglang_cpu import pacing
+from sglang_kevlar.kv.replication import lookup, payoff, promoter, promotion_queue, self_check, sender
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 
@@ -107,6 +110,7 @@ def with_planted_faults() -> None:
 
 def with_planted_faults_on_simulated_gpu() -> None:
     on_simulated_gpu()
+    small_promotion_rounds()
     planted_faults.install()
 
 
@@ -137,3 +141,34 @@ def emulated_fp8() -> None:
 
     forward, noise = ModelRunner.forward, None
     ModelRunner.forward = forward_in_fp8
+
+
+def small_promotion_rounds() -> None:
+    """Not broken: a context of a tiny model takes several rounds of several pieces, as one of a real model does."""
+    promotion_queue.INLINE_BYTES, promotion_queue.ROUND_BYTES, promoter.WRITE_BYTES = 0, 48 << 10, 16 << 10
+    payoff.SAMPLE_LIFETIME_S = 0  # such rounds may be slower than a prefill
+
+
+def paced_copies() -> None:
+    """Not broken: KV is copied as if it were the paced model's.
+
+    KEVLAR_TEST_COPIES has the bytes per second of the copy to the device, the tiny model's bytes per token, and for how
+    many tokens of the paced model one token stands.
+    """
+    bytes_per_s, token_bytes, scale = map(float, os.environ["KEVLAR_TEST_COPIES"].split())
+    pace, write = pacing.Pace.parse(os.environ[pacing.VARIABLE]), PoolRows.write
+
+    def write_slowly(rows: PoolRows, slots: torch.Tensor, *args: Any) -> None:
+        time.sleep(pace.slowdown * len(slots) * pace.kv_bytes_per_token / bytes_per_s)
+        write(rows, slots, *args)
+
+    PoolRows.write, self_check.is_worth_timing = write_slowly, lambda *_: True
+    sizes = [(promotion_queue, "INLINE_BYTES"), (promotion_queue, "ROUND_BYTES"), (promoter, "WRITE_BYTES")]
+    for module, name in (*sizes, (sender, "WINDOW_BYTES"), (sender, "MAX_STAGED_BYTES"), (lookup, "AHEAD_BYTES")):
+        setattr(module, name, int(getattr(module, name) * token_bytes / pace.kv_bytes_per_token))
+    for module, name in (
+        (payoff, "ATTENTION_PARITY_TOKENS"),
+        (payoff, "MIN_PREFILL_TOKENS"),
+        (self_check, "TIMED_TOKENS"),
+    ):
+        setattr(module, name, int(getattr(module, name) / scale))

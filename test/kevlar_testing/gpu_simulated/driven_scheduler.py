@@ -159,6 +159,11 @@ class Shadow:
     def __init__(self, exporter: Exporter) -> None:
         self.exporter = exporter
 
+    promotions = ()
+
+    def follow_payoff(self) -> None:
+        pass
+
     def with_promotions(self, messages: list[Any]) -> list[Any]:
         return messages
 

@@ -343,13 +343,14 @@ def simulate(seed: int, only: frozenset[str] | None = None, steps: int = STEPS) 
             (rank_module, "Network", world.ends),
             (rank_module, "listen", world.listen),
             (sender, "WINDOW_BYTES", 0),
+            (sender, "STAGED_TOKENS", 0),
             (exporter, "DECODE_INTERVAL_STEPS", 1),
             (insertion, "evict_from_tree_cache", lambda tree, tokens: tree.evict(tokens)),
             (rank_module, "ShadowSender", Stepped),
             (rank_module, "ShadowServer", SteppedServer),
             (links, "choose", world.transport),
             (transport, "xxh3_64_intdigest", zlib.crc32),  # which `shadow_network` can forge
-            (rank_module, "min_over_ranks", lambda numbers: numbers),
+            (rank_module, "min_over_dp_rank", lambda numbers: numbers),
         ]
         for module, name, value in replacements:
             stack.enter_context(patch.object(module, name, value))

@@ -150,7 +150,8 @@ def test_no_probe_starts_until_a_migrated_stream_has_resumed():
         world.submit("a", 3)
         await world.output(0, (world.wire("a"), [7], "x", None))
         await world.ready(1)
-        await world.lose(0)
+        world.lose(0)
+        await asyncio.sleep(1)
         assert audits.probes.obstacle() == "migrated requests are resuming"
         await world.output(1, (world.wire("a"), [8], "xy", None))
         assert audits.probes.obstacle() is None

@@ -12,11 +12,11 @@ import pytest
 import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
-from sglang_kevlar.kv.replication import promoter as promote
+from sglang_kevlar.kv.replication import promotion_audit as promote
 from sglang_kevlar.kv.replication.blocks import pack
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
-from sglang_kevlar.kv.replication.promoter import Auditor
+from sglang_kevlar.kv.replication.promotion_audit import Auditor
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, UnquantizedKVCacheMethod  # isort: skip

@@ -82,3 +82,21 @@ def test_ranks_with_the_same_kv_share_one_store(stages: int) -> None:
     for store in stores:
         check_invariants(store)
         store.close()
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_round_ends_at_a_block_that_one_rank_finds_damaged(shared: bool) -> None:
+    def stage(blocks: CommonBlocks) -> list[bytes]:
+        reserved, out = blocks.reserve(KEYS), np.empty((len(KEYS), BLOCK), np.uint8)
+        return [block.tobytes() for block in out[: blocks.release(reserved, blocks.copy(reserved, 0, out))]]
+
+    stores, least = [ShadowStore(8, BLOCK, shared=True), None if shared else ShadowStore(8, BLOCK)], Ranks(2).least
+    for store in [each for each in stores if each is not None]:
+        put(store, KEYS)
+    stores[0].memory[4, 0] ^= 1
+    with ThreadPoolExecutor(2) as ranks:
+        found = list(ranks.map(stage, [CommonBlocks(store, BLOCK, shared, 0, 1, least) for store in stores]))
+    assert found == [[content(key).tobytes() for key in KEYS[:4]]] * 2 and stores[0].count(KEYS) == 4
+    stores[0].clear()
+    assert len(stores[0]) == 0, "a block is still pinned"
+    stores[0].close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 from types import SimpleNamespace
 
 import numpy as np
@@ -9,6 +10,7 @@ import pytest
 import torch
 
 from sglang_cpu import torchvision_shim
+from sglang_kevlar.kv.replication.copy_kernel import CopyKernel
 
 torchvision_shim.install()
 
@@ -187,3 +189,29 @@ def test_copies_run_on_the_forward_stream(device, overlap, stages, stream, monke
     monkeypatch.setattr(scheduler_api, "overlaps", lambda scheduler: overlap)
     scheduler = SimpleNamespace(device=device, forward_stream="own", schedule_stream="scheduler's")
     assert _stream_of_passes(scheduler, stages) == stream
+
+
+def mock_kernel(sources, targets, source_rows, target_rows, row_bytes, buffers, _block_quota) -> None:
+    """What SGLang's `transfer_kv_all_layer_mla` does and demands, in host memory."""
+    assert sources.dtype == targets.dtype == torch.uint64 and len(sources) == len(targets) == buffers
+    assert source_rows.dtype == target_rows.dtype == torch.int64 and row_bytes % 8 == 0
+    for source, target in zip(sources.tolist(), targets.tolist(), strict=True):
+        for source_row, target_row in zip(source_rows.tolist(), target_rows.tolist(), strict=True):
+            ctypes.memmove(target + target_row * row_bytes, source + source_row * row_bytes, row_bytes)
+
+
+@pytest.mark.parametrize("draft_heads", [2, 1])
+def test_the_copy_kernel_gets_tables_with_which_it_copies_what_torch_does(draft_heads: int) -> None:
+    results = []
+    for has_kernel in (False, True):
+        pool, draft = mha(1, torch.bfloat16), mha(1, torch.bfloat16, head_num=draft_heads, layer_num=1)
+        fill(pool, 1)
+        fill(draft, 2)
+        rows = PoolRows(pool, None, draft)
+        assert CopyKernel.fits(rows.buffers)
+        rows.kernel = CopyKernel(mock_kernel, rows.buffers) if has_kernel else None
+        blocks = np.empty((3, 16 * rows.token_bytes), np.uint8)
+        pack(rows.read(torch.arange(100, 4, -2)).read(0, 48), 16, blocks)
+        rows.write(torch.arange(1, 59, 2), blocks, 19)
+        results.append([blocks.tobytes(), *(raw(buffer).tobytes() for buffer in rows.buffers)])
+    assert results[0] == results[1]

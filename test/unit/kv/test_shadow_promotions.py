@@ -14,10 +14,12 @@ import pytest
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
-from sglang_kevlar.kv.replication import lookup
+from sglang_kevlar.kv.replication import lookup, promotion_queue
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
-from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq
+from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq, PromoteRoundReq
+from sglang_kevlar.kv.replication.payoff import Payoff, Speeds
+from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT_S, RankShadow
 from sglang_kevlar.kv.replication.sender import ShadowSender
@@ -48,12 +50,13 @@ class World:
         self.rank._ahead_at = 0.0
         self.rank.lookups = Lookups(self.store, BLOCK, BLOCK_BYTES, tree, lambda: self.audit, self.counters)
         self.rank.awaited = KvPrefetcher(self.rank.lookups)
+        self.rank.promotions = PromotionQueue(self.rank.lookups, BLOCK_BYTES, lambda: True)
         self.rank.content = "old"
         self.rank._flushing = self.rank._flushed = False
         self.rank.exporter, self.rank._sender = Mock(Exporter), Mock(ShadowSender)
         self.spare = 1000
         self.audit = False
-        self.rank.promoter = SimpleNamespace(spare_tokens=lambda: self.spare)  # type: ignore[assignment]
+        self.rank.promoter = SimpleNamespace(spare_tokens=lambda: self.spare, payoff=Payoff())  # type: ignore[assignment]
         self.put(PROMPT[:BLOCK])
 
     def put(self, tokens: list[int], request: bytes | None = None, content: str = "old") -> list[bytes]:
@@ -295,3 +298,54 @@ def test_a_weight_update_or_a_flush_cancels_the_prefetch(monkeypatch: pytest.Mon
     world.put(LONG)
     assert world.take(forgetting) == [] and world.missing() == [4 * BLOCK]
     assert PendingHandoff(monkeypatch, content="").missing() == [4 * BLOCK], "the weights change"
+
+
+class Rounds(World):
+    """`LONG` is promoted in rounds of one block."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__()
+        monkeypatch.setattr(promotion_queue, "INLINE_BYTES", 0)
+        monkeypatch.setattr(promotion_queue, "ROUND_BYTES", BLOCK_BYTES)
+        self.is_staged, self.has_capacity, self._staging = True, True, []
+        self.rank.promotions = PromotionQueue(self.rank.lookups, BLOCK_BYTES, lambda: self.is_staged)
+        self.put(LONG)
+        assert self.take(tokenized("a", [*LONG, 1]), tokenized("b", [*LONG, 2]), tokenized("c", SHORT)) == [[0]]
+
+    def take(self, *messages: Any) -> list[Any]:
+        """For a round the blocks that it stages, and for another message its id."""
+        found = []
+        for message in self.rank.with_promotions(list(messages)):
+            if isinstance(message, PromoteRoundReq):
+                for order in self._staging if self.has_capacity else ():
+                    self.cached[tuple(LONG)] = len(order.tokens)
+                self._staging = message.orders
+            found.append([order.first for order in message.orders] if hasattr(message, "orders") else message.rid)
+        return found
+
+
+def test_steps_go_on_between_rounds_a_shared_prefix_is_staged_once_and_requests_keep_their_order(monkeypatch):
+    world = Rounds(monkeypatch)
+    world.is_staged = False
+    assert world.take() == [] and world.take(ShadowPlanReq(rid="plan", content="old")) == ["plan"]
+    world.is_staged = True
+    assert [world.take() for _ in range(6)] == [[[1]], [[2]], [[3]], [[], "a"], [[], "b", "c"], []]
+
+
+def test_requests_are_released_when_the_pool_has_no_capacity_for_their_kv(monkeypatch):
+    world = Rounds(monkeypatch)
+    world.has_capacity = False
+    assert [each for _ in range(8) for each in world.take() if isinstance(each, str)] == ["a", "b", "c"]
+    assert not world.rank.promotions
+
+
+def test_an_abort_and_a_control_request_come_after_the_requests_that_they_concern(monkeypatch):
+    world = Rounds(monkeypatch)
+    world.is_staged = False
+    assert world.take(AbortReq(rid="b")) == ["b", "b"]
+    assert world.take(FlushCacheReqInput(rid="flush")) == [[], "a", "c", "flush"] and not world.rank.promotions
+
+
+def test_a_context_that_is_cheaper_to_prefill_is_not_promoted(world: World) -> None:
+    world.rank.promoter.payoff.checked = Speeds(promotion_s=1.1, prefill_s=1.0)
+    assert "PromoteReq" not in world.step(tokenized("a", PROMPT))

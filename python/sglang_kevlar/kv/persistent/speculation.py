@@ -26,11 +26,16 @@ def is_known(args: ServerArgs) -> bool:
     return algorithm is None or (algorithm.upper() in _KNOWN and not args.enable_multi_layer_eagle)
 
 
-def buffers(scheduler: Scheduler, buffers_of: Callable[[Any], Iterable[torch.Tensor]]) -> list[torch.Tensor]:
-    """The draft model's KV, if there is any."""
+def draft_pool(scheduler: Scheduler) -> Any:
+    """None without a draft model."""
     algorithm = scheduler.spec_algorithm
     worker = None if algorithm.is_none() or algorithm.is_ngram() else scheduler.draft_worker.draft_worker
-    pool = None if worker is None else worker.draft_runner.token_to_kv_pool
+    return None if worker is None else worker.draft_runner.token_to_kv_pool
+
+
+def buffers(scheduler: Scheduler, buffers_of: Callable[[Any], Iterable[torch.Tensor]]) -> list[torch.Tensor]:
+    """The draft model's KV, if there is any."""
+    pool = draft_pool(scheduler)
     return list(buffers_of(pool)) if is_plain_pool(pool) else []
 
 

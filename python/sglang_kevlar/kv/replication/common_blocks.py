@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -26,6 +26,12 @@ def check() -> None:
         os.listdir(f"/proc/{os.getppid()}/fd")
     except OSError as error:
         raise ValueError(f"ranks cannot share memory here: {error}") from error
+
+
+class Reserved(NamedTuple):
+    #: the keys that this rank has pinned; none unless it owns the store
+    pinned: Sequence[bytes]
+    slots: list[int]
 
 
 class CommonBlocks:
@@ -63,6 +69,29 @@ class CommonBlocks:
         """A copy of blocks: uint8 (blocks, block bytes)."""
         assert self._memory is not None
         return np.asarray(self._memory[slots])
+
+    # -- `held` and `read` in three parts, of which the slow one runs in other threads
+
+    def reserve(self, keys: Sequence[bytes]) -> Reserved:
+        """A collective call. The blocks stay pinned until `release`."""
+        own = [] if self._store is None else self._store.pin_unverified(keys)
+        return Reserved(keys[: len(own)], self._exchange_slots(own, len(keys)) if self._shared else own)
+
+    def copy(self, reserved: Reserved, first: int, out: np.ndarray) -> int:
+        """Fill ``out`` with the blocks from ``first`` on. Returns how many leading ones are intact."""
+        assert self._memory is not None
+        part = slice(first, first + len(out))
+        self._memory.take(reserved.slots[part], 0, out, "clip")  # the default mode would copy twice
+        return len(out) if self._store is None else self._store.count_intact(reserved.pinned[part])
+
+    def release(self, reserved: Reserved, intact: int) -> int:
+        """A collective call, after all copies. Returns how many leading blocks every rank has intact."""
+        common = int(self._least(np.array([intact]))[0])
+        if self._store is not None:
+            self._store.unpin(reserved.pinned)
+            if intact < len(reserved.slots):
+                self._store.remove_damaged(reserved.pinned[intact])
+        return common
 
     def _exchange_slots(self, own: list[int], max_blocks: int) -> list[int]:
         """Share the block count and the slots of each stage's store with the other ranks."""

@@ -7,12 +7,15 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from sglang_kevlar.config.files import read_json_if_exists
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, SHADOW_ENDPOINT
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.connector import PersistentKVConnector
 from sglang_kevlar.kv.persistent.prefetch import POLL_INTERVAL_S
 from sglang_kevlar.kv.replication import rank as replication
-from sglang_kevlar.kv.replication.lookup import PromoteReq
+from sglang_kevlar.kv.replication.lookup import PromoteReq, PromoteRoundReq
+from sglang_kevlar.kv.replication.payoff import Speeds, prefill_cost
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.rank import RankShadow
 from sglang_kevlar.kv.replication.self_check import ReplicationCheck
@@ -42,7 +45,7 @@ class ReplicationConnector(KVConnector):
         self._incarnation, self._rank, self._persistent, self._faults = incarnation, rank, persistent, faults
 
     def handlers(self) -> Mapping[type, Handler]:
-        return {PromoteReq: self._promote, ShadowPlanReq: self._on_plan}
+        return {PromoteReq: self._promote, PromoteRoundReq: self._promote, ShadowPlanReq: self._on_plan}
 
     def start(self, scheduler: Scheduler) -> bool:
         incarnation, persistent = self._incarnation, self._persistent
@@ -54,31 +57,45 @@ class ReplicationConnector(KVConnector):
         if promoter is None:
             return False
         self._scheduler, self.promoter = scheduler, promoter
+        self._speeds_file = incarnation.paths.promotion_speeds(incarnation.group, self._rank)
+        promoter.payoff.checked = read_json_if_exists(self._speeds_file, Speeds) or Speeds()
         if self.shadow is not None:
             persistent.restores_lazily = False  # promotions are for what the radix tree lacks
         return True
 
     def self_checks(self) -> Mapping[str, Check]:
         check = partial(ReplicationCheck, self._scheduler, self.shadow, self.promoter)
-        return {"kv-replication": lambda: check().replication(), "kv-promotion": lambda: check().promotion()}
+        # The kernel comes first. If it fails, the others copy layer by layer.
+        kernel: dict[str, Check] = {"kv-copy-kernel": lambda: check().promotion()} if self.promoter.rows.kernel else {}
+        return kernel | {
+            "kv-replication": lambda: check().replication(),
+            "kv-promotion": lambda: check().promotion_and_speed(self._speeds_file),
+        }
 
     def add_init_info(self, info: dict[str, Any]) -> None:
         if self.shadow is not None:
-            info[SHADOW_ENDPOINT] = self.shadow.endpoint
-            info[KV_REUSE_TOKENS]["kv-replication"] = self.shadow.counters.store_capacity_tokens
+            info[SHADOW_ENDPOINT], dp_size = self.shadow.endpoint, self._incarnation.plan.attn_dp_size
+            info[KV_REUSE_TOKENS]["kv-replication"] = dp_size * self.shadow.counters.store_capacity_tokens
 
-    def _promote(self, order: PromoteReq) -> None:
-        if all(map(contract.holds, self.needs)):  # an earlier message of this step may have switched them off
+    def _promote(self, order: PromoteReq | PromoteRoundReq) -> None:
+        if not all(map(contract.holds, self.needs)):
+            return  # an earlier message of this step has switched them off
+        if isinstance(order, PromoteRoundReq):
+            self.promoter.next_round(order.orders)
+        else:
             self.promoter.apply(order)
 
     def _on_plan(self, plan: ShadowPlanReq) -> None:
         if self.shadow is not None:
             self.shadow.follow(plan)
 
+    def stored_tokens(self, request: Any) -> int:
+        return 0 if self.shadow is None else self.shadow.lookups.stored_tokens(request, self.shadow.content)
+
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
         if self.shadow is None:
             return messages
-        if not messages and not self.shadow.awaited and self._may_promote_ahead():
+        if not (messages or self.shadow.awaited or self.shadow.promotions) and self._may_promote_ahead():
             return list(self.shadow.promotions_ahead())
         messages = self.shadow.with_promotions(messages)
         for reply in self.shadow.awaited.take_replies():
@@ -95,14 +112,25 @@ class ReplicationConnector(KVConnector):
         return not paused and bool(scheduler.is_fully_idle())
 
     def lockstep_types(self) -> tuple[type, ...]:
-        return (PromoteReq,)
+        return (PromoteReq, PromoteRoundReq)
 
     def on_request_started(self, req: Req) -> None:
         if self.shadow is not None:
             self.shadow.exporter.begin(req)
 
+    def before_forward(self, batch: ScheduleBatch) -> None:
+        self._launched_at = clock.monotonic()
+
+    def after_forward(self, batch: ScheduleBatch, result: Any) -> None:
+        result.kevlar_launched_at = self._launched_at
+
     def before_result(self, batch: ScheduleBatch, result: Any) -> None:
         if self.shadow is not None:
+            # A pipeline makes a new result, so its prefills are timed only by the self-check.
+            if batch.forward_mode.is_extend() and (launched_at := getattr(result, "kevlar_launched_at", None)):
+                cost = sum(map(prefill_cost, batch.prefix_lens, batch.extend_lens))
+                self.promoter.payoff.on_prefill(sum(batch.extend_lens), cost, clock.monotonic() - launched_at)
+                self.shadow.follow_payoff()
             self.shadow.exporter.before_result(batch)
         self.promoter.auditor.before_result(batch)
 
@@ -114,9 +142,10 @@ class ReplicationConnector(KVConnector):
         if self.shadow is None:
             return False
         self.shadow.exporter.idle()
-        if not self.shadow.awaited:
+        if not (self.shadow.awaited or self.shadow.promotions):
             return False
-        time.sleep(POLL_INTERVAL_S)  # the thread that receives KV needs the GIL meanwhile
+        # The threads that receive and stage KV need the GIL meanwhile.
+        time.sleep(POLL_INTERVAL_S / 10 if self.shadow.promotions else POLL_INTERVAL_S)
         return True
 
     def after_flush(self) -> None:
@@ -125,9 +154,10 @@ class ReplicationConnector(KVConnector):
 
     def switch_off(self) -> list[Any]:
         self.close()
+        held = [] if self.shadow is None else self.shadow.promotions.release("")
         self.shadow = None
         vars(self).pop("promoter", None)  # frees the store's memory
-        return []
+        return held
 
     def close(self) -> None:
         if self.shadow is not None:

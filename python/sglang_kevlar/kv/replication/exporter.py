@@ -9,14 +9,18 @@ from __future__ import annotations
 import time
 import weakref
 from collections import deque
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
 import torch
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.persistent.insertion import cached_slots
 from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
+from sglang_kevlar.kv.replication.budget import StoreBudget
+from sglang_kevlar.kv.replication.copy_kernel import to_device
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
@@ -35,11 +39,11 @@ NO_MEMORY_PAUSE_S = 5.0
 
 
 class _Copy(NamedTuple):
-    """Blocks of a sequence from ``first`` on, to be copied from ``slots``."""
+    """The blocks of a sequence from ``first`` up to ``last``."""
 
     sequence: SentSequence
     first: int
-    slots: torch.Tensor
+    last: int
 
 
 class Exporter:
@@ -52,16 +56,22 @@ class Exporter:
         sender: ShadowSender | LoopbackSender,
         min_context: int,
         counters: ShadowCounters,
+        step_tokens: int = 1,
+        is_bigram: bool = False,
     ) -> None:
         """``block``: tokens per block. ``req_to_token``: slots by request row and position. ``min_context``: requests
-        with fewer tokens are not replicated.
+        with fewer tokens are not replicated. ``step_tokens``: the most that a request gains in a decode step.
+        ``is_bigram``: see `kv_api.has_bigram_keys`.
         """
         self._rows = rows
         self._block = block
         self._req_to_token = req_to_token
         self._tree = tree
         self._sender = sender
-        self._min_context = max(min_context, block)
+        self.min_context = max(min_context, block)
+        self._interval_steps = max(1, DECODE_INTERVAL_STEPS // step_tokens)
+        self._is_bigram = is_bigram
+        self._budget = StoreBudget(sender.ended)
         self._counters = counters
         #: the name of the weights; empty while they change
         self.content = ""
@@ -118,14 +128,17 @@ class Exporter:
 
     def after_result(self, batch: ScheduleBatch) -> None:
         """Finished requests are in the radix tree now. Their unsent KV is copied from there."""
+        if not (finished := [req for req in batch.reqs if req.finished()]):
+            return
         started = time.thread_time()
-        for req in batch.reqs:
-            if req.finished() and (sequence := req.__dict__.pop("kevlar_sequence", None)) is not None:
+        for req in finished:
+            if (sequence := req.__dict__.pop("kevlar_sequence", None)) is not None:
                 self._finish(req, sequence)
         self._counters.scheduler_cpu_s += time.thread_time() - started
 
     def idle(self) -> None:
         started = time.thread_time()
+        self._has_backlog, self._counters.running_tokens, self._counters.covered_tokens = False, 0, 0
         if (link := self._current_link()) is not None:
             self._catch_up(link)
             self._counters.lag_tokens = self._sender.waiting_tokens
@@ -138,8 +151,8 @@ class Exporter:
         export the same microbatch each time."""
         sequences = (req.kevlar_sequence for req in batch.reqs if "kevlar_sequence" in req.__dict__)
         if (oldest := next(sequences, None)) is None:
-            return self._decode_steps % DECODE_INTERVAL_STEPS == 0  # finished requests may have unsent KV
-        return self._decode_steps - oldest.exported_at_step >= DECODE_INTERVAL_STEPS
+            return self._decode_steps % self._interval_steps == 0  # finished requests may have unsent KV
+        return self._decode_steps - oldest.exported_at_step >= self._interval_steps
 
     def _with_kv(self, batch: ScheduleBatch) -> list[tuple[Req, int]]:
         """The requests that keep running, each with the number of its tokens that have KV."""
@@ -153,37 +166,65 @@ class Exporter:
 
     def _export(self, batch: ScheduleBatch, link: ShadowLink) -> bool:
         """Export the batch's new blocks. Returns whether some had to be left for later."""
+        for req in batch.reqs:
+            if (exported := req.__dict__.get("kevlar_sequence")) is not None:
+                exported.exported_at_step = self._decode_steps
+        with_kv, block = self._with_kv(batch), self._block
         copies: list[_Copy] = []
+        #: where each copy begins in the flattened `_req_to_token`
+        starts: list[int] = []
         #: Blocks that an earlier request of this batch exports already.
         queued: set[bytes] = set()
-        free, wanted = self._free_blocks(), 0
-        for req in batch.reqs:
-            if (sequence := req.__dict__.get("kevlar_sequence")) is not None:
-                sequence.exported_at_step = self._decode_steps
+        free, wanted, width = self._free_blocks(), 0, self._req_to_token.shape[1]
         # Longest first: they would cost most to recompute.
-        for req, tokens in sorted(self._with_kv(batch), key=lambda each: each[1], reverse=True):
-            sequence = req.__dict__.get("kevlar_sequence")
-            if sequence is None or tokens < self._min_context or not req.kv.holds_kv:
-                continue
-            if sequence.content != self.content:
+        for blocks, req, sequence in sorted(self._with_new_blocks(with_kv, link), key=itemgetter(0), reverse=True):
+            sequence.follow(link)
+            # The whole prompt must fit into the store, even if only its first chunk has KV yet.
+            self._read_tokens(sequence, req, max(blocks, len(req.origin_input_ids) // block))
+            sequence.chain.grow_to(sequence.tokens)
+            keys = sequence.chain.keys
+            blocks = min(blocks, self._budget.cover(sequence.request, keys, link.capacity))
+            if not blocks:
+                sequence.sent = 0
+            elif sequence.is_whole_at_target():
+                first = link.missing(keys, sequence.sent, queued, blocks)
+                last = min(blocks, first + free)
+                copies.append(_Copy(sequence, first, last))
+                starts.append(req.kv.req_pool_idx * width + first * block)
+                queued.update(keys[first:last])
+                free -= last - first
+                wanted += blocks
+        waiting_tokens = self._sender.waiting_tokens
+        self._copy(copies, self._slots_at(starts, copies) if queued else None)
+        lag = (wanted - sum(copy.sequence.sent for copy in copies)) * block
+        self._counters.lag_tokens = lag + self._sender.waiting_tokens
+        if batch.forward_mode.is_decode():
+            sequences = (req.__dict__.get("kevlar_sequence") for req, _ in with_kv)
+            sent = sum(each.sent for each in sequences if each and each.link is link and each.content == self.content)
+            self._counters.running_tokens = sum(map(itemgetter(1), with_kv))
+            self._counters.covered_tokens = max(0, sent * block - waiting_tokens)
+        return lag > 0
+
+    def _with_new_blocks(self, with_kv: list[tuple[Req, int]], link: ShadowLink) -> list[tuple[int, Req, SentSequence]]:
+        """The requests of which the target lacks a full block, each after its number of blocks."""
+        found = []
+        for req, tokens in with_kv:
+            if (sequence := req.__dict__.get("kevlar_sequence")) is None:
                 continue
             blocks = tokens // self._block
-            sequence.follow(link)
-            self._read_tokens(sequence, req, blocks)
-            sequence.chain.grow_to(sequence.tokens)
-            if not sequence.is_whole_at_target():
+            if sequence.sent == blocks > 0 and sequence.link is link and sequence.chain.keys[blocks - 1] in link.known:
                 continue
-            first = link.missing(sequence.chain.keys[:blocks], sequence.sent, queued)
-            last = min(blocks, first + free)
-            slots = self._req_to_token[req.kv.req_pool_idx, first * self._block : last * self._block]
-            copies.append(_Copy(sequence, first, slots))
-            queued.update(sequence.chain.keys[first:last])
-            free -= last - first
-            wanted += blocks
-        self._copy(copies)
-        lag = (wanted - sum(copy.sequence.sent for copy in copies)) * self._block
-        self._counters.lag_tokens = lag + self._sender.waiting_tokens
-        return lag > 0
+            is_long = max(tokens, len(req.origin_input_ids)) >= self.min_context
+            if is_long and req.kv.holds_kv and sequence.content == self.content:
+                found.append((blocks, req, sequence))
+        return found
+
+    def _slots_at(self, starts: list[int], copies: list[_Copy]) -> torch.Tensor:
+        """The slots of all copies, in one launch."""
+        counts = np.array([last - first for _, first, last in copies]) * self._block
+        ends = np.cumsum(counts)
+        positions = np.repeat(np.array(starts) - ends + counts, counts) + np.arange(ends[-1])
+        return self._req_to_token.view(-1).index_select(0, to_device(positions, self._req_to_token.device))
 
     def _read_tokens(self, sequence: SentSequence, req: Req, blocks: int) -> None:
         """Extend the sequence's tokens to cover the first ``blocks`` blocks."""
@@ -194,32 +235,34 @@ class Exporter:
         """How many blocks may be exported now."""
         return 0 if clock.monotonic() < self._not_before else self._sender.free_blocks()
 
-    def _copy(self, copies: list[_Copy]) -> bool:
+    def _copy(self, copies: list[_Copy], slots: torch.Tensor | None) -> bool:
         """Read all ``copies`` from the pool at once and queue them. Returns False if there is no memory for that."""
-        if not any(len(copy.slots) for copy in copies):
+        if slots is None:
             rows = None
-        elif (rows := self._rows.read(torch.cat([copy.slots for copy in copies]))) is None:
+        elif (rows := self._rows.read(slots)) is None:
             self._not_before = clock.monotonic() + NO_MEMORY_PAUSE_S
             return False
         at = 0
-        for sequence, first, slots in copies:
+        for sequence, first, last in copies:
             self._counters.saved_tokens += (first - sequence.sent) * self._block
             sequence.sent = first
-            if rows is not None and len(slots):
-                self._sender.queue(sequence, first + len(slots) // self._block, rows, at)
-            at += len(slots)
+            if rows is not None and last > first:
+                self._sender.queue(sequence, last, rows, at)
+            at += (last - first) * self._block
         return True
 
     # -- finished requests
 
     def _finish(self, req: Req, sequence: SentSequence) -> None:
         self._sender.ended(sequence.request)
-        sequence.runs = False
+        sequence.runs, was_left_out = False, self._budget.is_left_out(sequence.request)
+        self._budget.release(sequence.request)
         # The last token was sampled and never an input: it has no KV.
         total = len(req.origin_input_ids) + len(req.output_ids) - 1
-        if total < self._min_context or sequence.content != self.content:
+        if total < self.min_context or sequence.content != self.content or was_left_out:
             return
         self._read_tokens(sequence, req, total // self._block)
+        sequence.next_token = tokens_of(req, len(sequence.tokens), len(sequence.tokens) + self._is_bigram)
         self._finished.append(sequence)
         self._finished_tokens += len(sequence.tokens)
         while len(self._finished) > MAX_FINISHED or self._finished_tokens > self._finished_limit:
@@ -230,7 +273,8 @@ class Exporter:
                 self._counters.dropped_tokens += len(oldest.tokens)
         if self._link is not None:
             self._behind.append(sequence)
-            self._catch_up(self._link)
+            if not self._has_backlog:  # running requests go first
+                self._catch_up(self._link)
 
     def _current_link(self) -> ShadowLink | None:
         link = self._sender.link
@@ -238,7 +282,8 @@ class Exporter:
             self._link = link
             self._behind = deque() if link is None else self._finished.copy()
         while self._vanished:
-            self._sender.ended(self._vanished.popleft())
+            self._sender.ended(request := self._vanished.popleft())
+            self._budget.release(request)
         return link
 
     def _catch_up(self, link: ShadowLink) -> None:
@@ -251,7 +296,7 @@ class Exporter:
             first = end = link.missing(keys, 0)
             sequence.follow(link)
             # A store that is full of running requests evicts this sequence each time, so resends are limited.
-            if first < len(keys) and sequence.is_whole_at_target():
+            if first < len(keys) and self._budget.fits(keys, link.capacity) and sequence.is_whole_at_target():
                 if free < min(len(keys) - first, self._sender.min_free_blocks):
                     return
                 slots = self._cached(sequence)
@@ -259,7 +304,7 @@ class Exporter:
                 last = min(end, first + free)
                 sequence.sent = first
                 part = slots[first * self._block : last * self._block]
-                if len(part) and not self._copy([_Copy(sequence, first, part)]):
+                if len(part) and not self._copy([_Copy(sequence, first, last)], part):
                     return
                 if last < end:
                     continue
@@ -268,4 +313,6 @@ class Exporter:
 
     def _cached(self, sequence: SentSequence) -> torch.Tensor:
         extra_key, cache_salt = sequence.origin
-        return cached_slots(self._tree, RadixKey(sequence.tokens, extra_key, cache_salt=cache_salt))
+        return cached_slots(
+            self._tree, RadixKey(sequence.tokens + sequence.next_token, extra_key, cache_salt=cache_salt)
+        )

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
+from sglang_kevlar.kv.replication.protocol import UNLIMITED
 
 #: how often a sequence's KV is resent after the target has dropped some of it; a full store would drop it forever
 MAX_RESENDS = 2
@@ -33,10 +34,12 @@ class Sent:
 class ShadowLink:
     """The state of one session with one receiver."""
 
-    def __init__(self, window: int, held: Iterable[bytes] = ()) -> None:
+    def __init__(self, window: int, held: Iterable[bytes] = (), capacity: int = UNLIMITED) -> None:
         """``window``: size in bytes. ``held``: keys that the receiver holds already."""
         assert window > 0
         self._window = window
+        #: how many blocks the receiver can keep for this sender
+        self.capacity = capacity
         #: total window bytes ever taken, including padding at wrap-around, and how many of them were freed
         self._taken = self._freed = 0
         #: keys that the receiver holds, or will hold once everything in flight has arrived
@@ -47,15 +50,16 @@ class ShadowLink:
         #: A separate counter, because the scheduler thread reads it while the sender thread modifies `in_flight`.
         self.in_flight_tokens = 0
 
-    def missing(self, keys: Sequence[bytes], start: int, coming: Collection[bytes] = ()) -> int:
-        """Index of the first of ``keys[start:]`` that the receiver lacks; ``len(keys)`` if it has all.
+    def missing(self, keys: Sequence[bytes], start: int, coming: Collection[bytes] = (), end: int = UNLIMITED) -> int:
+        """Index of the first of ``keys[start:end]`` that the receiver lacks; the end of those if it has all.
 
         Keys in ``coming`` are about to be queued, and count as present.
         """
-        for position in range(start, len(keys)):
+        end = min(end, len(keys))
+        for position in range(start, end):
             if keys[position] not in self.known and keys[position] not in coming:
                 return position
-        return len(keys)
+        return end
 
     @property
     def used(self) -> int:
@@ -106,6 +110,8 @@ class SentSequence:
         self.origin = origin
         self.runs = True
         self.tokens: array[int] = array("q")
+        #: once it has finished, and only if the radix tree has pairs as keys: the token after `tokens`
+        self.next_token: array[int] = array("q")
         self.chain = KeyChain(root_key(content, *origin), block)
         self.link: ShadowLink | None = None
         #: number of leading blocks that are at the target of `link`, or in flight

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from sglang.srt.mem_cache.radix_cache import RadixKey
@@ -34,7 +34,7 @@ AHEAD_MIN_TOKENS = 256
 class PromoteReq:
     """Tells all ranks to insert these blocks into the radix tree. Broadcast ahead of the request that needs them."""
 
-    #: the context up to the end of the last block
+    #: the context up to the end of the last block, and one more token if `is_bigram`
     tokens: array[int]
     extra_key: str | None
     cache_salt: str | None
@@ -45,10 +45,19 @@ class PromoteReq:
     ahead: bool = False
     #: the id of a request to audit: its KV is computed and compared with the blocks, which are not promoted
     audited: str | None = None
+    #: whether the radix tree has pairs of tokens as keys (`kv_api.has_bigram_keys`)
+    is_bigram: bool = False
 
     @property
     def key(self) -> RadixKey:
-        return RadixKey(self.tokens, self.extra_key, cache_salt=self.cache_salt)
+        return RadixKey(self.tokens, self.extra_key, is_bigram=self.is_bigram, cache_salt=self.cache_salt)
+
+
+@dataclasses.dataclass(frozen=True)
+class PromoteRoundReq:
+    """Tells all ranks to insert the blocks of the last round, and to stage these (`kv.replication.promotion_queue`)."""
+
+    orders: list[PromoteReq]
 
 
 class Lookups:
@@ -62,6 +71,7 @@ class Lookups:
         tree: Any,
         audit: Callable[[], bool],
         counters: ShadowCounters,
+        is_bigram: bool = False,
     ) -> None:
         """A block has ``block`` tokens and ``block_bytes`` bytes of KV. ``audit`` decides whether to audit a hit."""
         self._store = store
@@ -69,6 +79,7 @@ class Lookups:
         self._tree = tree
         self._block = block
         self._audit = audit
+        self._is_bigram = is_bigram
         #: the limit of tokens promoted ahead in one step, which an arriving request has to wait for
         self._max_ahead_tokens = max(1, AHEAD_BYTES // block_bytes) * block
         self._piece = max(1, PIECE_BYTES // block_bytes)
@@ -96,6 +107,23 @@ class Lookups:
         promote = self._promotion(tokens, origin, first, chain.keys[first:])
         return dataclasses.replace(promote, audited=message.rid) if audits and self._audit() else promote
 
+    def stored_tokens(self, message: Any, content: str) -> int:
+        """How much of a request's context the store has."""
+        if not len(self._store) or (context := context_of(message)) is None:
+            return 0
+        return self._store.count(self.names_of(content, *context)) * self._block
+
+    def next_part(self, order: PromoteReq, coming: Collection[bytes], blocks: int) -> PromoteReq | None:
+        """The first ``blocks`` blocks of an order that are neither cached nor ``coming``."""
+        begin = self._cached_blocks(order.tokens, (order.extra_key, order.cache_salt)) - order.first
+        while 0 <= begin < len(order.keys) and order.keys[begin] in coming:
+            begin += 1
+        if not 0 <= begin < len(order.keys):
+            return None
+        first, keys = order.first + begin, order.keys[begin : begin + blocks]
+        tokens = order.tokens[: (first + len(keys)) * self._block + self._is_bigram]
+        return dataclasses.replace(order, tokens=tokens, first=first, keys=keys)
+
     def ahead(self, content: str, spare_tokens: int) -> list[PromoteReq]:
         """A bounded part of the running requests' KV that is not in the pool yet, longest request first."""
         promotions: list[PromoteReq] = []
@@ -110,6 +138,7 @@ class Lookups:
             if blocks - self._reached[request] < min_blocks or (sequence := self._store.sequence(leaf)) is None:
                 continue
             keys, tokens, origin = sequence
+            keys = keys[: len(keys) - self._is_bigram]  # the token after the last block is not known here
             first = self._cached_blocks(tokens, origin)
             declined = first < self._reached[request] and request not in self._declined
             if declined or self.names_of(content, origin, tokens[: self._block]) != keys[:1]:
@@ -155,4 +184,5 @@ class Lookups:
 
     def _promotion(self, tokens: array[int], origin: Origin, first: int, keys: list[bytes]) -> PromoteReq:
         keys = keys[: self._store.count(keys)]
-        return PromoteReq(tokens[: (first + len(keys)) * self._block], *origin, first, keys)
+        end = (first + len(keys)) * self._block + self._is_bigram
+        return PromoteReq(tokens[:end], *origin, first, keys, is_bigram=self._is_bigram)

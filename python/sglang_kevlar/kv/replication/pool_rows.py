@@ -12,7 +12,10 @@ import torch
 from sglang.srt.mem_cache import memory_pool
 
 from sglang_kevlar.kv.persistent.allocation import buffers_of
+from sglang_kevlar.kv.replication import copy_kernel
 from sglang_kevlar.kv.replication.blocks import by_width
+from sglang_kevlar.kv.replication.copy_kernel import CopyKernel
+from sglang_kevlar.upstream import contract
 from sglang_kevlar.worker.kv_pools import is_plain_pool
 
 logger = logging.getLogger(__name__)
@@ -37,21 +40,47 @@ class Staged:
         return [run[:, first : first + tokens] for run in by_width(self._rows.numpy(), self._row_bytes)]
 
 
+class _ByBuffer:
+    """Does what `CopyKernel` does, with operations of torch on each buffer."""
+
+    def __init__(self, buffers: Sequence[torch.Tensor], row_bytes: Sequence[int]) -> None:
+        self._buffers, self._row_bytes = buffers, row_bytes
+
+    def read(self, slots: torch.Tensor, rows: torch.Tensor) -> None:
+        tokens = len(slots)
+        for buffer, part in zip(self._buffers, rows.split([tokens * row for row in self._row_bytes]), strict=True):
+            torch.index_select(buffer, 0, slots, out=part.view(buffer.dtype).view(tokens, *buffer.shape[1:]))
+
+    def write(self, slots: torch.Tensor, blocks: torch.Tensor, skip: int) -> None:
+        block_tokens, column = blocks.shape[1] // sum(self._row_bytes), 0
+        for buffer, row in zip(self._buffers, self._row_bytes, strict=True):
+            part = blocks[:, column : column + block_tokens * row].reshape(-1, row)[skip:]
+            buffer.index_copy_(0, slots, part.view(buffer.dtype).view(len(part), *buffer.shape[1:]))
+            column += block_tokens * row
+
+
 class PoolRows:
     """Byte-level access to a KV pool. Raises ValueError with the reason if the pool cannot be replicated."""
 
-    def __init__(self, pool: Any, stream: Any = None) -> None:
-        """``stream``: the CUDA stream that forward passes run in; None on a CPU."""
+    def __init__(self, pool: Any, stream: Any = None, draft_pool: Any = None) -> None:
+        """``stream``: the CUDA stream that forward passes run in; None on a CPU. ``draft_pool`` has the same slots."""
         #: whether all tensor-parallel ranks have the same KV
-        self.replicated = type(pool) is memory_pool.MLATokenToKVPool
-        if not is_plain_pool(pool):
-            # Recurrent states, sliding windows, sparse indices, scales: anything but per-slot rows would be lost.
-            raise ValueError(f"KV in a {type(pool).__name__} is not supported")
-        if not self.replicated and pool.kv_cache_layout != "nhd":
-            raise ValueError(f"the KV layout {pool.kv_cache_layout!r} is not supported")
-        if not self.replicated and pool.is_quantized_kv_cache:
-            raise ValueError(f"KV that is quantised ({pool.quant_method.name}) is not supported")
-        self.buffers = buffers_of(pool)
+        self.replicated = True
+        self.buffers: list[torch.Tensor] = []
+        for each in (pool,) if draft_pool is None else (pool, draft_pool):
+            if not is_plain_pool(each):
+                # Recurrent states, sliding windows, sparse indices, scales: anything but per-slot rows would be lost.
+                raise ValueError(f"KV in a {type(each).__name__} is not supported")
+            if type(each) is not memory_pool.MLATokenToKVPool:
+                self.replicated = False
+                if each.kv_cache_layout != "nhd":
+                    raise ValueError(f"the KV layout {each.kv_cache_layout!r} is not supported")
+                if each.is_quantized_kv_cache:
+                    raise ValueError(f"KV that is quantised ({each.quant_method.name}) is not supported")
+            self.buffers += buffers_of(each)
+        kernel = None if stream is None else copy_kernel.load()
+        #: None if each buffer is copied by itself
+        self.kernel = CopyKernel(kernel, self.buffers) if kernel and CopyKernel.fits(self.buffers) else None
         self._stream = stream
         self._to_host = None if stream is None else torch.cuda.Stream(stream.device)
         self.capacity_tokens = int(pool.size)
@@ -80,11 +109,7 @@ class PoolRows:
         slots = slots.long()
         with self._in_forward_order(slots):
             rows = torch.empty(len(slots) * self.token_bytes, dtype=torch.uint8, device=slots.device)
-            at = 0
-            for buffer, row in zip(self.buffers, self.row_bytes, strict=True):
-                part = rows[at : at + len(slots) * row].view(buffer.dtype).view(len(slots), *buffer.shape[1:])
-                torch.index_select(buffer, 0, slots, out=part)
-                at += len(slots) * row
+            self._copier().read(slots, rows)
         if self._to_host is None:
             return Staged(rows, self.row_bytes)
         # The next pass has to wait until the rows are read, but not until they are on the host.
@@ -97,24 +122,32 @@ class PoolRows:
             arrived.record()
         return Staged(host, self.row_bytes, arrived)
 
-    def write(self, slots: torch.Tensor, blocks: np.ndarray, skip: int) -> None:
+    def write(self, slots: torch.Tensor, blocks: np.ndarray | torch.Tensor, skip: int) -> None:
         """Write the rows of consecutive blocks, less their first ``skip`` tokens, to ``slots`` (n,), int64.
 
         ``blocks``: uint8 (blocks, block bytes).
         """
-        block_tokens = blocks.shape[1] // self.token_bytes
-        host = torch.from_numpy(np.require(blocks, requirements=["C", "W"]))
-        column = 0
+        host = (
+            torch.from_numpy(np.require(blocks, requirements=["C", "W"])) if isinstance(blocks, np.ndarray) else blocks
+        )
         with self._in_forward_order(slots):
             data = host if self._stream is None else host.pin_memory().to(slots.device, non_blocking=True)
-            for buffer, row in zip(self.buffers, self.row_bytes, strict=True):
-                width = block_tokens * row
-                part = data[:, column : column + width].reshape(-1, row)[skip:]
-                buffer.index_copy_(0, slots, part.view(buffer.dtype).view(len(part), *buffer.shape[1:]))
-                column += width
+            self._copier().write(slots, data, skip)
         if self._stream is not None:
             # Later work on the scheduler's stream must see these slots written.
             torch.cuda.current_stream().wait_stream(self._stream)
+
+    def host_blocks(self, count: int, block_tokens: int) -> torch.Tensor:
+        """Memory for blocks that `write` need not pin again. Any thread may call this."""
+        if self._stream is not None:
+            torch.cuda.set_device(self._stream.device)
+        shape = count, block_tokens * self.token_bytes
+        return torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=self._stream is not None)
+
+    def _copier(self) -> CopyKernel | _ByBuffer:
+        if self.kernel is not None and contract.holds("kv-copy-kernel"):
+            return self.kernel
+        return _ByBuffer(self.buffers, self.row_bytes)
 
     def distance(self, one: np.ndarray, other: np.ndarray) -> float:
         """The distance of two blocks (uint8), relative to the norm of the first. NaN if any value is NaN."""

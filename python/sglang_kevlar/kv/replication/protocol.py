@@ -17,7 +17,9 @@ from __future__ import annotations
 
 import msgspec
 
-SHADOW_VERSION = 8
+SHADOW_VERSION = 9
+#: the capacity of a store that has not named any, in blocks
+UNLIMITED = 1 << 60
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,6 +132,8 @@ class AcceptMessage(msgspec.Struct, frozen=True, kw_only=True, tag="accept"):
     held: list[bytes]
     #: the store's description of the window (`kv.transport.Incoming`)
     window: str
+    #: this source's share of the store, in blocks
+    capacity: int = UNLIMITED
 
 
 class RefuseMessage(msgspec.Struct, frozen=True, kw_only=True, tag="refuse"):
@@ -146,6 +150,8 @@ class AckMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ack"):
     number: int
     sequence: int
     gone: list[bytes]
+    #: as in `AcceptMessage`; it changes with the number of sources
+    capacity: int = UNLIMITED
 
 
 class ResyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="resync"):
@@ -199,3 +205,6 @@ class ShadowCounters(msgspec.Struct, kw_only=True):
     wrong_blocks: int = 0
     #: CPU seconds of the scheduler's thread in shadow code
     scheduler_cpu_s: float = 0.0
+    #: of the last decode batch that was exported: its tokens with KV, and those that the other group has
+    running_tokens: int = 0
+    covered_tokens: int = 0

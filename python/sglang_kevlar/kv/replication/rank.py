@@ -12,13 +12,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from sglang.srt.managers.io_struct import FlushCacheReqInput
+from sglang.srt.managers.io_struct import AbortReq, FlushCacheReqInput, GetInternalStateReq
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
+from sglang_kevlar.kv.persistent import speculation
 from sglang_kevlar.kv.persistent.peer_copy import PeerPools
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
 from sglang_kevlar.kv.replication import common_blocks
@@ -31,6 +32,7 @@ from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promoter import Promoter
+from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
 from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout, ShadowCounters, ShadowTarget, StoreAddress
 from sglang_kevlar.kv.replication.sender import FaultInjector, ShadowSender
 from sglang_kevlar.kv.replication.server import Port, ShadowServer
@@ -38,7 +40,8 @@ from sglang_kevlar.kv.replication.sockets import Network, listen
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
-from sglang_kevlar.worker.collectives import min_over_ranks
+from sglang_kevlar.worker.collectives import min_over_dp_rank, min_over_ranks
+from sglang_kevlar.worker.messages import REQUESTS
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -49,6 +52,8 @@ logger = logging.getLogger(__name__)
 ARRIVAL_TIMEOUT_S = 8.0
 #: the interval between searches for KV to promote ahead of a failover
 AHEAD_INTERVAL_S = 0.1
+#: the share of the free host memory that all stores of a launch may take together, unless --shadow-memory is given
+HOST_MEMORY_SHARE = 0.25
 
 
 @dataclass(frozen=True)
@@ -62,6 +67,9 @@ class Place:
     rank: int
     rows: PoolRows
     layout: Layout
+    #: see `Exporter`
+    step_tokens: int = 1
+    is_bigram: bool = False
 
     @property
     def stage(self) -> int:
@@ -69,13 +77,23 @@ class Place:
 
     @property
     def storing_rank(self) -> int:
-        """The rank that sends and stores this rank's KV: the first of its stage if their KV is identical (MLA)."""
-        return self.stage * self.plan.tp_size if self.rows.replicated else self.rank
+        """The rank that sends and stores this rank's KV: the first of those whose KV is identical (MLA)."""
+        return self.rank - self.rank % self.sharers
 
     @property
     def sharers(self) -> int:
         """How many ranks have the same KV as this one, itself included."""
-        return self.plan.tp_size if self.rows.replicated else 1
+        return self.plan.tp_size // self.plan.attn_dp_size if self.rows.replicated else 1
+
+    @property
+    def store_blocks(self) -> int:
+        plan, given_gib = self.plan, self.plan.kevlar.shadow_memory
+        if given_gib is None:
+            stores = plan.kevlar.worker_groups * math.ceil(len(plan.ranks) / self.sharers)
+            size = HOST_MEMORY_SHARE * plan.free_memory / stores
+        else:
+            size = given_gib * 2**30
+        return min(int(size) // self.layout.block_bytes, self.rows.capacity_tokens // self.layout.block_tokens)
 
 
 class RankShadow:
@@ -90,9 +108,7 @@ class RankShadow:
     ) -> None:
         args, paths, layout = place.plan.kevlar, place.paths, place.layout
         at = group, epoch, rank = place.group, place.epoch, place.rank
-        capacity = min(
-            int(args.shadow_memory * 2**30) // layout.block_bytes, place.rows.capacity_tokens // layout.block_tokens
-        )
+        capacity = place.store_blocks
         if capacity < 1:
             raise ValueError("--shadow-memory is too small for a single block")
         self._rank = rank
@@ -123,7 +139,13 @@ class RankShadow:
         self._sender = ShadowSender(place.plan.launch_id, at, layout, bandwidth, links, self.counters, faults)
         self._layout = layout
         self._make_exporter = partial(
-            Exporter, place.rows, layout.block_tokens, scheduler.req_to_token_pool.req_to_token, scheduler.tree_cache
+            Exporter,
+            place.rows,
+            layout.block_tokens,
+            scheduler.req_to_token_pool.req_to_token,
+            scheduler.tree_cache,
+            step_tokens=place.step_tokens,
+            is_bigram=place.is_bigram,
         )
         self.exporter = self._make_exporter(self._sender, args.shadow_min_context, self.counters)
         report = CountersFile(paths.shadow_counters(group, epoch, rank), self.counters)
@@ -136,11 +158,14 @@ class RankShadow:
             scheduler.tree_cache,
             lambda: self.promoter.auditor.choose(args.shadow_audit),
             self.counters,
+            place.is_bigram,
         )
+        self.promotions = PromotionQueue(self.lookups, layout.block_bytes, self.promoter.is_round_staged)
+        self._given_min_context = self.exporter.min_context
         #: prefetches the KV of requests that are handed over to this group
         self.awaited = KvPrefetcher(self.lookups)
-        #: the earliest monotonic time for the next promotion ahead
-        self._ahead_at = math.inf if args.shadow_audit else 0.0
+        #: the earliest monotonic time for the next promotion ahead; never if it would delay other DP ranks
+        self._ahead_at = math.inf if args.shadow_audit or place.plan.attn_dp_size > 1 else 0.0
         self._server.start()
         self._sender.start()
 
@@ -160,12 +185,6 @@ class RankShadow:
             yield
         finally:
             self.exporter = serving
-
-    @contextmanager
-    def uncounted(self) -> Iterator[None]:
-        """For the self-check."""
-        yield
-        self.counters.lookups = self.counters.hits = self.counters.promoted_tokens = 0
 
     def follow(self, plan: ShadowPlanReq) -> None:
         if plan.content != self.content or (self._flushed and not plan.flushing):
@@ -192,7 +211,7 @@ class RankShadow:
         self._sender.flushed()
 
     def with_promotions(self, messages: list[Any]) -> list[Any]:
-        """First rank only: this step's messages, with a `PromoteReq` before each request that has KV in the store."""
+        """First rank only: this step's messages, in which a request comes after the promotion of its KV."""
         result: list[Any] = []
         content = "" if self._flushing else self.content
         for message in messages:
@@ -202,16 +221,31 @@ class RankShadow:
                 deadline = clock.monotonic() + ARRIVAL_TIMEOUT_S if content else 0.0
                 self.awaited.add(Context.of(message, names, deadline))
                 continue
+            if isinstance(message, REQUESTS):
+                result += self.promotions.add(message, self._if_it_pays(self.lookups.find(message, content)))
+                continue
+            if isinstance(message, AbortReq):
+                result += self.promotions.release("" if message.abort_all else message.rid or "")
+            elif self._invalidates_kv(message) or not isinstance(message, ShadowPlanReq | GetInternalStateReq):
+                result += self.promotions.release_all()
             if self._invalidates_kv(message):
                 # This message is not applied yet. Later requests must not get KV from before it.
                 content = ""
                 self.awaited.stop()
-            if (promote := self.lookups.find(message, content)) is not None:
-                result.append(promote)
             result.append(message)
+        result += self.promotions.end_step()
         if self.awaited and (promote := self.awaited.next()) is not None:
             result.append(promote)
         return result
+
+    def _if_it_pays(self, order: PromoteReq | None) -> PromoteReq | None:
+        if order is None or len(order.tokens) < self.promoter.payoff.min_context(clock.monotonic()):
+            return None
+        return order
+
+    def follow_payoff(self) -> None:
+        """Do not send contexts that the target, which is like this rank, would recompute."""
+        self.exporter.min_context = max(self._given_min_context, self.promoter.payoff.min_context(clock.monotonic()))
 
     def promotions_ahead(self) -> list[PromoteReq]:
         """First rank only, when the group has nothing else to do."""
@@ -282,16 +316,19 @@ def _make(
         raise ValueError("it needs SGLang's unified radix cache")
     if not scheduler.is_generation:
         raise ValueError("the model does not generate")
-    if not scheduler.spec_algorithm.is_none():
-        raise ValueError("KV of draft models is not supported")
+    algorithm = scheduler.spec_algorithm
+    if not speculation.is_known(scheduler.server_args) or algorithm.name == "FROZEN_KV_MTP":
+        raise ValueError(f"the KV of this kind of {algorithm.name} draft model is not supported")
     if scheduler.model_config.is_encoder_decoder:
         raise ValueError("an encoder's KV is not keyed by tokens")
-    if plan.attn_dp_size > 1:
-        raise ValueError("DP attention is not supported")
-    rows = PoolRows(scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, plan.pp_size))
-    place = Place(plan, paths, group, epoch, rank, rows, _layout(scheduler, rows, plan))
+    if plan.pp_size > 1 and (plan.attn_dp_size > 1 or not algorithm.is_none()):
+        raise ValueError("--pp-size with DP attention or speculative decoding is not supported")
+    pool, stream = scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, plan.pp_size)
+    rows = PoolRows(pool, stream, speculation.draft_pool(scheduler))
+    speculative = scheduler.step_tokens, kv_api.has_bigram_keys(scheduler.tree_cache)
+    place = Place(plan, paths, group, epoch, rank, rows, _layout(scheduler, rows, plan), *speculative)
     if place.sharers > 1:
-        if plan.node is not None and len(plan.ranks) < plan.tp_size:
+        if plan.node is not None and len(plan.ranks) % place.sharers:
             raise ValueError("tensor-parallel ranks with the same KV (MLA) share one store, and are on several hosts")
         common_blocks.check()
     if place.storing_rank != rank:
@@ -321,7 +358,7 @@ def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:
 def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, counters: ShadowCounters) -> Promoter:
     args, plan = place.plan.kevlar, place.plan
     return Promoter(
-        CommonBlocks(store, place.layout.block_bytes, place.sharers > 1, place.stage, plan.pp_size, min_over_ranks),
+        CommonBlocks(store, place.layout.block_bytes, place.sharers > 1, place.stage, plan.pp_size, min_over_dp_rank),
         place.rows,
         place.layout.block_tokens,
         scheduler.req_to_token_pool.req_to_token,

@@ -12,10 +12,9 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 import numpy as np
@@ -49,6 +48,9 @@ logger = logging.getLogger(__name__)
 WINDOW_BYTES = 32 << 20
 #: the window holds at least this many blocks
 WINDOW_BLOCKS = 8
+#: KV that is copied out of the pool and waits for the window: so many tokens, within the window's size and this limit.
+#: The thread refills the window many times in a step, so only this limits what one step can export.
+STAGED_TOKENS, MAX_STAGED_BYTES = 8192, 256 << 20
 #: the session restarts if the target acknowledges nothing for this long
 ACK_TIMEOUT_S = 10.0
 #: an idle source sends a heartbeat at this interval, which the target acknowledges
@@ -63,8 +65,7 @@ RECONNECT_DELAY_S = 30.0
 _REPLY_DECODER = msgspec.msgpack.Decoder(FromStore)
 
 
-@dataclass(frozen=True)
-class _Piece:
+class _Piece(NamedTuple):
     """Consecutive blocks of one sequence: the content of one parcel."""
 
     sequence: SentSequence
@@ -112,8 +113,9 @@ class ShadowSender:
         self._counters = counters
         counters.token_bytes = layout.token_bytes
         self.window_bytes = max(WINDOW_BYTES, WINDOW_BLOCKS * layout.block_bytes)
+        self.staged_bytes = max(self.window_bytes, min(STAGED_TOKENS * layout.token_bytes, MAX_STAGED_BYTES))
         #: free blocks needed to justify an early copy, or a copy of a finished request
-        self.min_free_blocks = self.window_bytes // layout.block_bytes // 4
+        self.min_free_blocks = self.staged_bytes // layout.block_bytes // 4
         #: maximum blocks per parcel
         self._parcel_blocks = 1
         #: ZMQ's send limit: every parcel that fits into the window, plus an allowance for all other messages
@@ -171,7 +173,7 @@ class ShadowSender:
         """How many more blocks may be queued now."""
         if self.link is None:
             return 0
-        return max(0, (self.window_bytes - self._staged) // self._layout.block_bytes)
+        return max(0, (self.staged_bytes - self._staged) // self._layout.block_bytes)
 
     def queue(self, sequence: SentSequence, last: int, rows: Rows, first: int = 0) -> None:
         """Send the next blocks of ``sequence``, up to ``last``, whose KV begins at token ``first`` of ``rows``.
@@ -185,12 +187,14 @@ class ShadowSender:
             link.running.add(sequence.request)
         with self._staged_lock:
             self._staged += (last - sequence.sent) * self._layout.block_bytes
-        for start in range(sequence.sent, last, self._parcel_blocks):
+        starts = range(sequence.sent, last, self._parcel_blocks)
+        for start in starts:
             end = min(last, start + self._parcel_blocks)
             at = first + (start - sequence.sent) * width
             self._queue.append((link, _Piece(sequence, start, end, rows, at, sequence.runs, now)))
         sequence.sent = last
-        self._notify()
+        if len(self._queue) <= len(starts):  # else the thread gets to these after an earlier item
+            self._notify()
 
     def ended(self, request: bytes) -> None:
         """Tell the target that a request has finished, if the target considers it running."""
@@ -363,7 +367,7 @@ class ShadowSender:
                     continue
                 self._sent_sequence = self._acknowledgements = self._acked_sequence = 0
                 self._last_sent_at = clock.monotonic()
-                self.link = ShadowLink(self.window_bytes, message.held)
+                self.link = ShadowLink(self.window_bytes, message.held, message.capacity)
                 self._counters.to, self._counters.linked = (target.name, target.epoch), True
                 how = self._transport.name
                 logger.info("KV is replicated to worker group %s (epoch %d) by %s", target.name, target.epoch, how)
@@ -377,6 +381,7 @@ class ShadowSender:
                     # ZMQ drops replies to a slow reader, and a dropped reply may have listed evicted keys.
                     raise TransportError("an acknowledgement is missing")
                 self._acknowledgements += 1
+                self.link.capacity = message.capacity
                 self._acked_sequence = message.sequence + 1
                 self._counters.shadowed_tokens += self.link.acknowledge(message.sequence, message.gone)
 

@@ -63,6 +63,8 @@ class _Session:
     acknowledge: bool = False
     acknowledgements: int = 0
     gone: list[bytes] = field(default_factory=list)
+    #: the source's running requests that have blocks here
+    running: set[bytes] = field(default_factory=set)
 
     @property
     def name(self) -> bytes:
@@ -190,7 +192,12 @@ class ShadowServer:
         self._sessions[sender] = _Session(hello, opened, transport, self._store.clears, clock.monotonic())
         # Read after the session has recorded the clear count: if the store is cleared now, the session resyncs.
         held = self._store.newest(MAX_REPORTED_KEYS)
-        self._send(sender, AcceptMessage(session=hello.session, held=held, window=opened.descriptor))
+        accept = AcceptMessage(session=hello.session, held=held, window=opened.descriptor, capacity=self._share())
+        self._send(sender, accept)
+
+    def _share(self) -> int:
+        """The blocks that each source may fill with running requests. Sources without any do not count."""
+        return max(1, len(self._store.memory) // max(1, sum(bool(each.running) for each in self._sessions.values())))
 
     def _transport(self, sender: _Peer, name: str) -> Transport:
         for transport in self._ports[sender[0]].transports:
@@ -237,6 +244,7 @@ class ShadowServer:
             self._take(session, message, payload)
         elif isinstance(message, EndedMessage):
             self._store.end(session.name + message.request)
+            session.running.discard(message.request)
         elif isinstance(message, ForgetMessage):
             self._store.clear()
             session.clears += 1
@@ -255,6 +263,8 @@ class ShadowServer:
             data = session.window.read(parcel.offset, size, payload).reshape(blocks, -1)
         except TransportError as reason:
             raise TransportError(f"parcel {parcel.sequence}: {reason}") from None
+        if parcel.request is not None:
+            session.running.add(parcel.request)
         session.gone += self._store.put(parcel, data, None if parcel.request is None else session.name + parcel.request)
 
     def _resync(self, sender: _Peer, reason: str) -> None:
@@ -285,6 +295,7 @@ class ShadowServer:
                     number=session.acknowledgements,
                     sequence=session.next_sequence - 1,
                     gone=session.gone,
+                    capacity=self._share(),
                 )
                 session.acknowledgements += 1
                 session.gone = []

@@ -48,7 +48,10 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
     if not ranks:
         return None
     linked = sum(rank.ranks for rank in ranks) == count and all(rank.linked for rank in ranks)
+    running = sum(rank.running_tokens for rank in ranks)
+    coverage = sum(rank.covered_tokens for rank in ranks) / running if running else 1.0
     return {
+        "coverage": round(min(1.0, coverage), 3) if linked else 0.0,
         "to": _target_label(ranks[0].to) if linked else None,
         "lag_tokens": max(rank.lag_tokens for rank in ranks),
         "lag_ms": max(rank.lag_ms for rank in ranks),

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sglang_kevlar.kv.replication.index import Block, Origin, StoreIndex
+from sglang_kevlar.kv.replication.index import Origin, StoreIndex
 from sglang_kevlar.kv.replication.protocol import ParcelMessage
 from sglang_kevlar.kv.transport import TransportError, checksum, digest
 
@@ -155,22 +155,30 @@ class ShadowStore:
 
     def pin(self, keys: Sequence[bytes]) -> list[int]:
         """Pin the longest intact prefix of ``keys`` until `unpin`, and return its slots."""
+        slots = self.pin_unverified(keys)
+        if (intact := self.count_intact(keys[: len(slots)])) < len(slots):
+            self.unpin(keys[intact : len(slots)])
+            self.remove_damaged(keys[intact])
+        return slots[:intact]
+
+    def pin_unverified(self, keys: Sequence[bytes]) -> list[int]:
+        """Like `pin`, for a caller that runs `count_intact` in another thread."""
         with self._lock:
             keys = keys[: self._index.longest(keys)]
             self._index.pin(keys)
-            blocks = [self._index.get(key) for key in keys]
-        intact = self._intact(blocks)
-        if intact < len(keys):
-            with self._lock:
-                self._index.unpin(keys[intact:])
-                self._dropped += self._index.remove(keys[intact])
-        return [block.slot for block in blocks[:intact]]
+            return [self._index.get(key).slot for key in keys]
+
+    def remove_damaged(self, key: bytes) -> None:
+        with self._lock:
+            if key in self._index:
+                self._dropped += self._index.remove(key)
 
     def unpin(self, keys: Sequence[bytes]) -> None:
         with self._lock:
             self._index.unpin(keys)
 
-    def _intact(self, blocks: Sequence[Block]) -> int:
-        """The number of leading blocks that still match their checksums."""
+    def count_intact(self, keys: Sequence[bytes]) -> int:
+        """The number of leading blocks that still match their checksums. All must be pinned."""
+        blocks = [self._index.get(key) for key in keys]
         intact = (checksum(self.memory[block.slot].data) == block.checksum for block in blocks)
         return next((i for i, good in enumerate(intact) if not good), len(blocks))

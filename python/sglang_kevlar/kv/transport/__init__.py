@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from sglang_kevlar.kv.transport import mooncake
 from sglang_kevlar.kv.transport.base import Incoming, Outgoing, Transport, TransportError
@@ -15,10 +15,16 @@ __all__ = ["Incoming", "Outgoing", "Transport", "TransportError", "checksum", "c
 
 
 _DIGEST_BYTES = 16
+#: A block up to this size is hashed in less time than it takes to get the GIL back.
+_HOLDS_GIL_BYTES = 256 << 10
 
 
 def checksum(block: memoryview) -> int:
     """A checksum against accidental corruption of a block. It takes a tenth of the time of `zlib.crc32`."""
+    if block.nbytes > _HOLDS_GIL_BYTES:
+        hasher = xxh3_64()
+        hasher.update(block)  # releases the GIL, which the scheduler's thread needs
+        return hasher.intdigest()
     return xxh3_64_intdigest(block)
 
 

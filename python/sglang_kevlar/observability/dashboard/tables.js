@@ -37,6 +37,7 @@ const GROUPS = [
   ["queued", text((g) => count(g.queued)), "number"],
   ["KV reused", text((g) => (g.kv ? `${count(g.kv.kept_tokens + g.kv.copied_tokens)} tokens` : "–")), "number"],
   ["KV replicated to", text((g) => (g.shadow?.to === null || g.shadow?.to === undefined ? "–" : `group ${g.shadow.to}`))],
+  ["KV covered", text((g) => (g.shadow?.coverage === undefined ? "–" : `${Math.round(100 * g.shadow.coverage)} %`)), "number"],
   ["replication lag", text((g) => (g.shadow ? `${count(g.shadow.lag_tokens)} tokens, ${ms(g.shadow.lag_ms)}` : "–")), "number"],
   ["weight version", text((g) => g.weight_version ?? "–")],
   ["host", text((g) => (g.link === "local" ? g.host || "local" : `${g.host} (link ${g.link})`))],

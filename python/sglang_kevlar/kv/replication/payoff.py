@@ -1,0 +1,65 @@
+"""Whether promotion is faster than a prefill, by times that were measured on this hardware. Reads no clock.
+
+A promotion costs the same for each token, and a prefill more as the context grows. So short contexts of a small model
+may be cheaper to recompute.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+import msgspec
+
+#: At this position, attention costs as much as the rest of a dense 8B model. That is assumed for all models.
+ATTENTION_PARITY_TOKENS = 32_768
+#: A smaller prefill does not keep a GPU busy.
+MIN_PREFILL_TOKENS = 512
+SAMPLES = 16
+#: After this long the self-check's time counts again, so that one slow failover does not prevent all later ones.
+SAMPLE_LIFETIME_S = 600.0
+
+
+class Speeds(msgspec.Struct, frozen=True):
+    """Seconds per token, as the self-check has measured them; 0 if it has not."""
+
+    promotion_s: float = 0.0
+    #: at the start of a context
+    prefill_s: float = 0.0
+
+
+def prefill_cost(cached: int, new: int) -> float:
+    """In tokens at the start of a context."""
+    return new * (1 + (cached + new / 2) / ATTENTION_PARITY_TOKENS)
+
+
+class Payoff:
+    """Takes the best recent time of each, because a slow sample has usually waited for something else."""
+
+    def __init__(self) -> None:
+        self.checked = Speeds()
+        self._prefills: deque[float] = deque(maxlen=SAMPLES)
+        self._promotions: deque[float] = deque(maxlen=SAMPLES)
+        self._promoted_at = -math.inf
+
+    def on_prefill(self, tokens: int, cost: float, seconds: float) -> None:
+        if tokens >= MIN_PREFILL_TOKENS:
+            self._prefills.append(seconds / cost)
+
+    def on_promotion(self, tokens: int, seconds: float, now: float) -> None:
+        """``seconds``: the host's part. Only the self-check waits for the copy to the device."""
+        self._promotions.append(seconds / tokens)
+        self._promoted_at = now
+
+    def speeds(self, now: float) -> Speeds:
+        # The first rounds of a process also pin their memory.
+        is_known = len(self._promotions) == SAMPLES and now - self._promoted_at < SAMPLE_LIFETIME_S
+        recent_s = min(self._promotions) if is_known else 0.0
+        return Speeds(max(self.checked.promotion_s, recent_s), min(self._prefills, default=self.checked.prefill_s))
+
+    def min_context(self, now: float) -> int:
+        """The shortest context for which promotion is faster; 0 if a time is unknown."""
+        speeds = self.speeds(now)
+        if not speeds.prefill_s:
+            return 0
+        return max(0, math.ceil(2 * ATTENTION_PARITY_TOKENS * (speeds.promotion_s / speeds.prefill_s - 1)))

@@ -1,0 +1,96 @@
+"""Holds requests on the first rank while their KV is promoted in rounds, between which the group keeps decoding.
+
+In a round, threads of each rank copy blocks from its store into pinned memory, and verify them. When the first rank's
+threads are done, all ranks write those blocks into their pools, and begin the next round. Requests leave in the order
+of their arrival, so that no new request takes the place of a stream.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq, PromoteRoundReq
+
+#: So much KV is promoted within a step, which takes less time than waiting for the next one.
+INLINE_BYTES = 16 << 20
+#: Of each rank. Two rounds are in pinned memory at a time, and one delays a decode step by 13 ms at 20 GB/s.
+ROUND_BYTES = 256 << 20
+
+
+@dataclass
+class _Held:
+    request: Any
+    #: None once no further round is needed
+    order: PromoteReq | None
+    #: the block up to which rounds have taken it
+    reached: int = 0
+
+
+class PromotionQueue:
+    def __init__(self, lookups: Lookups, block_bytes: int, is_round_staged: Callable[[], bool]) -> None:
+        self._lookups, self._is_round_staged = lookups, is_round_staged
+        self._round_blocks = max(1, ROUND_BYTES // block_bytes)
+        self._inline_blocks = self._inline_left = INLINE_BYTES // block_bytes
+        self._held: deque[_Held] = deque()
+        #: the blocks of the round that the ranks are staging
+        self._staging: set[bytes] = set()
+
+    def __bool__(self) -> bool:
+        return bool(self._held or self._staging)
+
+    def add(self, request: Any, order: PromoteReq | None) -> list[Any]:
+        """A request has arrived. Like the other methods, this returns the messages to broadcast now."""
+        if order is not None and order.audited is not None:
+            return [order, request]
+        if self._held or (order is not None and len(order.keys) > self._inline_left):
+            self._held.append(_Held(request, order))
+            return []
+        if order is None:
+            return [request]
+        self._inline_left -= len(order.keys)
+        return [order, request]
+
+    def end_step(self) -> list[Any]:
+        self._inline_left = self._inline_blocks
+        if not self or not self._is_round_staged():
+            return []
+        complete = []
+        while self._held and self._held[0].order is None:
+            complete.append(self._held.popleft().request)
+        orders: list[PromoteReq] = []
+        coming, self._staging = self._staging, set()
+        for held in self._held:
+            if (free := self._round_blocks - len(self._staging)) <= 0:
+                break
+            if (order := self._take(held, coming, free)) is not None:
+                orders.append(order)
+                coming.update(order.keys)
+                self._staging.update(order.keys)
+        return [PromoteRoundReq(orders), *complete]
+
+    def _take(self, held: _Held, coming: set[bytes], blocks: int) -> PromoteReq | None:
+        whole, held.order = held.order, None
+        if whole is None or (part := self._lookups.next_part(whole, coming, blocks)) is None:
+            return None
+        if part.first < held.reached:
+            return None  # an earlier part has failed: the pool is full, or a rank lacks a block
+        held.reached = part.first + len(part.keys)
+        if part.keys[-1] != whole.keys[-1]:
+            held.order = whole
+        return part
+
+    def release(self, rid_prefix: str) -> list[Any]:
+        """Let requests go with the KV that they have, because an abort for them follows."""
+        leaving = [held.request for held in self._held if held.request.rid.startswith(rid_prefix)]
+        if leaving:
+            self._held = deque(held for held in self._held if not held.request.rid.startswith(rid_prefix))
+        return leaving
+
+    def release_all(self) -> list[Any]:
+        """A control request follows. It must find all earlier requests in the scheduler, and no block pinned."""
+        last_round = [PromoteRoundReq([])] if self._staging else []
+        self._staging = set()
+        return [*last_round, *self.release("")]

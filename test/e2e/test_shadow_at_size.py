@@ -1,0 +1,57 @@
+"""KV cache replication with speculative decoding and DP attention, in several rounds, and only where it pays."""
+
+from __future__ import annotations
+
+import pytest
+
+from kevlar_testing import warm
+from kevlar_testing.e2e import paced_copies
+from kevlar_testing.e2e.audits import ctl
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import start_on
+from kevlar_testing.e2e.token_requests import RECOMPUTED, assert_same, flush, request, run_all, tokens, wait_linked
+
+pytestmark = pytest.mark.timeout(600)
+
+DRAFTS = "--speculative-num-draft-tokens 4 --speculative-algorithm"
+EAGLE = (
+    f"{DRAFTS} EAGLE --speculative-num-steps 3 --speculative-eagle-topk 1 --speculative-draft-model-path {{}}/eagle-f32"
+)
+DP_ATTENTION = "--dp-size 2 --enable-dp-attention --tp-size"
+
+
+@pytest.mark.parametrize(
+    ("model", "flags"),
+    [
+        pytest.param("llama-f32", EAGLE, id="EAGLE"),
+        pytest.param("llama-f32", f"{DRAFTS} NGRAM", id="NGRAM"),
+        pytest.param("mla-moe-f32", f"{DP_ATTENTION} 2", id="DP attention"),
+        pytest.param("mla-moe-f32", f"{DP_ATTENTION} 4", id="DP ranks that share a store", marks=pytest.mark.slow),
+        pytest.param("llama-f32", f"{EAGLE} --page-size 16", id="EAGLE with pages", marks=pytest.mark.slow),
+        pytest.param("llama-f32", "--pp-size 2", id="pipeline", marks=pytest.mark.slow),
+    ],
+)
+def test_replicas_that_cannot_read_each_others_pools_resume_exactly_from_replicated_kv(models, tmp_path, model, flags):
+    flags, env = ["--keep-kv", "off", *flags.format(models).split()], {warm.BROKEN: "small_promotion_rounds"}
+    shared = tokens(150, 0)
+    cases = [request(prompt, 150) for prompt in (tokens(90, 1), tokens(500, 2), [*shared, 7], shared + tokens(200, 3))]
+    with Server(models / model, tmp_path / "log", *flags, env=env) as server:
+        assert {(row["state"], row["reason"]) for row in server.status()["features"]} == {("on", "")}
+        expected = run_all(server, cases)
+        wait_linked(server)
+        flush(server)
+        streams = start_on(server, 0, cases, 40)
+        server.kill(0)
+        assert_same(expected, answers := streams.answers())
+        recomputed = [answer.recomputed for answer in answers if answer.redirects]
+        print("recomputed:", recomputed)
+        assert len(recomputed) >= 3 and max(recomputed) <= RECOMPUTED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("bytes_per_s", "cause"), [(20e9, ""), (2e9, "no gain")])
+def test_promotion_that_is_slower_than_a_prefill_switches_itself_off(models, tmp_path, bytes_per_s, cause):
+    with paced_copies.serve(models / "llama-f32", tmp_path / "log", bytes_per_s) as server:
+        assert [row["cause"] for row in server.status()["features"] if row["feature"] == "kv-promotion"] == [cause] * 2
+        print(status := ctl(server, "status").stdout)
+        assert ("gains nothing" in status) == ("no KV cache is reused" in server.log.read_text()) == bool(cause)

@@ -1,0 +1,218 @@
+"""The real exporter, sender queue and store index, with the KV geometry of real models on simulated H100s.
+
+The bytes would not fit this machine. So the pool has the model's layers with tiny rows, coverage is counted in the
+store's index, and SGLang's copy kernel is a mock that counts its launches. `benchmark/shadow_scale.py` also runs this
+against older versions, which lack the kernel and have a store of 4 GiB.
+"""
+
+from __future__ import annotations
+
+import random
+import statistics
+import time
+from array import array
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
+
+# isort: split
+from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool
+
+from kevlar_testing.fakes.scheduler_fakes import TextRequest
+from sglang_cpu.pacing import Pace
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.kv.replication import pool_rows
+from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.index import StoreIndex
+from sglang_kevlar.kv.replication.link_state import ShadowLink
+from sglang_kevlar.kv.replication.protocol import Layout, ShadowCounters
+from sglang_kevlar.kv.replication.rank import Place
+from sglang_kevlar.kv.replication.sender import ShadowSender
+
+BLOCK, CHUNK_TOKENS = 16, 8192
+FREE_HOST_BYTES = 1800 << 30
+#: what weights and KV take of one GPU
+GPU_BYTES = 72e9
+#: what the sender's and the store's threads are assumed to carry
+LINK_BYTES_PER_S = 3e9
+_DECODE = SimpleNamespace(is_decode=lambda: True, is_extend=lambda: False)
+_EXTEND = SimpleNamespace(is_decode=lambda: False, is_extend=lambda: True)
+
+
+@dataclass(frozen=True)
+class Model:
+    name: str
+    layers: int
+    #: of the keys or the values of one token in one layer of one rank
+    row_bytes: int
+    tp_size: int
+    weight_bytes: float
+    active_parameters: float
+
+    @property
+    def layout(self) -> Layout:
+        names = dict.fromkeys(("upstream", "model", "shard", "kv_dtype"), "")
+        return Layout(version=0, page_size=1, block_tokens=BLOCK, rows=[self.row_bytes] * 2 * self.layers, **names)
+
+    @property
+    def pool_tokens(self) -> int:
+        return int((GPU_BYTES - self.weight_bytes / self.tp_size) / self.layout.token_bytes)
+
+    def store_blocks(self, free_bytes: int = FREE_HOST_BYTES, **flags) -> int:
+        """With as many groups as fit eight GPUs."""
+        kevlar, ranks = KevlarArgs(worker_groups=8 // self.tp_size, **flags), range(self.tp_size)
+        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, free_memory=free_bytes)
+        rows = SimpleNamespace(replicated=False, capacity_tokens=self.pool_tokens)
+        place = Place(plan, None, 0, 1, 0, rows, self.layout)
+        return getattr(place, "store_blocks", (4 << 30) // self.layout.block_bytes)
+
+
+QWEN3_8B = Model("Qwen3-8B", 36, 2048, 1, 16.4e9, 8.2e9)
+LLAMA_70B = Model("Llama 70B, TP8", 80, 256, 8, 141e9, 70.6e9)
+QWEN3_235B = Model("Qwen3-235B in FP8, TP4", 94, 256, 4, 236e9, 22e9)
+
+
+class Result(NamedTuple):
+    #: shares of the running requests' KV: in the store, and as the exporter reports it
+    coverage: float
+    reported_coverage: float
+    #: the share of the sent blocks of running requests that the store refused, or evicted while they ran
+    wasted: float
+    #: CPU time in the exporter, prefills included, for each decode step
+    seconds_per_step: float
+
+
+class Launches(TorchDispatchMode):
+    """Counts the operations that would be kernels on a GPU."""
+
+    count = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.count += not function.is_view and "empty" not in str(function)
+        return function(*args, **(kwargs or {}))
+
+    def mock_kernel(self, *_) -> None:
+        self.count += 1
+
+
+class _Request(TextRequest):
+    input_embeds = positional_embed_overrides = beam_group = session = extra_key = cache_salt = None
+    skip_radix_cache_insert = is_retracted = is_done = False
+    sampling_params = SimpleNamespace(custom_params=None)
+    kv = SimpleNamespace(holds_kv=True, req_pool_idx=0)
+
+    def finished(self) -> bool:
+        return self.is_done
+
+
+class Replica:
+    def __init__(self, model: Model, **flags) -> None:
+        self._model, self._layout, self._chance = model, model.layout, random.Random(1)
+        self._pace = Pace(
+            parameters=model.active_parameters,
+            weight_bytes=model.weight_bytes,
+            kv_bytes_per_token=self._layout.token_bytes * model.tp_size,
+            flops_per_s=500e12,
+            bytes_per_s=2.7e12,
+        )
+        shape = {"head_num": 1, "head_dim": 4, "layer_num": model.layers}
+        rows = pool_rows.PoolRows(
+            MHATokenToKVPool(64, 1, torch.bfloat16, device="cpu", enable_memory_saver=False, **shape)
+        )
+        rows.capacity_tokens, self.launches = model.pool_tokens, Launches()
+        if hasattr(pool_rows, "CopyKernel"):
+            rows.kernel = pool_rows.CopyKernel(self.launches.mock_kernel, rows.buffers)
+        self.index, self._counters = StoreIndex(model.store_blocks(**flags)), ShadowCounters()
+        self._sender = sender = ShadowSender("", (0, 1, 0), self._layout, 0, None, self._counters)
+        sender.link, sender._parcel_blocks = ShadowLink(1), sender.window_bytes // 4 // self._layout.block_bytes
+        sender.link.capacity = self.index.capacity
+        slots = torch.zeros(1, 200_000, dtype=torch.int32)
+        self._exporter = Exporter(rows, BLOCK, slots, None, sender, 64, self._counters)
+        self._exporter._cached = lambda sequence: slots[0, : len(sequence.tokens)]
+        self._exporter.set_content("weights")
+        self._requests = self._sent = self._wasted = 0
+        self._cpu_s = self._credit_bytes = 0.0
+        #: by key: the running sequence that sent the block
+        self._senders = {}
+
+    def prefill(self, prompt_tokens: int, output_tokens: int) -> _Request:
+        self._requests += 1
+        prompt = array("q", [self._requests]) * prompt_tokens
+        req = _Request(rid=str(self._requests), origin_input_ids=prompt, output_ids=array("q"), wanted=output_tokens)
+        self._exporter.begin(req)
+        for cached in range(0, prompt_tokens, CHUNK_TOKENS):
+            new = min(CHUNK_TOKENS, prompt_tokens - cached)
+            self._carry([(cached, new)])
+            batch = SimpleNamespace(reqs=[req], forward_mode=_EXTEND, prefix_lens=[cached], extend_lens=[new])
+            self._timed(self._exporter.before_result, batch)
+        req.output_ids.append(1)
+        return req
+
+    def run(self, streams: int, prompt_tokens: int, output_tokens: int, steps: int) -> Result:
+        """Lengths vary by half in both directions, and prompts share no prefix. The first third is not counted."""
+        running, coverage, reported = [], [], []
+        for step in range(steps):
+            while len(running) < streams:
+                prompt, output = (int(each * self._chance.uniform(0.5, 1.5)) for each in (prompt_tokens, output_tokens))
+                running.append(self.prefill(prompt, output if step else self._chance.randint(1, output)))
+            contexts = [len(req.origin_input_ids) + len(req.output_ids) for req in running]
+            self._carry([(context, 1) for context in contexts])
+            if step < steps // 3:
+                self._cpu_s = 0.0
+            elif step % 25 == 0:
+                stored = sum(self.index.longest(req.kevlar_sequence.chain.keys) for req in running)
+                coverage.append(BLOCK * stored / sum(contexts))
+                reported.append(getattr(self._counters, "covered_tokens", 0) / sum(contexts))
+            batch = SimpleNamespace(reqs=running, forward_mode=_DECODE)
+            self._timed(self._exporter.before_result, batch)
+            for req in running:
+                req.output_ids.append(1)
+                req.is_done = len(req.output_ids) >= req.wanted
+            self._timed(self._exporter.after_result, batch)
+            running = [req for req in running if not req.is_done]
+        shares = statistics.mean(coverage), statistics.mean(reported), self._wasted / self._sent
+        return Result(*shares, self._cpu_s / (steps - steps // 3))
+
+    def _timed(self, hook, batch) -> None:
+        began = time.thread_time()
+        hook(batch)
+        self._cpu_s += time.thread_time() - began
+
+    def _carry(self, rows: list[tuple[int, int]]) -> None:
+        """What the sender's and the store's threads do during one forward pass."""
+        pass_s = self._pace.pass_s(rows, 1 / self._model.tp_size)
+        self._credit_bytes = min(0, self._credit_bytes) + LINK_BYTES_PER_S * pass_s
+        while self._sender._queue and self._credit_bytes > 0:
+            link, item = self._sender._queue.popleft()
+            if callable(item):
+                self.index.end_live(item.keywords["request"])
+                continue
+            size = (item.end - item.start) * self._layout.block_bytes
+            self._credit_bytes -= size
+            self._sender._staged -= size
+            for block in range(item.start, item.end):
+                self._store(link, item, block)
+
+    def _store(self, link: ShadowLink, piece, block: int) -> None:
+        chain = piece.sequence.chain
+        key, gone = chain.keys[block], []
+        self._sent, self._senders[key] = self._sent + 1, piece.sequence
+        if key not in self.index:
+            slot, gone = self.index.add(key, chain.parent_of(block), 0, b"", (None, None), piece.runs)
+            gone += [key] if slot is None else []
+        if piece.runs and key in self.index:
+            self.index.extend_live(piece.sequence.request, key)
+        link.known.difference_update(gone)
+        self._wasted += sum(self._senders.pop(each).runs for each in gone)
+
+
+def launches_per_copy(model: Model) -> int:
+    replica = Replica(model)
+    with replica.launches:
+        replica.prefill(128, 1)
+    return replica.launches.count

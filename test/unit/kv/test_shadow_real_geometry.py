@@ -1,0 +1,63 @@
+"""Coverage, sizes and counts of operations with the KV geometry of real models; and when promotion pays."""
+
+from __future__ import annotations
+
+import pytest
+
+from kevlar_testing.real_geometry import BLOCK, LLAMA_70B, QWEN3_8B, QWEN3_235B, Replica, launches_per_copy
+from sglang_kevlar.kv.replication.budget import StoreBudget
+from sglang_kevlar.kv.replication.payoff import SAMPLE_LIFETIME_S, SAMPLES, Payoff, Speeds, prefill_cost
+
+
+@pytest.mark.parametrize(("model", "streams"), [(QWEN3_8B, 64), (QWEN3_8B, 128), (QWEN3_235B, 64)])
+def test_nine_tenths_of_the_running_kv_are_covered_and_the_status_says_so(model, streams):
+    result = Replica(model).run(streams, 2000, 500, steps=900)
+    assert result.coverage > 0.9 and result.wasted == 0
+    assert result.reported_coverage == pytest.approx(result.coverage, abs=0.02)
+
+
+def test_a_small_store_is_kept_full_and_evicts_little_of_running_requests():
+    replica = Replica(QWEN3_8B, shadow_memory=4.0)
+    result = replica.run(128, 2000, 500, steps=1500)
+    assert result.coverage > 0.85 * replica.index.capacity * BLOCK / (128 * 2250) and result.wasted < 0.25, result
+    assert result.reported_coverage == pytest.approx(result.coverage, abs=0.01)
+
+
+@pytest.mark.parametrize("model", [QWEN3_8B, QWEN3_235B])
+def test_a_copy_takes_four_launches_at_most(model):
+    assert 0 < launches_per_copy(model) <= 4
+
+
+def test_a_store_is_as_large_as_the_pool_within_a_quarter_of_the_free_memory_unless_its_size_is_given():
+    block_bytes = LLAMA_70B.layout.block_bytes
+    assert LLAMA_70B.store_blocks() == LLAMA_70B.pool_tokens // BLOCK
+    assert LLAMA_70B.store_blocks(64 << 30) == (2 << 30) // block_bytes
+    assert LLAMA_70B.store_blocks(64 << 30, shadow_memory=7.0) == (7 << 30) // block_bytes
+
+
+def test_a_shared_prefix_counts_once_and_only_a_much_longer_context_displaces_others():
+    def keys(name: str, count: int) -> list[bytes]:
+        return [f"{name if block >= 10 else ''}{block}".encode() for block in range(count)]
+
+    displaced = []
+    budget = StoreBudget(displaced.append)
+    lengths = {"a": 30, "b": 35, "c": 45, "d": 50, "e": 64}
+    covered = [budget.cover(name.encode(), keys(name, count), 100) for name, count in lengths.items()]
+    assert covered == [30, 35, 45, 0, 0] and not displaced
+    assert budget.cover(b"f", keys("f", 95), 100) == 95 and displaced == [b"a", b"b", b"c"]
+    assert budget.cover(b"f", keys("f", 1000), 100) == 100
+    budget.release(b"f")
+    assert budget.cover(b"d", keys("d", 50), 100) == 50
+
+
+def test_only_contexts_that_are_dearer_to_prefill_are_promoted_by_the_latest_times():
+    payoff = Payoff()
+    assert payoff.min_context(0.0) == 0
+    payoff.checked = Speeds(promotion_s=1e-5, prefill_s=1e-4)
+    payoff.on_prefill(8192, prefill_cost(0, 8192), 2e-5 * prefill_cost(0, 8192))
+    for _ in range(SAMPLES):
+        assert payoff.min_context(0.0) == 0
+        payoff.on_promotion(1000, 0.03, 0.0)
+    even = payoff.min_context(1.0)
+    assert 2e-5 * prefill_cost(0, even) == pytest.approx(3e-5 * even, rel=1e-3) and even > 0
+    assert payoff.min_context(SAMPLE_LIFETIME_S) == 0
