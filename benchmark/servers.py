@@ -214,7 +214,9 @@ class Restarted:
                 self._starts += 1
                 self.server = self._start(self._starts)
 
-    def kill(self) -> None:
+    def kill(self, for_good: bool = False) -> None:
+        if for_good:
+            self._ending.set()
         os.kill(self.server.pids()["scheduler"], signal.SIGKILL)
 
     def close(self) -> None:

@@ -125,9 +125,9 @@ class RestartedSglang:
         loads = json.loads(self._worker.server.get("/v1/loads"))["loads"]
         return sum(load["num_running_reqs"] for load in loads)
 
-    def kill(self) -> None:
+    def kill(self, for_good: bool = False) -> None:
         self._killed = self._worker.server
-        self._worker.kill()
+        self._worker.kill(for_good)
 
     def has_recovered(self) -> bool:
         return self._worker.server is not self._killed and self._worker.server.ready()

@@ -1,0 +1,154 @@
+#!/usr/bin/env python3
+"""The paper's experiment with a permanent loss, on simulated GPUs: one node of two pipelines never comes back.
+
+    python benchmark/experiment/permanent_loss.py [--stages 4] [--load 0.7] [--first-node]
+
+Each of our nodes is a network namespace with one paced rank, which needs root. The baseline is two unmodified SGLang
+pipelines behind sglang-router, of which one stays down. The plot and the raw results go to benchmark/results.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import os
+import random
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+import report
+from compare import describe_overruns
+from experiment.driver import run_in_batches, run_load
+from experiment.figures import Run, collect
+from experiment.outage import saturated_throughput
+from experiment.plots import draw
+from experiment.run import KEVLAR, ratios, table
+from experiment.systems import Deployment, Kevlar, SglangRouter
+from experiment.workload import Workload, shared_prefix_workload
+from kevlar_testing.net.hosts import Hosts
+from options import ROUTER_PYTHON
+from servers import TINY_MODEL_FLAGS, Server, WorkerGroup, exit_on_sigterm, make_model
+from sglang_cpu import pacing
+from sglang_kevlar.config import keys
+
+BASELINE = "SGLang behind sglang-router"
+PROMPT_TOKENS, OUTPUT_TOKENS = 32, 32
+#: These fit into the pool of three stages. A pipeline whose pool runs out aborts requests, in SGLang itself too.
+PLACES = 24
+#: enough to keep all replicas saturated for several batches
+BURST_REQUESTS = 160
+TIMEOUT_S = 900.0
+
+
+class KevlarOnNodes(Kevlar):
+    """Node ``b2`` is the third stage of the second pipeline."""
+
+    def __init__(self, deployment: Deployment, hosts: Hosts, args: argparse.Namespace) -> None:
+        self._timeout_s, self._hosts, self._victim = TIMEOUT_S, hosts, "a0" if args.first_node else "a1"
+        listen = f"{hosts['front'].address}:{deployment.port + 1}"
+        flags = ["--listen", listen, "--node-grace", str(args.node_grace)]
+        place = deployment.model, deployment.port, deployment.log_dir / "frontend.log"
+        self._server = Server(*place, *flags, groups=0, joined=2, default_flags=deployment.flags)
+        self.url, self._nodes = self._server.url, {}
+        for host in [host for host in hosts if host.name != "front"]:
+            group, rank = host.name
+            flags = ["--join", listen, "--name", group, "--host-label", host.name, "--node-rank", rank]
+            flags += ["--nnodes", str(args.stages), "--dist-init-addr", f"{hosts[f'{group}0'].address}:9000"]
+            with host.network():
+                self._nodes[host.name] = WorkerGroup(deployment.log_dir / f"{host.name}.log", *flags)
+
+    def kill(self) -> None:
+        self._killed = next(group for group in self._groups() if group["name"] == "a")
+        self._hosts[self._victim].down()
+        self._nodes[self._victim].process.kill()
+
+    def close(self) -> None:
+        for launch in (self._server, *self._nodes.values()):
+            launch.__exit__()
+
+
+class RouterWithoutRepair(SglangRouter):
+    def kill(self) -> None:
+        self.workers[0].kill(for_good=True)
+
+    def has_recovered(self) -> bool:
+        return True  # there is nothing to wait for
+
+
+def workload(seed: int, requests: int, duration_s: float) -> Workload:
+    lengths = {"input_len": PROMPT_TOKENS, "output_len": OUTPUT_TOKENS, "output_spread": OUTPUT_TOKENS // 2}
+    chance = random.Random(seed)
+    return shared_prefix_workload(chance, requests=requests, duration_s=duration_s, prefixes=1, prefix_len=0, **lengths)
+
+
+def capacity(url: str, seed: int) -> float:
+    return saturated_throughput(
+        asyncio.run(run_in_batches(url, workload(seed, BURST_REQUESTS, 0).specs, BURST_REQUESTS, TIMEOUT_S))
+    )
+
+
+def measure(args: argparse.Namespace, hosts: Hosts, values: dict[str, Any]) -> list[Run]:
+    """The baseline's capacity sets the request rate, and its outputs are the reference."""
+    runs, rate, reference = [], 0.0, []
+    flags = [*TINY_MODEL_FLAGS, "--pp-size", str(args.stages), "--sleep-on-idle"]
+    flags += ["--max-running-requests", str(PLACES), *args.flags]
+    for name in (BASELINE, KEVLAR):
+        deployment = Deployment(make_model(), 30540, Path(tempfile.mkdtemp(prefix="kevlar-bench-")), flags)
+        os.environ.update({pacing.VARIABLE: args.paced, pacing.REPORT_VARIABLE: str(deployment.log_dir)})
+        print(f"{name}: logs in {deployment.log_dir}", flush=True)
+        if name == KEVLAR:
+            system = KevlarOnNodes(deployment, hosts, args)
+        else:
+            system = RouterWithoutRepair(deployment, args.router, ["--policy", "round_robin"])
+        with contextlib.closing(system):
+            system.wait_ready()
+            before = capacity(system.url, 1)
+            rate = rate or round(args.load * before / OUTPUT_TOKENS, 2)
+            load = workload(2, round(rate * args.duration), args.duration)
+            seen = asyncio.run(run_load(system, load.specs, load.arrivals, args.kill_at, TIMEOUT_S, TIMEOUT_S))
+            after = capacity(system.url, 3)
+        reference = reference or [record.tokens for record in seen.records]
+        runs.append(collect(name, rate, seen.records, reference, seen.began, seen.kill))
+        values[name] = {**runs[-1].to_json(), "capacity": [before, after]}
+        print(f"Saturated: {before:.1f} tokens/s before the loss, {after:.1f} after it, ratio {after / before:.2f}.")
+        print(describe_overruns(name, *pacing.count_passes(deployment.log_dir)), flush=True)
+    return runs
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--stages", type=int, choices=(2, 3, 4), default=4, help="nodes of each pipeline")
+    parser.add_argument("--first-node", action="store_true", help="lose the node that has the gateway")
+    parser.add_argument("--load", type=float, default=0.7, help="as a share of the capacity before the loss")
+    parser.add_argument("--duration", type=float, default=200, help="seconds during which requests arrive")
+    parser.add_argument("--kill-at", type=float, default=20)
+    parser.add_argument("--node-grace", type=float, default=60)
+    parser.add_argument("--paced", default="slowdown=6,load_s=0.1,pool_scale=0.006")
+    parser.add_argument("--router", default=str(ROUTER_PYTHON), help="an interpreter that has sglang-router")
+    parser.add_argument("flags", nargs="*", help="after --: flags of SGLang")
+    parser.add_argument("--quick", action="store_true", help="only show that the experiment runs")
+    args = parser.parse_args()
+    if args.quick:
+        args.stages, args.duration, args.kill_at, args.node_grace, args.paced = 2, 15, 3, 3, "load_s=0.1"
+    exit_on_sigterm()
+    os.environ[keys.ENVIRONMENT] = keys.generate()
+    values: dict[str, Any] = {}
+    nodes = [f"{group}{rank}" for group in "ab" for rank in range(args.stages)]
+    keeping = report.keeping("permanent-loss", args, values)
+    with keeping as machine, Hosts("front", *nodes) as hosts, hosts["front"].network():
+        runs = measure(args, hosts, values)
+    draw(runs, plot := report.RESULTS / "permanent-loss.png")
+    pace = pacing.Pace.parse(args.paced)
+    ideal = (1 + pace.share(1, args.stages, args.stages - 1) / pace.share(1, args.stages - 1, args.stages - 2)) / 2
+    print(f"\n{report.describe(machine)}\n\nSimulated GPUs. Mean / p99:\n\n{table(runs)}\n\n{ratios(runs)}\n")
+    print(f"The ideal ratio of saturated throughput is {ideal:.2f}, by the layers of the slowest stage.")
+    print(f"The other nodes served again {runs[-1].whole_after or float('inf'):.1f} s after the loss.\n{plot}")
+
+
+if __name__ == "__main__":
+    main()
