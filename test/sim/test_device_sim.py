@@ -11,6 +11,7 @@ from kevlar_testing.plugins.tiers import SEED
 from kevlar_testing.sim.device_world import DeviceWorld
 from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.devices import inventory
+from sglang_kevlar.devices.device_check import Result
 from sglang_kevlar.devices.planner import devices_of
 from sglang_kevlar.devices.protocol import HostReport, Orders
 
@@ -137,6 +138,47 @@ def test_an_unclear_name_of_a_device_is_refused(name, error):
     world = serving(PP4, 2, nodes=4)
     with pytest.raises(LookupError, match=error):
         world.pool.command(name, "why", world.now)
+
+
+def test_a_replica_that_does_not_start_on_its_repaired_devices_returns_to_its_smaller_layout():
+    world = serving(TP2, 1)
+    world.dead = {("local", 0)}
+    assert world.run(30) == ["TP1"]
+    world.dead, world.unstartable = set(), {"TP2"}
+    world.run(60)
+    world.pool.restore(world.now)
+    assert world.run(600) == ["TP1"] and world.attempts["TP2"] == 2 and "its own GPUs" in world.reason("a")
+    world.unstartable = set()
+    world.pool.restore(world.now)
+    assert world.run(30) == ["TP2"]
+
+
+def test_replacement_pods_get_their_own_address_and_no_order_that_was_meant_for_a_lost_node():
+    world = serving(PP4, 2, nodes=4)
+    world.hosts["a/3"].is_up = False
+    world.run(20)
+    world.pool.command("a/3", "it has burnt", world.now)
+    world.run(30)
+    world.reboot("a/0")
+    assert world.run(30) == ["PP3", "PP4"]
+    assert world.hosts["a/1"].assignments[0].head.startswith(world.hosts["a/0"].address)
+    world.reboot("a/3")
+    assert world.run(30) == ["PP4", "PP4"]
+
+
+def test_a_node_that_reports_under_another_id_is_not_taken_for_lost(monkeypatch):
+    world, exchange = DeviceWorld(Layout(1, 2), 1, nodes=2), DeviceWorld._exchange
+    monkeypatch.setattr(DeviceWorld, "_exchange", lambda self, key, host: key == "a/0" or exchange(self, key, host))
+    world.run(30)
+    world.unstartable = {"PP2"}
+    world.run(3600)
+    assert [*world.attempts] == ["PP2"]
+
+
+def test_one_failed_test_at_startup_moves_no_replica():
+    world = DeviceWorld(TP2, 1)
+    world.hosts["local"].devices[0].on_result(Result("failed", "no result within 60 s"), 0.0, 0.0)
+    assert world.run(30) == ["TP2"] and [*world.attempts] == ["TP2"]
 
 
 def test_hosts_beyond_the_limit_get_no_orders(monkeypatch):

@@ -16,7 +16,7 @@ from sglang_kevlar.config.files import read_json, read_json_if_exists, write_ato
 from sglang_kevlar.config.plan import LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
 from sglang_kevlar.devices import group_plans
-from sglang_kevlar.devices.device_check import DeviceCheck, Result
+from sglang_kevlar.devices.device_check import UNLISTED, DeviceCheck, Result
 from sglang_kevlar.devices.device_health import REPEATED_FAILURES, DeviceHealth
 from sglang_kevlar.devices.protocol import (
     AT_HOME,
@@ -157,7 +157,12 @@ class DeviceAgent:
         self._apply(slot, wanted, plan, refusal)
 
     def _plan(self, slot: _Slot, assignment: Assignment) -> LaunchPlan:
-        ordinals = {index: device.ordinal for index, device in self._devices.items()}
+        # A device that has not been tested since has shifted too.
+        unlisted = [index for index, device in self._devices.items() if device.report.reason == UNLISTED]
+        ordinals = {
+            index: min(device.ordinal, index - sum(other < index for other in unlisted))
+            for index, device in self._devices.items()
+        }
         return group_plans.plan_for(self._launch, self._paths, slot.group, assignment, slot.revision + 1, ordinals)
 
     def _apply(self, slot: _Slot, assignment: Assignment, plan: LaunchPlan, refusal: str = "") -> None:
@@ -167,7 +172,7 @@ class DeviceAgent:
 
     def _why_unstartable(self, slot: _Slot, now: float) -> str:
         health, devices = slot.health, [self._devices[index] for index in slot.held]
-        if slot.refusal or health is None or health.was_ready or slot.assignment.placement is None:
+        if slot.refusal or health is None or health.was_ready or slot.assignment.why_idle or not slot.revision:
             return slot.refusal
         if not health.failures and now - health.since > 2 * self._launch.kevlar.start_timeout:
             return "its nodes do not reach each other"

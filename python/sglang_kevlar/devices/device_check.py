@@ -22,6 +22,8 @@ from sglang_kevlar.runtime.processes.status import StatusReader, StatusWriter
 MODULE = "sglang_kevlar.devices.device_check"
 #: how long the import of torch may take, which says nothing about the device, and how long the test may take
 IMPORT_TIMEOUT_S, TEST_TIMEOUT_S = 300.0, 60.0
+#: the reason for a device that has fallen off the bus
+UNLISTED = "the driver no longer lists it"
 _MATRIX_SIZE = 256
 #: in the errors of a device that another process has filled, or holds exclusively
 _BUSY_MARKERS = ("out of memory", "busy or unavailable", "alloc_failed", "cublas_status_not_initialized")
@@ -85,7 +87,7 @@ def _identify(kind: str, index: int, uuid: str) -> dict[str, Any]:
         found = f"GPU-{properties.uuid}" if hasattr(properties, "uuid") else ""
         if uuid in ("", found):
             return {"uuid": found, "ordinal": ordinal, "memory_bytes": properties.total_memory}
-    raise RuntimeError("the driver no longer lists it")
+    raise RuntimeError(UNLISTED)
 
 
 def _multiplies_correctly(kind: str, ordinal: int) -> bool:

@@ -42,12 +42,14 @@ class DeviceHealth:
         return self.report.state == "testing"
 
     def on_result(self, result: Result, began_at: float, now: float) -> None:
-        self.tested_at = began_at
+        is_first, self.tested_at = self.tested_at == float("-inf"), began_at
         if result.ordinal is not None:
             self.ordinal, self.memory_bytes = result.ordinal, result.memory_bytes
             self._change(uuid=result.uuid)
         if self.report.state == "ordered":
             return
+        if is_first and result.verdict == "failed" and self.report.state == "testing":
+            return  # no failure of a group supports this result, so a second test has to
         if result.verdict in ("failed", "corrupt"):
             self._quarantine.on_failure(result.reason, now)
             self._change(state="corrupt" if self.report.is_barred else result.verdict, reason=result.reason)

@@ -42,6 +42,8 @@ class Host:
     quarantine: Quarantine = field(default_factory=Quarantine)
     #: by device index, until the host confirms them
     commands: dict[int, Command] = field(default_factory=dict)
+    #: Its replica has served although it has never reported. It may spell --dist-init-addr differently.
+    is_known_otherwise: bool = False
 
     def is_present(self, now: float) -> bool:
         return now - self.heard_at < SILENT_AFTER_S
@@ -75,6 +77,10 @@ class Replica:
     is_stuck: bool = False
     failed_starts: dict[Layout, str] = field(default_factory=dict)
     is_restore_ordered: bool = False
+    #: where it served before it was sent home; None once it is ready there
+    fallback: Placement | None = None
+    #: why it failed to start at home after that; it then stays away until an operator's order
+    why_home_failed: str = ""
 
     @property
     def placement(self) -> Placement | None:
@@ -108,7 +114,7 @@ class Inventory:
         host = self.hosts.setdefault(report.id, Host(report))
         if host.quarantine.reason and not host.is_present(now):
             host.quarantine.on_failure(host.quarantine.reason, now)  # its probation begins anew
-        host.report, host.heard_at = report, now
+        host.report, host.heard_at, host.is_known_otherwise = report, now, False
         if host.quarantine.reason:
             host.quarantine.on_success(now)
             if not host.quarantine.reason:

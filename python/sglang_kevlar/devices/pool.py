@@ -123,11 +123,13 @@ class DevicePool:
         """Quarantine devices, or release them if ``reason`` is empty. Returns their names. Raises LookupError."""
         found = self.inventory.find(name)
         for host, device in found:
+            if reason and not host.is_present(now):
+                # This skips --node-grace. A command would reach the node's healthy replacement.
+                host.quarantine.on_failure(reason, now)
+                continue
             host.commands[device.index] = Command(secrets.token_hex(8), reason)
             if not reason:
                 host.quarantine = Quarantine()
-            elif not host.is_present(now):
-                host.quarantine.on_failure(reason, now)  # without waiting for --node-grace
         return [host.name_of(device) for host, device in found]
 
     def restore(self, now: float) -> list[str]:
@@ -140,7 +142,7 @@ class DevicePool:
         names = []
         for replicas in self._domains.values():
             for replica in replicas:
-                had_failed, replica.failed_starts = bool(replica.failed_starts), {}
+                had_failed, replica.failed_starts, replica.why_home_failed = bool(replica.failed_starts), {}, ""
                 may_grow = replica.assignment != AT_HOME and self._better(replica, replicas, now) is not None
                 replica.is_restore_ordered = may_grow or replica in self._able_to_return(replicas, now)
                 if replica.is_restore_ordered or (had_failed and replica.is_stuck):
@@ -185,8 +187,12 @@ class DevicePool:
         has_reported = bool(slots) and all(slot.is_ready for slot in slots)
         # The agent of a serving group may have failed.
         is_connected = replica.group_name in self._server.connected and replica not in self.drains
+        reported = [slot for host in hosts if host.is_present(now) for slot in host.report.slots]
+        if replica.spans_hosts and any(slot.is_ready and slot.assignment == replica.assignment for slot in reported):
+            for host in hosts:
+                host.is_known_otherwise = not host.report.slots
         if has_reported and (is_connected or any(host.is_present(now) for host in hosts)):
-            replica.down_since = None
+            replica.down_since = replica.fallback = None
             return
         if replica.down_since is None or is_connected:
             replica.down_since = now
@@ -199,6 +205,15 @@ class DevicePool:
         placement = replica.assignment.placement
         if placement is not None and slots and all(slot.why_unstartable for slot in slots):
             replica.failed_starts[placement.layout] = f"it failed to start: {slots[0].why_unstartable}"
+        elif replica.fallback is not None and slots and all(slot.why_unstartable for slot in slots):
+            replica.why_home_failed = (
+                f"it failed to start on its own GPUs ({slots[0].why_unstartable}); run `ctl restore`"
+            )
+        heads = {
+            address.rpartition(":")[0] for address in (replica.assignment.head, *(h.report.address for h in hosts[:1]))
+        }
+        if placement is not None and len(heads - {""}) > 1:  # a pod with another address has replaced its first node
+            self._assign(replica, placement)
 
     def _node_grace_s(self, replica: Replica) -> float:
         if self._args.node_grace is not None:
@@ -277,7 +292,14 @@ class DevicePool:
     def _grow(self, replicas: Sequence[Replica], now: float) -> None:
         """Move displaced replicas home, or to a better layout. Serving ones move one at a time."""
         for replica in replicas:
+            if replica.why_home_failed and (fallback := replica.fallback) is not None:
+                others = [other for other in replicas if other is not replica]
+                if self._idle(replica.domain, others, now).issuperset(devices_of(fallback)):
+                    self._assign(replica, fallback)
             if replica.assignment.placement is None or replica.broken_since is not None:
+                continue
+            if replica.why_home_failed:
+                replica.why_waiting = replica.why_home_failed
                 continue
             target, replica.why_waiting = self._better(replica, replicas, now), ""
             if target is None:
@@ -323,6 +345,10 @@ class DevicePool:
     def _assign(self, replica: Replica, placement: Placement) -> None:
         hosts = self.inventory.hosts_of(placement)
         moved = Assignment(placement=placement, name=replica.name, head=hosts[0].report.address)
+        replica.fallback = None
+        if placement == replica.home:
+            replica.why_home_failed = ""
+            replica.fallback = replica.assignment.placement if replica.down_since is None else None
         replica.assignment = AT_HOME if placement == replica.home else moved
         replica.why_waiting, replica.is_stuck, replica.is_restore_ordered = "", False, False
         where = ", ".join(host.name_of(device) for host, device in self.inventory.devices_in(placement))
@@ -371,7 +397,9 @@ class DevicePool:
 
 def _absent_s(host: Host, replica: Replica, now: float) -> float:
     """For how long a replica has been waiting for a host."""
-    return 0.0 if replica.down_since is None else now - max(host.heard_at, replica.down_since)
+    if replica.down_since is None or host.is_known_otherwise:
+        return 0.0
+    return now - max(host.heard_at, replica.down_since)
 
 
 def _left_by(replicas: Sequence[Replica], devices: set[Device]) -> set[Device]:

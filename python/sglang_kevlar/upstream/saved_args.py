@@ -33,6 +33,9 @@ _NOT_INHERITED = frozenset({"PROMETHEUS_MULTIPROC_DIR"})
 _MAX_COPIED_BYTES = 64 << 20
 _WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 
+#: The values of variables before the first `load`. A fork server may have loaded the arguments of another layout.
+_replaced: dict[str, str | None] = {}
+
 
 class ProcessChanges(msgspec.Struct, frozen=True):
     """The side effects of resolving the arguments, which every other process must replay."""
@@ -78,7 +81,8 @@ def load(path: str) -> ServerArgs:
     This also sets environment variables and ``sys.path``, so call it before SGLang is imported.
     """
     changes = msgspec.json.decode(_changes_file(path).read_bytes(), type=ProcessChanges)
-    for name, value in changes.environment.items():
+    for name, value in (_replaced | changes.environment).items():
+        _replaced.setdefault(name, os.environ.get(name))
         if value is None:
             os.environ.pop(name, None)
         else:

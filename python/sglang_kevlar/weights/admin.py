@@ -29,7 +29,7 @@ class WeightsAdmin:
     ) -> None:
         """``control`` sends updates to the groups, and records them in ``changes``."""
         args = plan.kevlar
-        self.plan = plan
+        self.plan, self.paths = plan, paths
         self.manager = frontend.manager
         self.control = control
         self.changes = changes

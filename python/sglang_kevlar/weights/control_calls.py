@@ -20,6 +20,8 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.managers.tokenizer_manager import TokenizerManager
 
+from sglang_kevlar.config.files import read_json_if_exists
+from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.server.fan_out import GroupLostError, RefusedCallError
 from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.control_guards import WEIGHTS, drop_applied_tags, refuse_writing, why_refused
@@ -120,7 +122,12 @@ async def _init_weights_update_group(admin: WeightsAdmin, obj: Any, request: Any
         await admin.process_groups.leave(obj.group_name)
         return await TokenizerManager.init_weights_update_group(admin.manager, obj, request)
     admin.control.update_groups.forget(obj.group_name)
-    devices = [gpu for group in admin.plan.gpu_ids for gpu in group][:count] if obj.backend == "nccl" else []
+    groups = range(admin.plan.kevlar.worker_groups if obj.backend == "nccl" else 0)
+    # A group may have left a broken GPU, and may have fewer GPUs than the trainer counts ranks.
+    plans = {group: read_json_if_exists(admin.paths.group_plan(group), LaunchPlan) or admin.plan for group in groups}
+    devices = [gpu for group, plan in plans.items() if not plan.why_idle for gpu in plan.gpu_ids[group]][:count]
+    if len(devices) < min(count, len(groups) * admin.plan.layout.ranks):
+        return False, "Failed to initialize custom process group: NCCL needs a GPU for each rank; see `ctl devices`"
     reason = await admin.process_groups.join(obj, count, devices)
     if reason is not None:
         return False, f"Failed to initialize custom process group: {reason}"

@@ -33,7 +33,7 @@ class SimulatedHost:
         reports = [DeviceReport(index=index, state="testing", is_spare=index not in own) for index in indices]
         self.homes, self.indices, self.is_up = homes, indices, True
         self.devices = {report.index: DeviceHealth(report, now) for report in reports}
-        self.assignments = [AT_HOME] * len(homes)
+        self.assignments, self.address = [AT_HOME] * len(homes), f"pod-{now}"
         self.orders, self.has_checked_layouts, self.start_s = Orders(), False, 0.0
 
 
@@ -129,6 +129,7 @@ class DeviceWorld:
         report = HostReport(
             id=key,
             label=key,
+            address=f"{host.address}:{int(self.now)}",
             domain="all",
             devices=[device.report for device in host.devices.values()],
             slots=slots,

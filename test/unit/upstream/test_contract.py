@@ -358,7 +358,7 @@ NOT_OF_SGLANG = {
     *("loader", "fget", "keywords", "argv", "seconds", "group", "session", "long_prompts", "rolling", "_multiprocess"),
     *("name", "path", "endpoint", "headers", "detail", "_body", "chunked_encoding", "itemsize", "dtype", "torch_dtype"),
     *("eos_token_id", "additional_stop_token_ids", "backend_tokenizer", "decoder", "chat_template"),
-    *("cycle", "quantization_config", "<torch>", "<type(owner)>"),
+    *("cycle", "quantization_config", "num_hidden_layers", "num_key_value_heads", "<torch>", "<type(owner)>"),
 }
 
 

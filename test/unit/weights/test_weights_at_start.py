@@ -38,6 +38,7 @@ PLAN = SimpleNamespace(
     shares_weights=False,
     keeps_on_device=False,
     reforms=False,
+    is_reduced=False,
     spare_ranks=0,
 )
 
