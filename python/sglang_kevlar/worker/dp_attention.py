@@ -25,6 +25,10 @@ from sglang_kevlar.worker.messages import REQUESTS, resume_of
 
 logger = logging.getLogger(__name__)
 
+_ASK_FOR_WORK: list[tuple[int | None, Any]] = [(-1, None)]
+#: A store that lacks more of a prompt has only a shared prefix, for which requests must not crowd onto one DP rank.
+MAX_UNSTORED_TOKENS = 256
+
 
 class DpAttentionRouter:
     """Every rank has one; only the first rank's makes routing decisions."""
@@ -36,6 +40,10 @@ class DpAttentionRouter:
         """
         parallel = get_parallel()
         self._stored_tokens = stored_tokens
+        #: whether this rank had background work when it was last idle
+        self._has_work = False
+        #: first rank only: whether the next broadcast asks all ranks for that, and whether none had any in the last
+        self._asks = self._may_sleep = False
         self._dp_size = int(parallel.attn_dp_size)
         self._choice = DpRankChoice(self._dp_size, KevlarArgs())
         self._loads_file = shm_path_for(instance_id)
@@ -52,13 +60,24 @@ class DpAttentionRouter:
         group = parallel.tp_group
         first = group.rank == group.ranks[0]
         routed = [] if not first or messages is None else [*self._route(messages)]
+        if self._asks and not routed:
+            routed = _ASK_FOR_WORK
         routed = broadcast_pyobj(routed, group.rank, group.cpu_group, src=group.ranks[0])
+        self._asks = self._may_sleep = False
+        if routed == _ASK_FOR_WORK:
+            routed, self._may_sleep = [], bool(min_over_ranks(np.array([not self._has_work], np.int64))[0])
         if parallel.pp_size == 1:
             self._follow_stored_kv(routed)
         ours = [message for dp_rank, message in routed if dp_rank is None or dp_rank == parallel.attn_dp_rank]
         if parallel.attn_tp_rank == 0 and parallel.attn_cp_rank == 0:
             ours = rewrite(ours) + local
         return attn_cp_tp_broadcast_pyobj(ours)
+
+    def on_idle(self, has_work: bool, would_sleep: bool) -> bool:
+        """Whether this rank must stay awake. While the first rank sleeps, all others wait for its broadcast."""
+        self._has_work = has_work
+        self._asks = would_sleep and get_parallel().pp_size == 1
+        return has_work or (self._asks and not self._may_sleep)
 
     def _follow_stored_kv(self, routed: list[tuple[int | None, Any]]) -> None:
         """Send each resumed request to the DP rank that its KV was replicated to. A collective call."""
@@ -68,7 +87,7 @@ class DpAttentionRouter:
         stored[:, get_parallel().attn_dp_rank] = [self._stored_tokens(routed[at][1]) for at in resumed]
         for at, tokens in zip(resumed, -min_over_ranks(-stored), strict=True):
             dp_rank, message = routed[at]
-            if tokens[dp_rank] < tokens.max():
+            if tokens.max() > max(tokens[dp_rank], len(message.input_ids or ()) - MAX_UNSTORED_TOKENS):
                 routed[at] = int(tokens.argmax()), message
 
     def _route(self, messages: Sequence[Any]) -> Iterator[tuple[int | None, Any]]:

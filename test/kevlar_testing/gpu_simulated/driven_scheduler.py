@@ -154,7 +154,6 @@ class Shadow:
     """Stands in for `RankShadow`: exports KV, and receives none from other groups."""
 
     awaited = ()
-    endpoint = ""
 
     def __init__(self, exporter: Exporter) -> None:
         self.exporter = exporter
@@ -209,6 +208,8 @@ class LocalReplication(ReplicationConnector):
     """The product's exporter and promoter, with `Copies` between them."""
 
     def __init__(self) -> None: ...
+
+    def add_init_info(self, info: dict[str, Any]) -> None: ...
 
     def start(self, scheduler: Any) -> bool:
         scheduler.rows = ReadRows(scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, 1))

@@ -159,7 +159,7 @@ class ShadowWorld:
                 group=group,
                 epoch=rank.epoch,
                 place=self.place(group),
-                lifecycle=SimpleNamespace(weights=weights),
+                lifecycle=SimpleNamespace(weights=weights, features_off=frozenset(), reduced_layout=None),
                 assigns_shadow=lambda: True,
             )
             for group, rank in self.ranks.items()
@@ -281,7 +281,7 @@ class ShadowWorld:
             check_invariants(rank.store)
             for key, block in rank.store._index._blocks.items():
                 data = rank.store.memory[block.slot].tobytes()
-                if transport.checksum(data) == block.checksum:  # otherwise it is not found
+                if transport.checksum(memoryview(data)) == block.checksum:  # otherwise it is not found
                     assert self.truth.get(key) == data, f"group {rank.group} holds other KV than that of the tokens"
 
     def quiet(self) -> None:

@@ -19,13 +19,17 @@ from sglang_kevlar.kv.replication.protocol import ShadowTarget
 ACTIVE = 3
 
 
+def lifecycle_with(weights: str) -> Any:
+    return SimpleNamespace(weights=weights, features_off=frozenset(), reduced_layout=None)
+
+
 @dataclass(frozen=True)
 class Channel:
     group: int
     epoch: int
     place: Place
     ours: bool = True
-    lifecycle: Any = field(default_factory=lambda: SimpleNamespace(weights="w"), hash=False)
+    lifecycle: Any = field(default_factory=lambda: lifecycle_with("w"), hash=False)
 
     def assigns_shadow(self) -> bool:
         return self.ours
@@ -41,7 +45,7 @@ def plans_of(**flags: Any) -> ShadowPlans:
 
 
 def changed_plans(plans: ShadowPlans, channels: list, draining=(), weights: str = "w") -> list:
-    return plans.news([replace(each, lifecycle=SimpleNamespace(weights=weights)) for each in channels], draining)
+    return plans.news([replace(each, lifecycle=lifecycle_with(weights)) for each in channels], draining)
 
 
 def sent_plans(plans: ShadowPlans, epochs: dict[int, int], draining=(), content: str = "w") -> dict:

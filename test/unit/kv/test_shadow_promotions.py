@@ -10,15 +10,18 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
+from sglang_kevlar.kv.persistent import insertion
 from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
 from sglang_kevlar.kv.replication import lookup, promotion_queue
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq, PromoteRoundReq
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds
+from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT_S, RankShadow
@@ -349,3 +352,13 @@ def test_an_abort_and_a_control_request_come_after_the_requests_that_they_concer
 def test_a_context_that_is_cheaper_to_prefill_is_not_promoted(world: World) -> None:
     world.rank.promoter.payoff.checked = Speeds(promotion_s=1.1, prefill_s=1.0)
     assert "PromoteReq" not in world.step(tokenized("a", PROMPT))
+
+
+def test_the_rest_of_a_partly_cached_block_is_written_so_that_the_next_round_can_continue(monkeypatch):
+    monkeypatch.setattr(insertion.kv_api, "matched_slots", lambda *_: torch.arange(6))
+    monkeypatch.setattr(insertion, "evict_from_tree_cache", lambda *_: None)
+    tree, counters = Mock(**{"match_prefix.return_value.host_hit_length": 0}), ShadowCounters()
+    rows, allocator = Mock(token_bytes=1), Mock(alloc=torch.arange)
+    promoter = Promoter(Mock(), rows, 16, None, tree, allocator, False, counters)
+    promoter._insert(PromoteReq(array("q", range(16)), None, None, 0, [b"key"]), 1, [torch.zeros(1, 16)])
+    assert counters.promoted_tokens == 10 and len(tree.insert.call_args.args[0].value) == 16

@@ -143,13 +143,13 @@ def test_blocks_are_not_evicted_while_they_are_verified(monkeypatch):
     store = ShadowStore(4, BLOCK)
     keys = names("a", 4)
     put(store, keys)
-    check = store._intact
+    check = store.count_intact
 
     def other_comes(blocks):
         assert put(store, [b"x"]) == [b"x"]
         return check(blocks)
 
-    monkeypatch.setattr(store, "_intact", other_comes)
+    monkeypatch.setattr(store, "count_intact", other_comes)
     assert len(store.pin(keys)) == 4
     store.unpin(keys)
     assert put(store, [b"x"]) == []

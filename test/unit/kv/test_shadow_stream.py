@@ -254,11 +254,15 @@ def test_older_epoch_is_refused_while_a_newer_one_is_connected(world):
     newer, older = world.peer(store, epoch=5), world.peer(store, epoch=4)
     assert isinstance(newer.ask(newer.hello), AcceptMessage)
     keys = sequence(1, 2)
-    assert newer.ask(newer.parcel(keys, 0)) == AckMessage(session=newer.session, number=0, sequence=0, gone=[])
+    assert newer.ask(newer.parcel(keys, 0)) == AckMessage(
+        session=newer.session, number=0, sequence=0, gone=[], capacity=64
+    )
     refused = older.ask(older.hello)
     assert isinstance(refused, RefuseMessage) and "epoch 5" in refused.reason
     assert isinstance(older.ask(older.parcel(sequence(2, 2), 0)), ResyncMessage)
-    assert newer.ask(newer.parcel(keys[:1], 1)) == AckMessage(session=newer.session, number=1, sequence=1, gone=[])
+    assert newer.ask(newer.parcel(keys[:1], 1)) == AckMessage(
+        session=newer.session, number=1, sequence=1, gone=[], capacity=64
+    )
     assert store.has(sequence(2, 2)) == 0 and store.counters.rejected_frames == 2
     # The same or a newer epoch replaces the session; other groups are unaffected.
     other = world.peer(store, group=1, epoch=1)

@@ -1,7 +1,8 @@
 """Chooses the running requests whose KV is replicated, when the target's store cannot keep all of it.
 
-A request is covered whole or not at all. If all were sent, each would evict the blocks of others, and the link would
-carry KV that is gone before any failover. Long contexts are preferred, because they cost most to recompute.
+A request is covered whole or not at all, unless it alone exceeds the store. If all were sent, each would evict the
+blocks of others, and the link would carry KV that is gone before any failover. Long contexts are preferred, because
+they cost most to recompute.
 """
 
 from __future__ import annotations
@@ -51,8 +52,9 @@ class StoreBudget:
             return True
         if request in self._left_out:
             return False
-        short = [len(each) for each in self._covered.values() if DISPLACE_FACTOR * len(each) <= len(keys)]
-        return self.fits(keys, limit + sum(short))
+        short = (each for each in self._covered.values() if DISPLACE_FACTOR * len(each) <= len(keys))
+        own_blocks = (len(each) - bisect_left(each, True, key=lambda key: self._users[key] == 1) for each in short)
+        return self.fits(keys, limit + sum(own_blocks))
 
     def fits(self, keys: Sequence[bytes], capacity: int) -> bool:
         """Whether the store can keep these blocks beside those of all covered requests."""

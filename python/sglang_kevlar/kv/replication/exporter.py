@@ -79,6 +79,8 @@ class Exporter:
         self._decode_steps = 0
         #: whether the last export left KV of a running request unsent
         self._has_backlog = False
+        #: whether a decode batch was exported since the rank was idle; until then, prefills give the coverage
+        self._is_decoding = False
         #: no exports before this monotonic time
         self._not_before = 0.0
         #: The ids of garbage-collected requests. Some were aborted without a result: while queued, or between chunks.
@@ -114,6 +116,9 @@ class Exporter:
 
     def before_result(self, batch: ScheduleBatch) -> None:
         """A forward pass has completed. SGLang has not processed its result, so none of its slots is freed yet."""
+        if not batch.reqs:  # only other DP ranks have requests
+            self.idle()
+            return
         started = time.thread_time()
         if (link := self._current_link()) is not None:
             if batch.forward_mode.is_decode():
@@ -138,7 +143,8 @@ class Exporter:
 
     def idle(self) -> None:
         started = time.thread_time()
-        self._has_backlog, self._counters.running_tokens, self._counters.covered_tokens = False, 0, 0
+        self._has_backlog = self._is_decoding = False
+        self._counters.running_tokens = self._counters.covered_tokens = 0
         if (link := self._current_link()) is not None:
             self._catch_up(link)
             self._counters.lag_tokens = self._sender.waiting_tokens
@@ -198,7 +204,8 @@ class Exporter:
         self._copy(copies, self._slots_at(starts, copies) if queued else None)
         lag = (wanted - sum(copy.sequence.sent for copy in copies)) * block
         self._counters.lag_tokens = lag + self._sender.waiting_tokens
-        if batch.forward_mode.is_decode():
+        self._is_decoding |= batch.forward_mode.is_decode()
+        if batch.forward_mode.is_decode() or not self._is_decoding:
             sequences = (req.__dict__.get("kevlar_sequence") for req, _ in with_kv)
             sent = sum(each.sent for each in sequences if each and each.link is link and each.content == self.content)
             self._counters.running_tokens = sum(map(itemgetter(1), with_kv))

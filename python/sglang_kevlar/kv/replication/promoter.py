@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -90,8 +91,8 @@ class Promoter:
                 pieces = (self._blocks.read(held[start : start + self._piece_blocks]) for start in starts)
                 self._insert(promote, len(held), pieces)
 
-    def is_round_staged(self) -> bool:
-        return all(piece.done() for staging in self._round for piece in staging.pieces)
+    def is_round_staged(self, timeout_s: float | None = 0.0) -> bool:
+        return not wait([piece for staging in self._round for piece in staging.pieces], timeout_s).not_done
 
     def next_round(self, orders: Sequence[PromoteReq]) -> None:
         """Begin to stage ``orders``, and meanwhile insert the last round."""
@@ -107,18 +108,19 @@ class Promoter:
             if common := self._blocks.release(reserved, intact):
                 self._insert(order, common, (piece.blocks for piece in pieces))
             blocks += common
-        if blocks >= self._piece_blocks * STAGING_THREADS:  # a smaller round leaves threads idle
+        if blocks >= self._piece_blocks * STAGING_THREADS:  # a smaller round is mostly overhead
             now = clock.monotonic()
             self.payoff.on_promotion(blocks * self._block, max(staged_at - began_at, now - self._round_began_at), now)
 
     def _stage(self, order: PromoteReq) -> _Staging:
         reserved = self._blocks.reserve(order.keys)
+        each = min(self._piece_blocks, math.ceil(len(order.keys) / STAGING_THREADS))
 
         def copy(first: int) -> _Piece:
-            blocks = self.rows.host_blocks(min(self._piece_blocks, len(reserved.slots) - first), self._block)
+            blocks = self.rows.host_blocks(min(each, len(reserved.slots) - first), self._block)
             return _Piece(blocks, self._blocks.copy(reserved, first, blocks.numpy()), clock.monotonic())
 
-        firsts = range(0, len(reserved.slots), self._piece_blocks)
+        firsts = range(0, len(reserved.slots), each)
         return _Staging(order, reserved, [self._threads.submit(copy, first) for first in firsts])
 
     def _insert(self, promote: PromoteReq, blocks: int, pieces: Iterable[np.ndarray | torch.Tensor]) -> None:
@@ -138,6 +140,7 @@ class Promoter:
             return at
 
         key = promote.key[: cached + blocks * self._block]
-        copied = insert_copies(self._tree, self._allocator, key, cached, self._block, write)
+        # Even the rest of one block is written, because the next round can only continue after a whole block.
+        copied = insert_copies(self._tree, self._allocator, key, cached, 1, write)
         self._counters.promoted_tokens += copied
         self._counters.promoted_ahead_tokens += copied if promote.ahead else 0

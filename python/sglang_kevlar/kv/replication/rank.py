@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from sglang.srt.managers.io_struct import AbortReq, FlushCacheReqInput, GetInternalStateReq
+from sglang.srt.managers.io_struct import AbortReq, FlushCacheReqInput, GetInternalStateReq, OpenSessionReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.config import keys
@@ -20,7 +20,7 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent import speculation
-from sglang_kevlar.kv.persistent.peer_copy import PeerPools
+from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
 from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
@@ -54,6 +54,8 @@ ARRIVAL_TIMEOUT_S = 8.0
 AHEAD_INTERVAL_S = 0.1
 #: the share of the free host memory that all stores of a launch may take together, unless --shadow-memory is given
 HOST_MEMORY_SHARE = 0.25
+#: frequent messages that concern no request which waits for its promotion
+_OVERTAKE_HELD_REQUESTS = (ShadowPlanReq, GetInternalStateReq, CopyKvReq, OpenSessionReqInput)
 
 
 @dataclass(frozen=True)
@@ -162,6 +164,8 @@ class RankShadow:
         )
         self.promotions = PromotionQueue(self.lookups, layout.block_bytes, self.promoter.is_round_staged)
         self._given_min_context = self.exporter.min_context
+        #: A handoff to a decode group waits for all KV, however long its copy takes.
+        self._hands_off = bool(args.prefill_groups)
         #: prefetches the KV of requests that are handed over to this group
         self.awaited = KvPrefetcher(self.lookups)
         #: the earliest monotonic time for the next promotion ahead; never if it would delay other DP ranks
@@ -222,11 +226,12 @@ class RankShadow:
                 self.awaited.add(Context.of(message, names, deadline))
                 continue
             if isinstance(message, REQUESTS):
-                result += self.promotions.add(message, self._if_it_pays(self.lookups.find(message, content)))
+                order = self.lookups.find(message, content, audits=not self.promotions)
+                result += self.promotions.add(message, self._if_it_pays(order))
                 continue
             if isinstance(message, AbortReq):
                 result += self.promotions.release("" if message.abort_all else message.rid or "")
-            elif self._invalidates_kv(message) or not isinstance(message, ShadowPlanReq | GetInternalStateReq):
+            elif self._invalidates_kv(message) or not isinstance(message, _OVERTAKE_HELD_REQUESTS):
                 result += self.promotions.release_all()
             if self._invalidates_kv(message):
                 # This message is not applied yet. Later requests must not get KV from before it.
@@ -245,7 +250,9 @@ class RankShadow:
 
     def follow_payoff(self) -> None:
         """Do not send contexts that the target, which is like this rank, would recompute."""
-        self.exporter.min_context = max(self._given_min_context, self.promoter.payoff.min_context(clock.monotonic()))
+        if not self._hands_off:
+            even = self.promoter.payoff.min_context(clock.monotonic())
+            self.exporter.min_context = max(self._given_min_context, even)
 
     def promotions_ahead(self) -> list[PromoteReq]:
         """First rank only, when the group has nothing else to do."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import secrets
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
@@ -108,8 +109,10 @@ class ReplicationCheck:
             promotion_s = min(promotion_s, self._promote())
             yield []
             scheduler.empty_radix_tree()
+            request = greedy(self._prompt, 1)
+            request.cache_salt = gather_from_ranks(secrets.token_hex(8))[0]  # HiCache's storage has the prompt
             began = clock.monotonic()
-            yield [greedy(self._prompt, 1)]
+            yield [request]
             prefill_s = min(prefill_s, clock.monotonic() - began)
         tokens = len(self._tokens)
         payoff.checked = Speeds(max(gather_from_ranks(promotion_s)) / tokens, prefill_s / prefill_cost(0, tokens))
@@ -121,15 +124,17 @@ class ReplicationCheck:
             self._shadow.follow_payoff()
 
     def _promote(self) -> float:
-        """Returns the seconds until the KV is in the pool."""
+        """Returns the seconds of staging or of the write to the pool, whichever is slower. In rounds, they overlap."""
         began = clock.monotonic()
         self._promoter.next_round([self._order])
+        self._promoter.is_round_staged(timeout_s=None)
+        staged_at = clock.monotonic()
         self._promoter.next_round([])
         if self._scheduler.device == "cuda":
             torch.cuda.synchronize()
         if self._shadow is not None:
             self._shadow.counters.lookups = self._shadow.counters.hits = self._shadow.counters.promoted_tokens = 0
-        return clock.monotonic() - began
+        return max(staged_at - began, clock.monotonic() - staged_at)
 
     def _replicate(self) -> CheckSteps:
         if self._shadow is not None and len(self._shadow.store.memory) < len(self._keys):

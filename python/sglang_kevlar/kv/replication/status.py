@@ -48,6 +48,7 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
     if not ranks:
         return None
     linked = sum(rank.ranks for rank in ranks) == count and all(rank.linked for rank in ranks)
+    leaders = [ranks[0], *(rank for rank in ranks[1:] if rank.lookups)]  # the first rank of each DP rank
     running = sum(rank.running_tokens for rank in ranks)
     coverage = sum(rank.covered_tokens for rank in ranks) / running if running else 1.0
     return {
@@ -68,9 +69,9 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
             "capacity_tokens": min(rank.store_capacity_tokens for rank in ranks),
             "evicted_tokens": max(rank.evicted_tokens for rank in ranks),
             "rejected_frames": sum(rank.rejected_frames for rank in ranks),
-            "lookups": ranks[0].lookups,
-            "hits": ranks[0].hits,
-            "promoted_tokens": ranks[0].promoted_tokens,
+            "lookups": sum(rank.lookups for rank in leaders),
+            "hits": sum(rank.hits for rank in leaders),
+            "promoted_tokens": sum(rank.promoted_tokens for rank in leaders),
             "audited_blocks": sum(rank.audited_blocks for rank in ranks),
             "wrong_blocks": sum(rank.wrong_blocks for rank in ranks),
             "promoted_ahead_tokens": ranks[0].promoted_ahead_tokens,

@@ -57,6 +57,8 @@ class ShadowStore:
         self._lock = threading.Lock()
         #: keys of evicted or damaged blocks, not yet reported to the sources
         self._dropped: list[bytes] = []
+        #: damaged blocks that stay until no later block of their sequence is pinned
+        self._damaged: set[bytes] = set()
         #: how often the store was cleared
         self.clears = 0
 
@@ -170,12 +172,16 @@ class ShadowStore:
 
     def remove_damaged(self, key: bytes) -> None:
         with self._lock:
-            if key in self._index:
-                self._dropped += self._index.remove(key)
+            self._damaged.add(key)
+        self.unpin(())
 
     def unpin(self, keys: Sequence[bytes]) -> None:
         with self._lock:
             self._index.unpin(keys)
+            for key in [*self._damaged]:
+                self._dropped += self._index.remove(key) if key in self._index else []
+                if key not in self._index:
+                    self._damaged.remove(key)
 
     def count_intact(self, keys: Sequence[bytes]) -> int:
         """The number of leading blocks that still match their checksums. All must be pinned."""
