@@ -15,12 +15,14 @@ from fastapi import FastAPI
 
 from sglang_kevlar import __main__ as cli
 from sglang_kevlar.config import support_matrix
+from sglang_kevlar.devices.server_plugin import DevicesPlugin
 from sglang_kevlar.engine import to_flags
 from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.observability import dashboard
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers.discovery import routes as workers
 from sglang_kevlar.server import endpoints, probe_paths
+from sglang_kevlar.server.feature_switches import SwitchesPlugin
 from sglang_kevlar.streams.resumable import endpoints as stream_endpoints
 from sglang_kevlar.weights import trainer_routes
 
@@ -89,7 +91,11 @@ def test_the_page_lists_exactly_the_routes_that_are_added() -> None:
         module.install(app, manager)
     workers.install(app, manager, FastAPI.add_api_route)
     IntegrityService(NoMetrics()).add_routes(app, FastAPI.add_api_route)
-    routes = {f"{method} {route.path}" for route in app.routes for method in route.methods}
+    for plugin in (SwitchesPlugin, DevicesPlugin):
+        plugin.add_routes(mock.Mock(), app)
+    routes = {
+        f"{method} {route.path.replace('device:path', 'device')}" for route in app.routes for method in route.methods
+    }
     routes |= {f"GET {path}" for path in (dashboard.PATH, *probe_paths.ROUTER_ALIASES)}  # middleware serves these
     assert set(first_column("HTTP routes")) == routes
 

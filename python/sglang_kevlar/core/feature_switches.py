@@ -27,7 +27,9 @@ UNRELATED_AFTER_S = 600.0
 
 _CULPRIT = re.compile(r"(?:node \d+[^:]*: )?the feature ([a-z-]+) has failed: ")
 #: in the errors with which gloo and NCCL report that another rank has gone
-_PEER_LOSS = re.compile(r"by peer|Broken pipe|gloo/transport|NCCL|Dist(Backend|Network|Store)Error")
+_PEER_LOSS = re.compile(
+    r"by peer|Broken pipe|gloo/transport|ncclRemoteError|remote process exited|was aborted|Dist(Network|Store)Error"
+)
 
 Cause = Literal["", "flag", "operator", "self-check", "no gain", "crash", "other groups", "safe mode"]
 

@@ -22,7 +22,7 @@ from sglang_kevlar.integrity.kv_audit import KvAudit, Verdict
 from sglang_kevlar.integrity.probe import Ask, InconclusiveError, Probe
 from sglang_kevlar.integrity.repair import Repairs, WrongAnswer
 from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
-from sglang_kevlar.integrity.scores import ROUNDING_MULTIPLE, HealthyLevel, Scores, difference
+from sglang_kevlar.integrity.scores import HealthyLevel, Scores, difference
 from sglang_kevlar.integrity.sglang_probes import SglangProbes
 from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.server.failover import SglangFailover
@@ -259,7 +259,7 @@ class Auditor:
             if level.may_be_rounding(verdict.difference):
                 # Preferably on another group, since this one is suspect.
                 others = (each for each in self._schedules.values() if each.model == schedule.model)
-                witness = min(others, key=lambda each: each is schedule or not self._may_begin(each), default=schedule)
+                witness = min(others, key=lambda each: (each is schedule, not self._may_begin(each)), default=schedule)
                 try:
                     rounding = await measure_rounding(self._asker(witness, None), self._prompt)
                 except InconclusiveError as error:
@@ -267,7 +267,7 @@ class Auditor:
                     return replace(verdict, is_uncertain=True)
                 logger.info("Audits are calibrated: rounding changes logprobs by up to %.3g nats", rounding)
                 self._kv_level.rounding = self._answer_level.rounding = rounding
-        threshold = max(verdict.threshold, ROUNDING_MULTIPLE * (level.rounding or 0.0))
+        threshold = max(verdict.threshold, level.rounding_threshold)
         return Verdict(verdict.difference, threshold, verdict.difference > threshold)
 
     def _conclude_kv(self, group: int, verdict: Verdict, context: Context, good_at: float) -> Json:

@@ -81,7 +81,12 @@ class HealthyLevel:
 
     @property
     def threshold(self) -> float:
-        return max(self._floor, HEALTHY_MULTIPLE * self.median, ROUNDING_MULTIPLE * (self.rounding or 0.0))
+        return max(self._floor, HEALTHY_MULTIPLE * self.median, self.rounding_threshold)
+
+    @property
+    def rounding_threshold(self) -> float:
+        """Bounded, because a lone group is calibrated while it is suspect."""
+        return min(GROSS_DIFFERENCE, ROUNDING_MULTIPLE * (self.rounding or 0.0))
 
     def may_be_rounding(self, found: float) -> bool:
         """Whether a difference above the threshold may be healthy all the same, for lack of a calibration."""

@@ -53,6 +53,7 @@ class GroupAdmin:
             "integrity": None,
             "devices": [],
             "layouts": [],
+            "features": [],
         }
 
     def drain(self, group: int, grace: float | None) -> None:

@@ -23,6 +23,8 @@ class Hook(NamedTuple):
     kind: HookType
     #: the optional feature that the hook belongs to (`contract.OPTIONAL`); None if no server starts without the hook
     feature: str | None = None
+    #: whether the hook stays when its feature is switched off, because passes in flight may still need it
+    stays: bool = False
 
 
 def common_hooks(req: str) -> list[Hook]:
@@ -30,8 +32,10 @@ def common_hooks(req: str) -> list[Hook]:
     scheduler = "sglang.srt.managers.scheduler.Scheduler"
     grammar = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammar"
     return [
-        Hook(f"{scheduler}._relay_forward_payload", sampling_guard.relay, AROUND, "sampling-guard"),
-        Hook(f"{req}._check_vocab_boundary_finish", sampling_guard.end_impossible, AROUND, "sampling-guard"),
+        Hook(f"{scheduler}._relay_forward_payload", sampling_guard.relay, AROUND, "sampling-guard", stays=True),
+        Hook(
+            f"{req}._check_vocab_boundary_finish", sampling_guard.end_impossible, AROUND, "sampling-guard", stays=True
+        ),
         Hook(f"{RESULTS}._accept_grammar_tokens", slow_requests.end_slow_grammar, AFTER, "slow-grammar-guard"),
         Hook(f"{grammar}.accept_token", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
         Hook(f"{grammar}.fill_vocab_mask", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),

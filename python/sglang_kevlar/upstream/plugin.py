@@ -37,7 +37,7 @@ def hooks() -> list[Hook]:
 def _switchable(hook: Hook) -> Hook:
     """SGLang cannot remove a hook, so the hook of a feature that is switched off does nothing instead."""
     feature, function, wraps = hook.feature, hook.function, hook.kind is HookType.AROUND
-    if feature is None:
+    if feature is None or hook.stays:
         return hook
 
     def if_on(first: Any, /, *args: Any, **options: Any) -> Any:

@@ -53,8 +53,8 @@ class _ReadyPipe:
         """``created`` has the scheduler by the time of `send`."""
         self._incarnation, self._created = incarnation, created
 
-    def send(self, _: dict[str, Any]) -> None:
-        self._created[0].when_ready(self._report)
+    def send(self, init_info: dict[str, Any]) -> None:
+        self._created[0].when_ready(init_info, self._report)
 
     def _report(self, init_info: dict[str, Any]) -> None:
         plan = self._incarnation.plan

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from typing import TYPE_CHECKING
 
 from sglang_kevlar.core.resume_state import ResumeState
@@ -20,6 +21,7 @@ from sglang_kevlar.worker.self_check import (
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
 
+_NAN_VARIABLES = ("SGLANG_SANITIZE_NAN_LOGITS", "SGLANG_ENABLE_NAN_LOGITS_CHECK", "SGLANG_ENABLE_ASYNC_ASSERT")
 #: a logit bias that decides the token
 _DECISIVE_BIAS = 10_000.0
 _DELIVERED_TOKENS = 4
@@ -29,9 +31,13 @@ _MAX_ROUNDING = 0.5
 
 def check_sampling_guard(scheduler: Scheduler) -> CheckSteps:
     """Of two requests in one batch, only the one with a NaN logit must fail."""
+    if own_handling := [name for name in _NAN_VARIABLES if os.environ.get(name, "").lower() not in ("", "0", "false")]:
+        raise CannotCheckError(f"with {own_handling[0]} SGLang handles a NaN logit first")
     prompt = prompt_for(scheduler)
     token = prompt[-1]
     healthy, broken = yield [greedy(prompt, 1, logit_bias={str(token): bias}) for bias in (_DECISIVE_BIAS, math.nan)]
+    if abort_message(healthy) is not None and not scheduler.spec_algorithm.is_none():
+        raise CannotCheckError(f"this algorithm may not support a logit bias: {abort_message(healthy)}")
     if abort_message(healthy) is not None or list(healthy.output_ids) != [token]:
         raise WrongResultError(f"a healthy request got {abort_message(healthy) or list(healthy.output_ids)}")
     if abort_message(broken) is None:

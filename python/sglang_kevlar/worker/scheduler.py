@@ -114,6 +114,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
     _later_stage = False
     #: the number of DP attention ranks, each of which has its own requests
     _dp_size = 1
+    _dp_router: DpAttentionRouter | None = None
     #: whether the last forward pass was a prefill
     _last_was_prefill = False
     #: the message that SGLang is turning into a `Req` right now
@@ -297,13 +298,12 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def init_request_receiver(self) -> None:
         super().init_request_receiver()
-        dp_router = None
         if get_parallel().attn_dp_size > 1:
-            dp_router = DpAttentionRouter(self._port_args.instance_id, self._stored_tokens)
+            self._dp_router = DpAttentionRouter(self._port_args.instance_id, self._stored_tokens)
         original: Any = self.request_receiver  # type: ignore[has-type]
         fields = {field.name: getattr(original, field.name) for field in dataclasses.fields(original)}
         self.request_receiver = RewritingReceiver(
-            **fields, rewrite=self.rewrite_messages, own_messages=self._own_messages, dp_router=dp_router
+            **fields, rewrite=self.rewrite_messages, own_messages=self._own_messages, dp_router=self._dp_router
         )
 
     def get_output_streamer_class(self) -> type[SchedulerOutputStreamer]:
@@ -315,17 +315,19 @@ class KevlarScheduler(scheduler_api.Scheduler):
         layout = {"tp_size": get_parallel().tp_size, "pp_size": get_parallel().pp_size}
         device = torch.cuda.get_device_name() if self.device == "cuda" else socket.gethostname()
         info |= {QUEUE_RULES: [*self._queue_rules], HARDWARE: hardware_name(device, layout)}
+        if self._self_check is not None:
+            return info  # features report once, when it has ended
         for feature in self._features:
             feature.add_init_info(info)
         if self._switches is not None:
             info[SWITCHES] = msgspec.to_builtins(self._switches.switches)
         return info
 
-    def when_ready(self, report: Callable[[dict[str, Any]], None]) -> None:
-        """Call ``report`` with the init info: now, or from the loop when the self-check has ended."""
+    def when_ready(self, init_info: dict[str, Any], report: Callable[[dict[str, Any]], None]) -> None:
+        """Call ``report`` now, or with a new init info when the self-check has ended."""
         self._report_ready = report
         if self._self_check is None:
-            report(self.get_init_info())
+            report(init_info)
 
     # --- the loop
 
@@ -343,7 +345,9 @@ class KevlarScheduler(scheduler_api.Scheduler):
             for connector in self._connectors:
                 connector.on_crash()
             if self._self_check is not None:
-                self._blame(feature_of(error) or self._self_check.feature, error, is_serving=False)
+                # A kernel's error surfaces later, in the code that waits for it.
+                checked = self._self_check.feature
+                self._blame(checked if "kernel" in checked else feature_of(error) or checked, error, is_serving=False)
             else:
                 self._blame(feature_of(error) or self._find_poison(error, loop), error, is_serving=True)
             raise error
@@ -660,10 +664,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self.heartbeat.wait_for_device(self.device == "cuda" and self.server_args.nnodes == 1)
         if getattr(result, "copy_done", None) is not None:
             result.copy_done.synchronize()
-        elif (
-            self._exposes_kv and self.device == "cuda" and get_parallel().pp_size == 1
-        ):  # a pipeline has waited already
-            torch.cuda.current_stream().synchronize()
+        elif self._exposes_kv and self.device == "cuda" and get_parallel().pp_size == 1:
+            torch.cuda.current_stream().synchronize()  # a pipeline has waited already
         self.heartbeat.wait_for_device(False)
 
     # --- idle
@@ -679,12 +681,12 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._report_idle()
         if self.trial is not None:
             return  # SGLang's leak check would miss the memory of the requests that the trial has dropped
-        if self._self_check is not None or self._deferred:
-            return  # the scheduler must not block on its socket
-        for connector in reversed(self._connectors):
-            if connector.on_idle():
-                return
-        super().on_idle()
+        has_work = self._self_check is not None or bool(self._deferred)
+        has_work = has_work or any(connector.on_idle() for connector in reversed(self._connectors))
+        if self._dp_router is not None:
+            has_work = self._dp_router.on_idle(has_work, would_sleep=self.idle_sleeper is not None)
+        if not has_work:  # else the scheduler must not block on its socket
+            super().on_idle()
 
     def _record_scheduler_state_for_paused_engine(self) -> None:
         # A paused engine calls this in each loop iteration, instead of `on_idle`.

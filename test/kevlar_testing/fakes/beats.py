@@ -9,7 +9,7 @@ class Beats:
     def __init__(self) -> None:
         self.seen: list[Any] = []
 
-    def forward(self, tokens: int) -> None:
+    def forward(self, tokens: int, usual_s: float = 0.0) -> None:
         self.seen.append(tokens)
 
     def idle(self) -> None:

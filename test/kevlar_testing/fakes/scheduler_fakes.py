@@ -12,7 +12,8 @@ class TextRequest(SimpleNamespace):
     """Stands in for a ``Req`` without images. Like a ``Req``, it equals only itself."""
 
     __hash__, __eq__ = object.__hash__, object.__eq__
-    owner_list = mm_cache_proof = None
+    origin_input_ids = output_ids = ()
+    owner_list = mm_cache_proof = multimodal_inputs = None
     media_prefix_identity = SimpleNamespace(boundaries=())
     bidir_prefix_len = -1
 

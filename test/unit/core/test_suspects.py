@@ -101,8 +101,8 @@ def test_requests_are_scanned_once_per_message_however_many_suspects_wait() -> N
         w.lose(0)
         await w.ready(1)
         requests, looks = w.actor.dispatcher, []
-        settled = requests._all_have_resumed
-        requests._all_have_resumed = lambda: bool(looks.append(0)) or settled()
+        settled = requests.all_have_resumed
+        requests.all_have_resumed = lambda: bool(looks.append(0)) or settled()
         assert len(requests.trials) > 30
         requests.pump()
         assert not looks, "one of them is tried"

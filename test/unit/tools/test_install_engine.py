@@ -70,7 +70,7 @@ def test_pip_progress_is_summarized_from_its_log() -> None:
             "WARNING: Retrying after connection broken by 'NewConnectionError('... [Errno 111] Connection refused')'",
             "PIP_",
         ),
-        ("ERROR: No matching distribution found for torch==2.13.0", "No matching distribution found for torch==2.13.0"),
+        ("ERROR: No matching distribution found for torch==2.13.0", "the package index has no torch==2.13.0"),
         ("Killed", "does not say"),
     ],
 )
@@ -84,7 +84,7 @@ def test_a_failure_shows_the_end_of_pips_log(monkeypatch: pytest.MonkeyPatch, ca
     with pytest.raises(PipError) as failure:
         pip_install("a package", ["sglang-kevlar-has-no-such-package==1"])
     text = str(failure.value)
-    assert "a package could not be installed: No matching distribution found for sglang-kevlar-has-no-such-" in text
+    assert "a package could not be installed: the package index has no sglang-kevlar-has-no-such-" in text
     log = Path(text.splitlines()[-1].removeprefix("All of pip's log: "))
     assert "ERROR: Could not find a version" in log.read_text()
     log.unlink()

@@ -19,7 +19,7 @@ from sglang.srt.managers.schedule_batch import FINISH_ABORT, Req  # noqa: E402
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.core.finish_reasons import is_non_finite  # noqa: E402
-from sglang_kevlar.upstream import sampling_guard  # noqa: E402
+from sglang_kevlar.upstream import contract, sampling_guard  # noqa: E402
 from sglang_kevlar.upstream.adapter import hooks_api, scheduler_api  # noqa: E402
 
 VOCABULARY = 8
@@ -69,6 +69,7 @@ def hooked(monkeypatch: pytest.MonkeyPatch) -> upstream.Sampler:
     sampler.use_log_softmax_logprob = sampler.use_ascend_backend = False
     execution = SimpleNamespace(kernel=SimpleNamespace(sampling_backend="pytorch"))
     monkeypatch.setattr(upstream, "get_exec", lambda: execution)
+    assert contract.holds("sampling-guard")  # the result is cached, and the replacement below would change it
     forward = upstream.Sampler.forward
     monkeypatch.setattr(upstream.Sampler, "forward", lambda *args: hook("Sampler.forward")(forward, *args))
     if IS_0_5:

@@ -15,6 +15,7 @@ from kevlar_testing.fakes.beats import Beats
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, enqueue, idle_worker, queue_of
 from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
+from sglang_kevlar.core.pass_times import PassTimes
 
 torchvision_shim.install()
 pytest.importorskip("sglang")
@@ -94,6 +95,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
     made.batch_result_processor = SimpleNamespace(_maybe_update_reasoning_tokens=lambda req, ids: None)
     made._forced = ForcedDecode(idle_worker())
     made._running_batch_tokens = deque(maxlen=2)
+    made._pass_times, made.device, made.server_args = PassTimes(), "cpu", SimpleNamespace(nnodes=1)
     made.sent = []
     made.ipc_channels = SimpleNamespace(
         send_to_tokenizer=SimpleNamespace(send_output=lambda message, _: made.sent.append(message))
@@ -192,7 +194,7 @@ def beats(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beats]:
 def batch(requests: int, extend_tokens: int = 0) -> Any:
     return SimpleNamespace(
         forward_mode=SimpleNamespace(is_extend=lambda: extend_tokens > 0),
-        reqs=[SimpleNamespace(rid=f"r{i}") for i in range(requests)],
+        reqs=[TextRequest(rid=f"r{i}") for i in range(requests)],
         # a decode batch keeps this value from its prefill
         extend_num_tokens=extend_tokens or 999,
     )
@@ -200,9 +202,9 @@ def batch(requests: int, extend_tokens: int = 0) -> Any:
 
 def test_a_request_is_reported_as_started_once_at_its_first_batch(scheduler: Any, beats: Beats) -> None:
     """A request that crashes a group must have been reported before. A request that only waits is not reported."""
-    resumed = SimpleNamespace(rid="b", kevlar_resumed_context=30, prefix_indices=range(12), prefix_len=12)
+    resumed = TextRequest(rid="b", kevlar_resumed_context=30, prefix_indices=range(12), prefix_len=12)
     prefill = batch(0, extend_tokens=4)
-    prefill.reqs = [SimpleNamespace(rid="a"), resumed]
+    prefill.reqs = [TextRequest(rid="a"), resumed]
     scheduler.run_batch(prefill)
     scheduler.run_batch(prefill)  # the next chunk
     assert [(report.rid, report.recomputed_tokens) for report in scheduler.sent] == [("a", 0), ("b", 18)]
@@ -254,7 +256,7 @@ def test_a_result_without_an_event_is_waited_for_on_a_device(
     stream = SimpleNamespace(synchronize=lambda: order.append("done"))
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
     monkeypatch.setattr(scheduler_module, "get_parallel", lambda: SimpleNamespace(pp_size=stages))
-    scheduler.device = device
+    scheduler.device, scheduler._exposes_kv = device, True
     scheduler._wait_for_forward(SimpleNamespace(copy_done=None))
     assert order == ["done"] * waits
 

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.beats import Beats
-from kevlar_testing.fakes.scheduler_fakes import idle_worker
+from kevlar_testing.fakes.scheduler_fakes import TextRequest, idle_worker
 from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
+from sglang_kevlar.core.pass_times import PassTimes
 
 torchvision_shim.install()
 pytest.importorskip("sglang")
@@ -26,7 +27,7 @@ from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 
 def decode(requests: int) -> Any:
-    return SimpleNamespace(forward_mode=SimpleNamespace(is_extend=lambda: False), reqs=[None] * requests)
+    return SimpleNamespace(forward_mode=SimpleNamespace(is_extend=lambda: False), reqs=[TextRequest()] * requests)
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,7 @@ def test_only_a_later_stage_reports_a_wait_phase(monkeypatch: pytest.MonkeyPatch
     beats = Beats()
     monkeypatch.setattr(KevlarScheduler, "heartbeat", beats)
     stage._later_stage, stage._running_batch_tokens = later, deque(maxlen=2)
-    stage._forced = ForcedDecode(idle_worker())
+    stage._forced, stage._pass_times = ForcedDecode(idle_worker()), PassTimes()
 
     stage.ingest_requests()
     stage._pp_recv_proxy_tensors()
