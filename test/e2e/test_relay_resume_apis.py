@@ -162,7 +162,9 @@ class SteeredWorker(LiveWorker):
 
     OUTPUT = 'Painting.<tool_call>\n{"name": "paint", "arguments": {"color": "blue"}}\n</tool_call>'
 
-    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+    async def stream(
+        self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None], is_probe: bool = False
+    ) -> None:
         if path == "/v1/chat/completions":
             ((end,),) = await worker_text.tokenize(self, ["</think>"])
             body = {**body, "regex": re.escape(self.OUTPUT), "logit_bias": {str(end): 100}}

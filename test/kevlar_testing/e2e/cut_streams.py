@@ -77,7 +77,9 @@ class LiveWorker:
             raise WorkerRefusedError(response.status_code, response.text)
         return response.json()
 
-    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+    async def stream(
+        self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None], is_probe: bool = False
+    ) -> None:
         self.requests.append((path, body))
         async with (
             httpx.AsyncClient(timeout=TIMEOUT_S, verify=_TLS) as http,

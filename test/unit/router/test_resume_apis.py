@@ -34,7 +34,9 @@ class ScriptedWorker:
         self.bodies: list[Mapping[str, Any]] = []
         self.received = b""
 
-    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+    async def stream(
+        self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None], is_probe: bool = False
+    ) -> None:
         self.bodies.append(body)
         for event in self.events:
             take(event)

@@ -78,7 +78,9 @@ class ScriptedWorker:
         continued = self.render(body["messages"][-1]["content"]) if body.get("continue_final_message") else ""
         return {"tokens": list(map(ord, f"Q:{self.opening}{continued}"))}
 
-    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+    async def stream(
+        self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None], is_probe: bool = False
+    ) -> None:
         self.bodies.append(body)
         take(self.responses.pop(0))
 
@@ -413,7 +415,9 @@ class ReasoningWorker(ScriptedWorker):
             return {"tokens": self.encode("Q:<mind>{reasoning_content}</mind>{content}".format(**turns[1]))}
         return await super().ask(path, body)
 
-    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+    async def stream(
+        self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None], is_probe: bool = False
+    ) -> None:
         is_closed = self.knows_continuation and "</mind>" in body["messages"][-1]["content"]
         take(event({CONTENT: "<mind>"} if is_closed or "separate_reasoning" in body else {REASONING: "x"}) + END)
 

@@ -39,7 +39,7 @@ class ScriptedWorker:
             return {"tokens": list(body["prompt"].encode())}
         return {"text": [decoded(tokens) for tokens in body["tokens"]]}
 
-    async def stream(self, path, body, take):
+    async def stream(self, path, body, take, is_probe=False):
         self.bodies.append(body)
         self.running += 1
         self.most_running = max(self.most_running, self.running)

@@ -20,6 +20,7 @@ from sglang_kevlar.observability.stalls import STALL_MIN_S, StallDetector
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.direct_path import DirectPath
 from sglang_kevlar.router.relay.http_request import response_headers
+from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.mode_report import ModeReport
 from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.resume import routes
@@ -78,6 +79,9 @@ class RelayAttempt(ChannelTask):
         self._channel = channel
         worker = WorkerClient(channel, self.rid, request.job.http, request.prompt, self._on_sending, self._is_current)
         self._worker = worker
+        if self._entry.redirects:
+            report = MigrationReport(self._context.events, self._entry, request.job.http.path, channel.server)
+            request.migration = worker.migration = report
         previous, request.task = request.task, asyncio.current_task()
         try:
             if previous is not None:
@@ -172,10 +176,15 @@ class RelayAttempt(ChannelTask):
         """``prefilled``: the prefill worker's response, if the events lack its log-probs."""
         channel, entry, attempt, response = self._channel, self._entry, self._attempt, self._response
         forward, write = stream.forward, self._write
+        migration = self._worker.migration
+        read_usage = None if migration is None else migration.reader(stream.path, stream.request)
 
         def take(events: bytes) -> None:
             if entry.attempt is not attempt:
                 return
+            if migration is not None and read_usage is not None:
+                read_usage(events)
+                events = migration.marked_events(events)
             if events := forward(events):
                 if not response.has_started:
                     self._start(200, connection, events)
@@ -191,7 +200,7 @@ class RelayAttempt(ChannelTask):
 
         def open_direct_path(gate: FaultGate) -> None:
             nonlocal direct
-            if stream.is_verbatim and prefilled is None:
+            if stream.is_verbatim and prefilled is None and migration is None:
                 direct = DirectPath(self._request, attempt, channel, self._context.latency, forward, gate)
                 connection.bypass = direct.copy
 
@@ -243,6 +252,13 @@ class RelayAttempt(ChannelTask):
         if fault is not None and await channel.recover(self.rid, fault):
             raise ResendError
         if self._is_current():
+            if status == 200 and (migration := self._worker.migration) is not None:
+                migration.read_body(body)
+                body = migration.marked(body)
+                connection.headers[:] = [
+                    (name, b"%d" % len(body) if name.lower() == b"content-length" else value)
+                    for name, value in connection.headers
+                ]
             self._start(status, connection, b"")
             self._response.finish(body)
             self._note_progress()
@@ -316,9 +332,8 @@ class RelayAttempt(ChannelTask):
         self._worker.on_first_output()
         self._context.failover.journal.mark_progress(self._entry)
         self._note_served(has_ended=False)
-        if self._entry.redirects:
-            # The relay does not learn how much of the context the worker had cached.
-            self._context.events.resumed(self._entry.rid, recomputed_tokens=0, restored_tokens=0)
+        if self._worker.migration is not None:
+            self._worker.migration.on_resumed()
             self._context.failover.dispatcher.pump()  # suspects wait until the migrated streams have resumed
 
     def _finish(self) -> None:

@@ -16,6 +16,7 @@ from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
+from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
 from sglang_kevlar.router.relay.resume.stream import RelayedStream
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -63,6 +64,8 @@ class RelayedRequest(InFlight):
         self.task: asyncio.Task[Any] | None = None
         #: how many events the client has received, which is about its number of tokens
         self.events = 0
+        #: of the last attempt; None unless the request has migrated
+        self.migration: MigrationReport | None = None
 
     @property
     def blocks(self) -> array[int]:
@@ -113,6 +116,8 @@ class RelayedRequest(InFlight):
         return False  # there are no sub-requests to abort
 
     def close(self) -> None:
+        if self.migration is not None:
+            self.migration.close()
         if self.stream is not None:
             self.stream.close()
         # `Dispatcher.refuse` reports its failure right after this call.

@@ -12,6 +12,7 @@ import msgspec
 from sglang_kevlar.core.faults import Fault
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
+from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import WorkerRefusedError
@@ -68,6 +69,8 @@ class WorkerClient:
         self.has_earlier_try = False
         #: the prefill of the last request; empty unless this is a decode worker
         self.prefill = Prompt()
+        #: reads the events of `stream`; None unless the request has migrated
+        self.migration: MigrationReport | None = None
 
     @property
     def facts(self) -> ServerFacts:
@@ -159,8 +162,11 @@ class WorkerClient:
             await self._refused(status, content)
         return content
 
-    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+    async def stream(
+        self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None], is_probe: bool = False
+    ) -> None:
         outputs = 0
+        read_usage = None if is_probe or self.migration is None else self.migration.reader(path, body)
 
         def take_if_current(events: bytes) -> bool | None:
             nonlocal outputs
@@ -171,6 +177,8 @@ class WorkerClient:
                     self.on_first_output()
                 outputs += 1
                 self._channel.tokens += 1
+                if read_usage is not None:
+                    read_usage(events)
             return take(events) or None
 
         headers, encoded = JSON_HEADER + self._own_headers(), msgspec.json.encode(body)

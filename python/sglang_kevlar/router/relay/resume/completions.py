@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from sglang_kevlar.core import request_fields
-from sglang_kevlar.router.relay.resume import sampling, sse, token_stream
+from sglang_kevlar.router.relay.resume import prompt_usage, sampling, sse, token_stream
 from sglang_kevlar.router.relay.resume.choice import Choice, Json, Output, Traits
 from sglang_kevlar.router.relay.resume.continuation import events_of_success
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings, Worker
@@ -140,7 +140,7 @@ class CompletionStream(token_stream.TokenStream):
         body: Json = {name: self.request[name] for name in ("model", "stream") if name in self.request}
         events: list[Json] = []
         body |= {"prompt": "a", "max_tokens": 1, "stream_options": {"include_usage": True}}
-        await worker.stream(_PATH, body, lambda new: events.extend(events_of_success(new)))
+        await worker.stream(_PATH, body, lambda new: events.extend(events_of_success(new)), is_probe=True)
         if not events or not events[-1].get("usage"):
             raise ConnectionResetError("the worker's stream ended without usage")
         return events[-1]
@@ -191,6 +191,7 @@ class CompletionChoice(Choice):
         stops = sampling.Stops({"stop": params.get("stop")} if is_rust_1_0 else params)
         super().__init__(prompt, params, traits(params, facts), stops)
         self._has_template = bool(facts.info.get("completion_template"))
+        self._reports_cache = prompt_usage.reports_cache(facts)
         self._index = index
         #: the ``id`` and ``created`` of the choice's events
         self.identity: Json = {}
@@ -234,6 +235,8 @@ class CompletionChoice(Choice):
 
     def request(self, params: Json, prompt: str | list[int], offset: int) -> Json:
         body = {**params, "prompt": prompt, "return_token_ids": True}
+        if self._reports_cache:  # for the failover's counts; the client gets the usage only if it has asked for it
+            body["stream_options"] = {**(params.get("stream_options") or {}), "include_usage": True}
         if self.has_started:
             body.pop("echo", None)
         if offset and self._has_template:

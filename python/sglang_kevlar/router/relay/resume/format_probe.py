@@ -140,7 +140,8 @@ class _FormatProbe:
                 texts.append(event.get("text", ""))
                 self._turns.tokens.update(event.get("output_ids", ()))
 
-        await worker.stream("/generate", {"input_ids": prompt, "sampling_params": params, "stream": True}, take)
+        body = {"input_ids": prompt, "sampling_params": params, "stream": True}
+        await worker.stream("/generate", body, take, is_probe=True)
         text = "".join(texts)
         for prompt_end in self._prompt_ends:
             reasoning, content = map(str.strip, await worker_text.separate_reasoning(worker, prompt_end + text))

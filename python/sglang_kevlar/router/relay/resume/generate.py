@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.router.relay.resume import generate_request, sampling, sse
+from sglang_kevlar.router.relay.resume import generate_request, prompt_usage, sampling, sse
 from sglang_kevlar.router.relay.resume.choice import Choice, Json, Output
 from sglang_kevlar.router.relay.resume.generate_request import SEED_FIELD
 from sglang_kevlar.router.relay.resume.newest_events import NewestEvents
@@ -136,6 +136,8 @@ class GenerateChoice(Choice):
         #: the log-probs of all tokens, if the stream repeats them
         self._logprobs: dict[str, list[Any]] = {}
         self._weight_versions: list[Json] = []
+        #: the sum over all segments; None once a worker has not reported its cached tokens
+        self._recomputed_tokens: int | None = 0
 
     def restore(self, event: Json) -> None:
         """Record an event of the first attempt; of a cumulative stream, only the newest."""
@@ -144,6 +146,8 @@ class GenerateChoice(Choice):
         if meta.get("finish_reason") is None and (unknown := next((n for n in lists if n not in _KNOWN_LISTS), "")):
             raise CannotResumeError(f"its events have the list {unknown}, which the router cannot continue")
         self._record(_Reader(self._is_cumulative)(event), event)
+        if "kevlar" in meta:  # it had migrated before its first token
+            self._recomputed_tokens = meta["kevlar"].get("recomputed_tokens")
         self.unconfirmed_tokens = max(0, len(self.tokens) - meta.get("completion_tokens", len(self.tokens)))
 
     def _record(self, output: Output, event: Json) -> None:
@@ -170,7 +174,18 @@ class GenerateChoice(Choice):
         return body
 
     def reader(self, facts: ServerFacts) -> Callable[[Json], Output | None]:
-        return _Reader(facts.repeats)
+        read, is_first = _Reader(facts.repeats), True
+
+        def count_and_read(event: Json) -> Output:
+            nonlocal is_first
+            if is_first and self._recomputed_tokens is not None:
+                usage = prompt_usage.of_meta_info(event["meta_info"])
+                recomputed = None if usage is None else usage.recomputed
+                self._recomputed_tokens = None if recomputed is None else self._recomputed_tokens + recomputed
+            is_first = False
+            return read(event)
+
+        return count_and_read
 
     def deliver(self, output: Output, offset: int) -> Json:
         event, meta = dict(output.event), dict(output.event["meta_info"])
@@ -205,6 +220,8 @@ class GenerateChoice(Choice):
             if meta.get("weight_version") is not None:
                 meta["weight_versions"] = joined(earlier_versions, spans) if spans else self._weight_versions
         if marks := {name: mark for name in ("redirects", "approximate") if (mark := getattr(self, name))}:
+            if self.redirects and self._recomputed_tokens is not None:
+                marks["recomputed_tokens"] = self._recomputed_tokens
             meta["kevlar"] = marks
         return event
 

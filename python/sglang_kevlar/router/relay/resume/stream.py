@@ -42,11 +42,15 @@ class Worker(Protocol):
         Raises WorkerRefusedError.
         """
 
-    async def stream(self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None]) -> None:
+    async def stream(
+        self, path: str, body: Mapping[str, Any], take: Callable[[bytes], bool | None], is_probe: bool = False
+    ) -> None:
         """POST a streamed request, and pass its events to ``take``, one or more whole events at a time.
 
         Returns at the end of the response. If ``take`` returns True or raises, the request is aborted at the worker.
         Several calls may run at once. Raises WorkerRefusedError.
+
+        ``is_probe``: the prompt is the router's own, so its tokens count as neither reused nor recomputed.
         """
 
 

@@ -1,0 +1,107 @@
+"""Reports what the migration of a relayed request has cost: its stall, and its reused and recomputed tokens.
+
+The router has no tokenizer, so the counts are the new worker's. A request whose worker reports none adds to neither.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.observability.events import FailoverEvents
+from sglang_kevlar.router.relay.resume import prompt_usage
+from sglang_kevlar.router.relay.resume.prompt_usage import PromptUsage
+from sglang_kevlar.router.relay.resume.usage import wants_usage
+from sglang_kevlar.router.workers.http import parsed
+from sglang_kevlar.router.workers.server_info import ServerFacts
+
+#: Ollama's routes report no cached tokens, and a resume prefills through them before it uses ``/generate``.
+_COUNTED_PATHS = ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
+_HAS_USAGE = re.compile(rb'"(?:prompt|input)_tokens"')
+_EVENT_DATA = re.compile(rb"(?m)(?<=^data: )\{.*")
+
+
+class MigrationReport:
+    """Belongs to one attempt of a request that has migrated, and calls `FailoverEvents.resumed` at most once.
+
+    A resume may take several requests. Only the first to respond shows what was reused: the later ones also find the KV
+    that the first has recomputed.
+    """
+
+    def __init__(self, events: FailoverEvents, entry: Entry, path: str, facts: ServerFacts) -> None:
+        """``path``: of the client's request. ``facts``: of the new worker."""
+        self._events, self._entry, self._path, self._facts = events, entry, path, facts
+        self._redirects = entry.redirects
+        # If no worker had started the request, no work was lost.
+        self._is_counted = entry.ever_started and path in _COUNTED_PATHS
+        #: identifies the first request that has responded
+        self._first: object | None = None
+        self._usage = PromptUsage(0, None)
+        #: whether that request reports its cached tokens by its end, at the latest
+        self._will_report = False
+        #: when the client got its next token; None until then
+        self._resumed_at: float | None = None
+        self._is_closed = False
+
+    def reader(self, path: str, body: Mapping[str, Any]) -> Callable[[bytes], None]:
+        """A function for the events of one request to the worker. Call it before the client gets those events."""
+        facts, request = self._facts, object()
+        will_report = prompt_usage.reports_cache(facts) and (path == "/v1/responses" or wants_usage(body, facts))
+
+        def read(events: bytes) -> None:
+            if self._is_closed or not self._is_counted:
+                return
+            if self._first is None:
+                self._first, self._will_report = request, will_report
+            for data in _EVENT_DATA.findall(events) if _HAS_USAGE.search(events) else ():
+                if (usage := prompt_usage.of_response(parsed(data), facts, is_event=True)) is None:
+                    continue
+                if self._first is request and self._usage.cached is None:
+                    self._usage = usage
+                elif self._path == "/v1/responses":  # its first request has the prompt without the delivered tokens
+                    self._usage = self._usage._replace(tokens=max(usage.tokens, self._usage.tokens))
+            self._close_if_complete()
+
+        return read
+
+    def read_body(self, body: bytes) -> None:
+        """Read a response that is not streamed."""
+        if self._is_counted:
+            self._usage = prompt_usage.of_response(parsed(body), self._facts, is_event=False) or self._usage
+
+    def marked_events(self, events: bytes) -> bytes:
+        """`marked` for each of a stream's events."""
+        return _EVENT_DATA.sub(lambda data: self.marked(data[0]), events) if self._path == "/generate" else events
+
+    def marked(self, data: bytes) -> bytes:
+        """Add ``meta_info.kevlar`` to the JSON response of a ``/generate`` that was sent again from its start."""
+        response = parsed(data) if self._path == "/generate" else None
+        choices = response if isinstance(response, list) else [response]
+        if not all(isinstance(each, dict) and isinstance(each.get("meta_info"), dict) for each in choices):
+            return data
+        for choice in filter(None, choices):
+            mark = choice["meta_info"]["kevlar"] = {"redirects": self._redirects}
+            if (usage := prompt_usage.of_meta_info(choice["meta_info"])) and usage.recomputed is not None:
+                mark["recomputed_tokens"] = usage.recomputed if self._is_counted else 0
+        return msgspec.json.encode(response)
+
+    def on_resumed(self) -> None:
+        """The client has its next token."""
+        self._resumed_at = self._resumed_at or clock.monotonic()
+        self._close_if_complete()
+
+    def _close_if_complete(self) -> None:
+        if self._resumed_at is not None and (self._usage.cached is not None or not self._will_report):
+            self.close()
+
+    def close(self) -> None:
+        """Report what is known by now, unless the request has migrated again and so belongs to a later failover."""
+        if not self._is_closed and self._resumed_at is not None and self._entry.redirects == self._redirects:
+            usage, late_s = self._usage, clock.monotonic() - self._resumed_at
+            self._events.resumed(self._entry.rid, usage.recomputed or 0, usage.cached or 0, late_s)
+        self._is_closed = True
