@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.router.relay.resume import sse
-from sglang_kevlar.verify.workers.cases import CHAT, GENERATE, MESSAGES, RESPONSES, Case, Part
+from sglang_kevlar.router.workers.server_info import facts_of
+from sglang_kevlar.verify.workers.cases import CHAT, GENERATE, MESSAGES, RESPONSES, Case, Part, requests_for
 from sglang_kevlar.verify.workers.cut_point import cuts_between
 from sglang_kevlar.verify.workers.output import Output, ToolCall
 from sglang_kevlar.verify.workers.report import summary
@@ -30,7 +31,7 @@ def call(arguments, **others):
     ("judged", "outcome", "detail"),
     [
         (trial(), RESUMED, "worker 0 -> 1"),
-        (trial(prompt="", generated=BEFORE + AFTER), RESUMED, "worker 0 -> 1"),
+        (trial(prompt="", generated=BEFORE + AFTER), RESUMED, "replayed"),
         (trial(text=BEFORE + " full of fish."), FAILED, "lost, repeated or changed"),
         (trial(text=BEFORE + " deep" + AFTER), FAILED, "lost, repeated or changed"),
         (trial(prompt="The sea is wide and very"), FAILED, "lost, repeated or changed"),
@@ -49,6 +50,14 @@ def call(arguments, **others):
 def test_only_a_whole_response_that_was_cut_counts_as_resumed(judged, outcome, detail):
     result = judge([judged])
     assert result.outcome is outcome and detail in result.detail
+
+
+def test_only_the_last_request_forces_a_call_and_enforces_its_schema():
+    requests = requests_for(Case(RESPONSES, Part.TOOL_CALL), facts_of({"model_path": "m"}), "Write.")
+    assert [(one.get("tool_choice"), one["tools"][0].get("strict")) for one in requests] == [
+        (None, None),
+        ("required", True),
+    ]
 
 
 def test_reasoning_that_continues_as_text_fails_the_second_time():

@@ -70,10 +70,12 @@ def requests_for(case: Case, facts: ServerFacts, prompt: str) -> list[dict[str, 
         request |= {"messages": turns, "max_tokens": tokens}
     if has_tool:
         request["tools"] = [_tool(case.api)]
-    requests = [request | _reasoning_switch(case) if has_reasoning else request, request]
+    requests = [request | _reasoning_switch(case), request] if has_reasoning else [request]
     if has_tool:
-        requests.append(request | {"tool_choice": {"type": "any"} if case.api == MESSAGES else "required"})
-    return requests
+        # Without ``strict``, SGLang lets a forced call have any JSON value as its arguments.
+        choice = {"type": "any"} if case.api == MESSAGES else "required"
+        return [*requests, request | {"tools": [_tool(case.api, strict=True)], "tool_choice": choice}]
+    return requests if has_reasoning else requests * 2
 
 
 def _text_request(api: str, prompt: str) -> dict[str, Any]:
@@ -88,10 +90,10 @@ def _text_request(api: str, prompt: str) -> dict[str, Any]:
     return {"prompt": begun, "options": options}
 
 
-def _tool(api: str) -> dict[str, Any]:
+def _tool(api: str, **fields: Any) -> dict[str, Any]:
     if api == MESSAGES:
-        return {**_TOOL, "input_schema": _SCHEMA}
-    function = {**_TOOL, "parameters": _SCHEMA}
+        return {**_TOOL, "input_schema": _SCHEMA, **fields}
+    function = {**_TOOL, "parameters": _SCHEMA, **fields}
     return {"type": "function", "function": function} if api == CHAT else {"type": "function", **function}
 
 

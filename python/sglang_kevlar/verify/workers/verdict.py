@@ -125,6 +125,8 @@ def _comparable(text: str) -> str:
 
 def _how_resumed(trial: Trial, cut: Cut) -> str:
     notes = [f"worker {cut.worker} -> {trial.resumes[-1].worker}", f"{trial.mode} mode"]
+    if trial.resumes[-1].output.of(trial.case.part).startswith(cut.delivered):
+        notes.append("replayed")
     if trial.is_forced_call:
         notes.append("forced call")
     if trial.is_unprotected:
