@@ -1,5 +1,5 @@
-# Frontends: HTTP for clients, and where worker groups join. Two, so that one may go; each needs CPU and no GPU.
-# docs/guides/kubernetes.md says more.
+# Frontends serve HTTP to clients, and worker groups join them. They need no GPU.
+# Generated from docker/helm by scripts/render_manifests.py. See docs/guides/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -10,7 +10,7 @@ spec:
   ports:
     - {name: http, port: 30000, targetPort: http}
 ---
-# Gives each frontend the name under which groups join it, also before it is ready: it is ready when a group has joined.
+# Groups join the frontends under this name. It includes pods that are not ready, which wait for their first group.
 apiVersion: v1
 kind: Service
 metadata:
@@ -32,7 +32,7 @@ metadata:
 spec:
   serviceName: kevlar-frontend
   replicas: 2
-  # One by one the second would wait for the first to be ready, and the first waits for a group.
+  # Otherwise the second frontend would wait for the first to be ready, and the first waits for a group.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: kevlar, role: frontend}
@@ -40,14 +40,14 @@ spec:
     metadata:
       labels: {app: kevlar, role: frontend}
     spec:
+      # A Service named sglang would set SGLANG_PORT to a URL.
       enableServiceLinks: false
-      # The image's own user. Any other number does, too.
+      # The image runs as any uid.
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000
-        seccompProfile: {type: RuntimeDefault}
-      # preStop, --drain-timeout, and some to end.
-      terminationGracePeriodSeconds: 3630
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -60,18 +60,22 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: kevlar, role: frontend}
-      # Give them a priorityClassName, and groups a lower one: any pod with a higher priority may push these away.
+      # Give frontends a priorityClassName, and groups a lower one: any pod with a higher priority may preempt these.
       tolerations:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+      # preStop, --drain-timeout, and time to exit.
+      terminationGracePeriodSeconds: 3630
       containers:
         - name: frontend
           image: sglang-kevlar:0.2.0-sglang1.0
-          # So `kubectl describe pod` says why it has ended.
+          # So that `kubectl describe pod` shows why the container exited.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
+            capabilities:
+              drop:
+              - ALL
           command: [python, -m, sglang_kevlar.launch_server]
           args:
             - --model-path=/models/model
@@ -79,11 +83,11 @@ spec:
             - --port=30000
             - --worker-groups=0
             - --listen=0.0.0.0:31000
-            # They go on with each other's requests. The Service's name stands for all of them, as many as there are.
+            # Frontends resume each other's streams. The Service's name resolves to all of them.
             - --frontend-name=$(POD_NAME)
             - --peers=kevlar-frontend:31000
             - --host-label=$(NODE_NAME)
-            # A connection cannot move to another pod, so answers end here, whatever they take.
+            # A connection cannot move to another pod, so its response has to finish here.
             - --drain-timeout=3600
             - --enable-metrics
           env:
@@ -93,7 +97,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: SGLANG_KEVLAR_CLUSTER_KEY
               valueFrom: {secretKeyRef: {name: kevlar-cluster, key: key}}
-            # For drains, restarts and other weights. Without it whoever reaches the port may do that.
+            # Without this key, any pod that reaches the port can drain and restart groups.
             - name: SGLANG_KEVLAR_ADMIN_API_KEY
               valueFrom: {secretKeyRef: {name: kevlar-cluster, key: admin-key, optional: true}}
           ports:
@@ -107,11 +111,14 @@ spec:
             failureThreshold: 3
           lifecycle:
             preStop:
-              # Until no Service sends here any more. Then SIGTERM: it ends with its last answer.
+              # Wait until no Service routes here. After SIGTERM the process exits with its last response.
               exec: {command: [sleep, "10"]}
           resources:
-            requests: {cpu: "4", memory: 8Gi}
-            limits: {memory: 8Gi}
+            limits:
+              memory: 8Gi
+            requests:
+              cpu: "4"
+              memory: 8Gi
           volumeMounts:
             - {name: models, mountPath: /models, readOnly: true}
             - {name: shm, mountPath: /dev/shm}
@@ -128,8 +135,7 @@ metadata:
   labels: {app: kevlar}
 spec:
   maxUnavailable: 1
-  # By default a pod that is not ready is evicted only while enough others are: `kubectl drain` would hang while all
-  # frontends wait for a group.
+  # Otherwise `kubectl drain` would hang while too few pods are ready.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app: kevlar, role: frontend}

@@ -1,5 +1,5 @@
-# Worker groups: a pod each, with the GPUs of one model replica. They join all frontends.
-# docs/guides/kubernetes.md says more.
+# Worker groups: one pod for each model replica. They join all frontends.
+# Generated from docker/helm by scripts/render_manifests.py. See docs/guides/kubernetes.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -9,9 +9,9 @@ spec:
   replicas: 2
   strategy:
     type: RollingUpdate
-    # One at a time, the next when its successor serves. Where GPUs for one more are free: 0 and 1.
+    # With free GPUs for one more group, 0 and 1 keep the full capacity.
     rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
-  # Loading a large model takes its time; the default is 600.
+  # A large model takes longer to load than the default of 600 s.
   progressDeadlineSeconds: 3600
   selector:
     matchLabels: {app: kevlar, role: group}
@@ -19,17 +19,17 @@ spec:
     metadata:
       labels: {app: kevlar, role: group}
     spec:
+      # A Service named sglang would set SGLANG_PORT to a URL.
       enableServiceLinks: false
-      # The image's own user. Any other number does, too.
+      # The image runs as any uid.
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000
-        seccompProfile: {type: RuntimeDefault}
-      # SIGTERM: its requests go on in other groups, and it ends, within seconds. --drain-timeout, and some to end.
-      terminationGracePeriodSeconds: 3640
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          # Preferred: two groups on one node are better than one group.
+          # Preferred: two pods on one node are better than one pod.
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
@@ -40,21 +40,25 @@ spec:
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+      # --drain-timeout, and time to exit. Usually the requests migrate, and the group exits, within seconds.
+      terminationGracePeriodSeconds: 3640
       containers:
         - name: group
           image: sglang-kevlar:0.2.0-sglang1.0
-          # So `kubectl describe pod` says why it has ended.
+          # So that `kubectl describe pod` shows why the container exited.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
+            capabilities:
+              drop:
+              - ALL
           command: [python, -m, sglang_kevlar.launch_worker_group]
           args:
             - --join=kevlar-frontend:31000
             - --name=$(POD_NAME)
             - --host-label=$(NODE_NAME)
             - --advertise=$(POD_IP)
-            # A frontend that has no other group yet keeps this one so long.
+            # How long the group keeps serving a frontend that has no other group.
             - --drain-timeout=3600
           env:
             - name: NODE_NAME
@@ -67,7 +71,7 @@ spec:
               valueFrom: {secretKeyRef: {name: kevlar-cluster, key: key}}
           readinessProbe:
             exec:
-              # By a shell: $(POD_NAME) is for args only, and would arrive as it stands here.
+              # Through a shell, because the kubelet does not expand $(POD_NAME) here.
               command:
                 - sh
                 - -c
@@ -77,12 +81,16 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 3
+          # Memory: what loading takes, and /dev/shm. Replicated KV takes up to a quarter of what is free.
+          # A part of a GPU (MIG) has a name such as nvidia.com/mig-3g.40gb. Some clusters need
+          # `runtimeClassName: nvidia` for the pod.
           resources:
-            # Memory: what loading takes, and /dev/shm. Replicated KV takes up to a quarter of what is free.
-            requests: {cpu: "8", memory: 64Gi}
-            # For a part of a GPU (MIG) the name is such as nvidia.com/mig-3g.40gb. Some clusters need
-            # `runtimeClassName: nvidia` for the pod.
-            limits: {memory: 64Gi, nvidia.com/gpu: "1"}
+            limits:
+              memory: 64Gi
+              nvidia.com/gpu: "1"
+            requests:
+              cpu: "8"
+              memory: 64Gi
           volumeMounts:
             - {name: models, mountPath: /models, readOnly: true}
             - {name: shm, mountPath: /dev/shm}
@@ -99,13 +107,12 @@ metadata:
   labels: {app: kevlar}
 spec:
   maxUnavailable: 1
-  # By default a pod that is not ready is evicted only while enough others are: `kubectl drain` would hang while no group
-  # serves.
+  # Otherwise `kubectl drain` would hang while too few pods are ready.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app: kevlar, role: group}
 ---
-# Groups talk to each other (the shadow) and to frontends, and nobody else needs to talk to them.
+# Only groups connect to groups, for KV cache replication.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

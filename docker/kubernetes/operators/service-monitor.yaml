@@ -1,9 +1,10 @@
-# For the Prometheus operator: it asks each frontend, also one that is not ready.
+# For the Prometheus operator: scrapes each frontend, also one that is not ready.
+# kube-prometheus-stack ignores this object until you add the label `release: NAME_OF_ITS_HELM_RELEASE`.
+# Generated from docker/helm by scripts/render_manifests.py. See docs/guides/kubernetes.md.
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: kevlar
-  # kube-prometheus-stack ignores a ServiceMonitor without the label `release: NAME_OF_ITS_HELM_RELEASE`. Add it here.
   labels: {app: kevlar}
 spec:
   selector:
@@ -12,5 +13,5 @@ spec:
     - port: http
       interval: 5s
       relabelings:
-        # The job's name is that of docker/monitoring: alerts and dashboard.
+        # The alerts in docker/monitoring select this job name.
         - {targetLabel: job, replacement: sglang-kevlar}

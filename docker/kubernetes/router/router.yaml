@@ -1,15 +1,18 @@
-# Two routers in relay mode, in front of SGLang servers that run already, such as those of a Deployment.
-# docs/guides/kubernetes.md says more, and ../router-token-mode has the changes for token mode.
-# Set --selector to the labels of their pods, and --service-discovery-port to their port.
+# Two routers in relay mode, in front of existing SGLang pods. ../router-token-mode switches to token mode.
+# Set --selector to the labels of those pods, and --service-discovery-port to their port. Create an admin key:
+#   kubectl create secret generic kevlar-router --from-literal=admin-key="$(openssl rand -hex 32)"
+# Generated from docker/helm by scripts/render_manifests.py. See docs/guides/kubernetes.md.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: kevlar-router
+  labels: {app: kevlar-router}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: kevlar-router
+  labels: {app: kevlar-router}
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [get, list, watch]}
 ---
@@ -17,6 +20,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: kevlar-router
+  labels: {app: kevlar-router}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kevlar-router}
 subjects:
   - {kind: ServiceAccount, name: kevlar-router}
@@ -25,25 +29,17 @@ apiVersion: v1
 kind: Service
 metadata:
   name: kevlar-router
+  labels: {app: kevlar-router}
 spec:
   selector: {app: kevlar-router}
   ports:
     - {name: http, port: 30000, targetPort: http}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: kevlar-router
-spec:
-  maxUnavailable: 1
-  unhealthyPodEvictionPolicy: AlwaysAllow
-  selector:
-    matchLabels: {app: kevlar-router}
----
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: kevlar-router
+  labels: {app: kevlar-router}
 spec:
   replicas: 2
   selector:
@@ -52,32 +48,36 @@ spec:
     metadata:
       labels: {app: kevlar-router}
     spec:
-      serviceAccountName: kevlar-router
       # A Service named sglang would set SGLANG_PORT to a URL.
       enableServiceLinks: false
-      # The image's own user. Any other number does, too.
+      serviceAccountName: kevlar-router
+      # The image runs as any uid.
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000
-        seccompProfile: {type: RuntimeDefault}
-      # preStop, --drain-timeout, and some to end.
-      terminationGracePeriodSeconds: 3630
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
+          # Preferred: two pods on one node are better than one pod.
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 1
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: {app: kevlar-router}
+      # preStop, --drain-timeout, and time to exit.
+      terminationGracePeriodSeconds: 3630
       containers:
         - name: router
           image: sglang-kevlar:0.2.0-router
-          # So `kubectl describe pod` says why it has ended.
+          # So that `kubectl describe pod` shows why the container exited.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
           command: [python, -m, sglang_kevlar.launch_router]
           args:
@@ -87,19 +87,18 @@ spec:
             - --selector=app=sglang
             - --service-discovery-port=30000
             - --service-discovery-namespace=$(NAMESPACE)
-            # A connection cannot move to another pod, so responses finish here, however long they take.
+            # A connection cannot move to another pod, so its response has to finish here.
             - --drain-timeout=3600
             - --enable-metrics
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # Without this key, any pod that reaches the port can add a worker, and so read all prompts. Create it with
-            # kubectl create secret generic kevlar-router --from-literal=admin-key="$(openssl rand -hex 32)"
+            # Without this key, any pod that reaches the port can add a worker, and so read all prompts.
             - name: SGLANG_KEVLAR_ADMIN_API_KEY
               valueFrom: {secretKeyRef: {name: kevlar-router, key: admin-key, optional: true}}
           ports:
             - {name: http, containerPort: 30000}
-          # Both probes ignore the workers: while none serves, requests wait in the router.
+          # The probes ignore the workers: while none serves, requests wait in the router.
           readinessProbe:
             httpGet: {path: /liveness, port: http}
             periodSeconds: 5
@@ -114,10 +113,22 @@ spec:
             terminationGracePeriodSeconds: 30
           lifecycle:
             preStop:
-              # Until no Service sends here any more. After SIGTERM the router exits with its last response.
+              # Wait until no Service routes here. After SIGTERM the process exits with its last response.
               exec: {command: [sleep, "10"]}
-          # The router uses one core at most. It keeps each request's body until the response ends, and refuses
-          # bodies that the limit cannot hold. Raise the limit if many requests have large images or long prompts.
           resources:
+            # The router uses one core at most. It keeps each request's body until the response ends, and refuses
+            # bodies that the limit cannot hold. Raise the limit if many requests have large images or long prompts.
             requests: {cpu: "1", memory: 256Mi}
             limits: {memory: 1Gi}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kevlar-router
+  labels: {app: kevlar-router}
+spec:
+  maxUnavailable: 1
+  # Otherwise `kubectl drain` would hang while too few pods are ready.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {app: kevlar-router}

@@ -1,0 +1,99 @@
+{{- if eq .Values.mode "server" }}
+{{- $pod := .Values.groups }}
+{{- $app := include "kevlar.name" . }}
+{{- $name := printf "%s-group" $app }}
+{{- $selector := printf "{app: %s, role: group}" $app }}
+{{- $resources := deepCopy ($pod.resources | default dict) }}
+{{- $gpus := ternary (mul .Values.model.tpSize .Values.model.ppSize) $pod.gpus (eq (toString $pod.gpus) "auto") }}
+{{- if int $gpus }}
+{{- $resources = merge $resources (dict "limits" (dict $pod.gpuResource (toString $gpus))) }}
+{{- end -}}
+apiVersion: apps/v1
+kind: Deployment
+{{ include "kevlar.metadata" (list . $name (dict "role" "group")) }}
+  {{- with .Values.model.args }}
+  # The next upgrade warns if it removes one of these flags.
+  annotations: {sglang-kevlar/model-args: {{ toJson . | quote }}}
+  {{- end }}
+spec:
+  {{- if not $pod.autoscaling.enabled }}
+  replicas: {{ $pod.replicas }}
+  {{- end }}
+  strategy:
+    type: RollingUpdate
+    # With free GPUs for one more group, 0 and 1 keep the full capacity.
+    rollingUpdate: {maxUnavailable: {{ $pod.maxUnavailable }}, maxSurge: {{ $pod.maxSurge }}}
+  # A large model takes longer to load than the default of 600 s.
+  progressDeadlineSeconds: 3600
+  selector:
+    matchLabels: {{ $selector }}
+  template:
+    {{- include "kevlar.pod" (list . $pod $selector 100) | nindent 4 }}
+      tolerations:
+        {{- if int $gpus }}
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+        {{- end }}
+        {{- include "kevlar.nodeLossTolerations" . | nindent 8 }}
+        {{- include "kevlar.append" (list $pod.tolerations 8) }}
+      # --drain-timeout, and time to exit. Usually the requests migrate, and the group exits, within seconds.
+      terminationGracePeriodSeconds: {{ add $pod.drainTimeoutSeconds 40 }}
+      containers:
+        - name: group
+          {{- include "kevlar.container" (list . $pod dict) | nindent 10 }}
+          command: [python, -m, sglang_kevlar.launch_worker_group]
+          args:
+            - --join={{ $app }}-frontend:31000
+            - --name=$(POD_NAME)
+            - --host-label=$(NODE_NAME)
+            - --advertise=$(POD_IP)
+            # How long the group keeps serving a frontend that has no other group.
+            - --drain-timeout={{ int $pod.drainTimeoutSeconds }}
+            {{- if not .Values.plainManifests }}
+            {{- include "kevlar.modelArgs" . }}
+            {{- end }}
+            {{- include "kevlar.append" (list $pod.extraArgs 12) }}
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - name: SGLANG_KEVLAR_CLUSTER_KEY
+              valueFrom: {secretKeyRef: {name: {{ include "kevlar.secretName" . }}, key: key}}
+            {{- include "kevlar.env" (list . $pod) }}
+          readinessProbe:
+            exec:
+              # Through a shell, because the kubelet does not expand $(POD_NAME) here.
+              command:
+                - sh
+                - -c
+                - >-
+                  exec python -m sglang_kevlar.cluster.serving --name="$POD_NAME"
+                  --frontend=http://{{ $app }}-frontend:30000
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 3
+          # Memory: what loading takes, and /dev/shm. Replicated KV takes up to a quarter of what is free.
+          # A part of a GPU (MIG) has a name such as nvidia.com/mig-3g.40gb. Some clusters need
+          # `runtimeClassName: nvidia` for the pod.
+          resources:
+            {{- toYaml $resources | nindent 12 }}
+          {{- include "kevlar.volumes" (list . $pod $pod.shmSize) }}
+{{- include "kevlar.disruptionBudget" (list . $name $selector) }}
+{{- if .Values.networkPolicy.enabled }}
+---
+# Only groups connect to groups, for KV cache replication.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+{{ include "kevlar.metadata" (list . $name) }}
+spec:
+  podSelector:
+    matchLabels: {{ $selector }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{ $selector }}
+{{- end }}
+{{- end }}

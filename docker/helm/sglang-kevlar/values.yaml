@@ -1,0 +1,165 @@
+# server: frontends, and model replicas (worker groups) that join them. Uses `model`, `frontend` and `groups`.
+# router: routers in front of SGLang servers that already run. Uses `router`.
+mode: server
+
+# The prefix of all object names. Default: the release name.
+fullnameOverride: ""
+
+# No image is published: docs/getting-started/docker.md shows how to build one.
+image:
+  repository: sglang-kevlar
+  # Required, unless `digest` is set: VERSION-sglang1.0, or VERSION-router for a router in relay mode.
+  tag: ""
+  digest: ""
+  pullPolicy: ""
+# Such as [{name: my-registry}].
+imagePullSecrets: []
+
+auth:
+  # A Secret with the entries `admin-key`, `api-key` (if required) and `key` (the cluster key, for a server).
+  # Default: the chart generates the keys once, and keeps them. Required with `helm template` and Argo CD.
+  existingSecret: ""
+  # Clients must send `api-key` as their bearer token. Admin routes always need `admin-key`.
+  requireApiKey: true
+
+# A router in token mode reads the tokenizer with `existingClaim`, `cacheClaim` and `hfToken` too.
+model:
+  # Required for a server: a name on the Hugging Face hub, or a path such as /models/Qwen3-8B.
+  path: ""
+  # A PersistentVolumeClaim that all pods can read. It is mounted read-only at /models.
+  existingClaim: ""
+  # A ReadWriteMany claim for downloads from the hub. Without it, each new container downloads the model again.
+  cacheClaim: ""
+  # The Secret entry with a token for gated models.
+  hfToken: {name: "", key: token}
+  tpSize: 1
+  ppSize: 1
+  # SGLang's own flags, such as [--served-model-name=qwen, --context-length=32768].
+  args: []
+
+# Frontends hold the client connections, and need no GPU.
+frontend:
+  replicas: 2
+  # Whether frontends must (required) or should (preferred) run on different nodes.
+  antiAffinity: required
+  # How long responses may take to finish when a pod is deleted. The grace period follows from it.
+  drainTimeoutSeconds: 3600
+  shmSize: 1Gi
+  resources:
+    requests: {cpu: "4", memory: 8Gi}
+    limits: {memory: 8Gi}
+  # Flags of SGLang-Kevlar, such as [--hold-timeout=120].
+  extraArgs: []
+  # `groups` and `router` accept all of the following too.
+  extraEnv: []
+  envFrom: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  initContainers: []
+  podLabels: {}
+  podAnnotations: {}
+  nodeSelector: {}
+  # In addition to the chart's tolerations.
+  tolerations: []
+  # A podAntiAffinity in here replaces the chart's.
+  affinity: {}
+  # Default for frontends: across zones where possible.
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  runtimeClassName: ""
+
+# Each model replica is one pod.
+groups:
+  replicas: 2
+  # GPUs of each replica. auto: tpSize x ppSize. 0: run on the CPU.
+  gpus: auto
+  gpuResource: nvidia.com/gpu
+  # With free GPUs for one more replica, 0 and 1 keep the full capacity during an upgrade.
+  maxUnavailable: 1
+  maxSurge: 0
+  # How long a deleted replica keeps serving a frontend that has no other replica.
+  drainTimeoutSeconds: 3600
+  shmSize: 8Gi
+  resources:
+    requests: {cpu: "8", memory: 64Gi}
+    limits: {memory: 64Gi}
+  # Flags of `sglang-kevlar worker-group`, such as [--shadow-min-context=1024].
+  extraArgs: []
+  # A ScaledObject in place of `replicas`. Needs KEDA, and monitoring.serviceMonitor.
+  autoscaling:
+    enabled: false
+    minReplicas: 2
+    maxReplicas: 8
+    # Running and waiting requests. Keep it below --max-running-requests.
+    requestsPerReplica: 32
+    prometheusUrl: http://prometheus-operated.monitoring:9090
+
+router:
+  replicas: 2
+  # relay, or token, which needs an image with the workers' SGLang release.
+  mode: relay
+  # Set `selector`, or `prefillSelector` and `decodeSelector`, or `urls`.
+  workers:
+    # Labels of the SGLang pods, such as {app: sglang}.
+    selector: {}
+    prefillSelector: {}
+    decodeSelector: {}
+    port: 30000
+    # Default: the release's namespace.
+    namespace: ""
+    urls: []
+    # The Secret entry with the workers' --api-key, if they have one.
+    apiKey: {name: "", key: api-key}
+  antiAffinity: preferred
+  drainTimeoutSeconds: 3600
+  # Default: 1 core and 256 MiB, up to 1 GiB, in relay mode; 2 cores and 4 GiB in token mode.
+  resources: {}
+  # Flags of `sglang-kevlar router`, such as [--policy=round_robin].
+  extraArgs: []
+
+service:
+  type: ClusterIP
+  port: 30000
+  annotations: {}
+
+# docs/guides/gateways.md lists the timeouts and buffer settings that streams need.
+ingress:
+  enabled: false
+  className: ""
+  host: ""
+  # Not /, because /metrics needs no key.
+  paths: [/v1, /generate, /kevlar/requests]
+  tlsSecret: ""
+  annotations: {}
+
+networkPolicy:
+  # Closes all ports but HTTP to pods outside the release.
+  enabled: true
+  # NetworkPolicy peers that may use the HTTP port: clients, the Ingress controller and Prometheus. Default: all.
+  httpFrom: []
+
+podDisruptionBudget:
+  enabled: true
+
+# An existing ServiceAccount for all pods. Default: routers get their own, and other pods use the namespace's default.
+serviceAccountName: ""
+
+# These two meet the Pod Security level `restricted`. Any uid works; null removes a field.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 1000
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+
+# kube-prometheus-stack selects the first two by the label `release: NAME_OF_ITS_RELEASE`.
+monitoring:
+  serviceMonitor: {enabled: false, interval: 5s, labels: {}}
+  # The alerts and the dashboard cover all releases, so enable them in only one release.
+  prometheusRule: {enabled: false, labels: {}}
+  # A ConfigMap for Grafana's dashboard sidecar.
+  dashboard: {enabled: false, labels: {grafana_dashboard: "1"}}
+
+# More objects for the release, such as an HTTPRoute or an ExternalSecret. They are installed as written.
+extraObjects: []
