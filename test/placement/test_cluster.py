@@ -1,4 +1,4 @@
-"""One scenario of `tools/cluster` on a real Kubernetes cluster: a pod is killed under 50 streams."""
+"""Scenarios of `tools/cluster` on a real Kubernetes cluster: a pod kill and Helm upgrades under 50 streams."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ import pytest
 
 COMMAND = [sys.executable, str(Path(__file__).parents[2] / "tools/cluster")]
 HOME = Path(os.environ.get("KEVLAR_CLUSTER", "/var/tmp/kevlar-cluster"))
-#: The scenario that kills a pod without a drain, and starts the fewest pods.
-SCENARIO = "force"
-SCENARIO_TIMEOUT_S = 1500
+SCENARIO_TIMEOUT_S = 2400
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(SCENARIO_TIMEOUT_S + 300)]
 
@@ -30,7 +28,7 @@ def cluster_host() -> Iterator[None]:
     if not Path("/sys/fs/cgroup/cpuset").is_dir():
         pytest.skip(f"Kubernetes nodes need cgroup v1: boot with systemd.unified_cgroup_hierarchy=0, then {install}")
     missing = [name for name in ("containerd", "runc", "iptables", "busybox") if shutil.which(name) is None]
-    missing += [name for name in ("kubelet", "kube-apiserver", "coredns") if not (HOME / "tools/bin" / name).exists()]
+    missing += [name for name in ("kubelet", "helm", "coredns") if not (HOME / "tools/bin" / name).exists()]
     if missing:
         pytest.skip(f"{', '.join(missing)} not installed: {install}")
     if (HOME / "cluster").exists():
@@ -40,13 +38,28 @@ def cluster_host() -> Iterator[None]:
         subprocess.run([*COMMAND, "down"], check=True, timeout=240)
 
 
-@pytest.mark.usefixtures("cluster_host")
-def test_streams_fail_over_when_a_worker_pod_is_force_deleted() -> None:
-    done = subprocess.run([*COMMAND, "try", SCENARIO], stdout=subprocess.PIPE, text=True, timeout=SCENARIO_TIMEOUT_S)
+def play_without_loss(*scenarios: str) -> int:
+    """Run the scenarios in a new cluster. Returns how many streams migrated."""
+    done = subprocess.run([*COMMAND, "try", *scenarios], stdout=subprocess.PIPE, text=True, timeout=SCENARIO_TIMEOUT_S)
     print(done.stdout)
 
     assert done.returncode == 0
     tallies = [json.loads(line[line.index("{") :]) for line in done.stdout.splitlines() if "{" in line]
     assert sum(tally["right"] for tally in tallies) == sum(tally["answers"] for tally in tallies) > 0
-    assert sum(tally["moved"] for tally in tallies) > 0, "the deleted pod served no stream"
     assert not (HOME / "cluster").exists()
+    return sum(tally["moved"] for tally in tallies)
+
+
+@pytest.mark.usefixtures("cluster_host")
+def test_streams_fail_over_when_a_worker_pod_is_force_deleted() -> None:
+    assert play_without_loss("force") > 0, "the deleted pod served no stream"
+
+
+@pytest.mark.usefixtures("cluster_host")
+def test_helm_upgrades_of_the_server_lose_no_stream() -> None:
+    assert play_without_loss("helm-image", "helm-flag") > 0, "the replaced pods served no stream"
+
+
+@pytest.mark.usefixtures("cluster_host")
+def test_a_helm_upgrade_of_the_routers_loses_no_stream() -> None:
+    play_without_loss("helm-router")

@@ -3,7 +3,7 @@
     tools/cluster/install.sh                         install the prerequisites, once
     .venv/bin/python tools/cluster try               run all scenarios, each with 50 streams that must survive
     .venv/bin/python tools/cluster try upgrade cut   run some scenarios; uses a temporary cluster if none is up
-    .venv/bin/python tools/cluster up                start a cluster; then apply, kubectl, node, down
+    .venv/bin/python tools/cluster up                start a cluster; then apply, kubectl, helm, node, down
     .venv/bin/python tools/cluster check -f FILE     validate a manifest with an API server; needs no root or cluster
 
 Nodes are network namespaces of this machine, with kubelets and containerd. All files are below $KEVLAR_CLUSTER, by
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import signal
 import sys
 from pathlib import Path
@@ -22,17 +21,10 @@ from pathlib import Path
 import scenarios
 from control_plane import check
 from deployed import MANIFESTS, Deployed
-from images import ROOT
+from images import manifest_tag
 from whole_cluster import Cluster
 
-PASSED_ON = ("kubectl", "check")
-
-
-def _tag() -> str:
-    """Return the image tag that the manifests use."""
-    found = re.search(r"image: sglang-kevlar:(\S+)", (ROOT / "docker/kubernetes/frontends.yaml").read_text())
-    assert found is not None
-    return found[1]
+PASSED_ON = ("kubectl", "helm", "check")
 
 
 def _parse() -> argparse.Namespace:
@@ -47,7 +39,9 @@ def _parse() -> argparse.Namespace:
     command = commands.add_parser("apply")
     command.add_argument("manifests", choices=sorted(folder.name for folder in MANIFESTS.iterdir()))
     for name in PASSED_ON:
-        commands.add_parser(name, add_help=False, help="takes kubectl's arguments")
+        commands.add_parser(
+            name, add_help=False, help=f"takes the arguments of {'helm' if name == 'helm' else 'kubectl'}"
+        )
     command = commands.add_parser("node")
     command.add_argument("node", help="the node's name, such as n2")
     command.add_argument(
@@ -68,7 +62,7 @@ def _try(cluster: Cluster, args: argparse.Namespace) -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         if alone:
-            cluster.up(args.nodes, _tag(), args.image)
+            cluster.up(args.nodes, manifest_tag(), args.image)
         Deployed(cluster).prepare()
         return int(not scenarios.play(cluster, args.scenarios or scenarios.ALL))
     finally:
@@ -83,13 +77,13 @@ def main() -> int:
     if args.command == "check":
         return check(sys.argv[2:])
     if args.command == "up":
-        cluster.up(args.nodes, _tag(), args.image)
+        cluster.up(args.nodes, manifest_tag(), args.image)
         Deployed(cluster).prepare()
         print(cluster.kubectl("get", "nodes", "-o", "wide"))
     elif not cluster.runs:
         raise SystemExit("error: there is no cluster; start one with `up`")
-    elif args.command == "kubectl":
-        line = [*cluster.plane.kubectl_line(), *sys.argv[2:]]
+    elif args.command in ("kubectl", "helm"):
+        line = [*cluster.plane.client_line(args.command), *sys.argv[2:]]
         os.execvp(line[0], line)
     elif args.command == "apply":
         Deployed(cluster).apply(args.manifests)

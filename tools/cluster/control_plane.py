@@ -6,7 +6,8 @@ import json
 import os
 import subprocess
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from services import TOOLS, Services, run, until, write
@@ -32,10 +33,10 @@ class ControlPlane:
         self._ports, self._host = ports, tuple(host)
 
     def kubectl(self, *arguments: object, quiet: bool = False, given: str | None = None) -> str:
-        return run(*self.kubectl_line(), *arguments, quiet=quiet, given=given)
+        return run(*self.client_line("kubectl"), *arguments, quiet=quiet, given=given)
 
-    def kubectl_line(self) -> list[str]:
-        return [*self._host, str(TOOLS / "kubectl"), f"--kubeconfig={self.folder}/admin.conf"]
+    def client_line(self, program: str) -> list[str]:
+        return [*self._host, str(TOOLS / program), f"--kubeconfig={self.folder}/admin.conf"]
 
     def _start(self, name: str, program: str, *flags: str) -> None:
         self.services.start(name, *self._host, TOOLS / program, *flags)
@@ -143,13 +144,18 @@ class ControlPlane:
         write(self.folder / f"{name}.conf", json.dumps(configuration))
 
 
+@contextmanager
+def standalone_api_server(folder: Path) -> Iterator[ControlPlane]:
+    """Run an API server on loopback, without controllers or nodes."""
+    plane = ControlPlane(folder, "127.0.0.1", (free_port(0, 3), free_port(1, 3), free_port(2, 3)))
+    try:
+        plane.start_api()
+        yield plane
+    finally:
+        plane.stop()
+
+
 def check(arguments: Iterable[str]) -> int:
     """Run `kubectl apply` with these arguments against a standalone API server. Returns the exit status."""
-    with tempfile.TemporaryDirectory() as folder:
-        ports = free_port(0, 3), free_port(1, 3), free_port(2, 3)
-        plane = ControlPlane(Path(folder), "127.0.0.1", ports)
-        try:
-            plane.start_api()
-            return subprocess.run([*plane.kubectl_line(), "apply", "--dry-run=server", *arguments]).returncode
-        finally:
-            plane.stop()
+    with tempfile.TemporaryDirectory() as folder, standalone_api_server(Path(folder)) as plane:
+        return subprocess.run([*plane.client_line("kubectl"), "apply", "--dry-run=server", *arguments]).returncode

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import functools
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Callable
@@ -13,7 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import nodes
-from images import ROOT, copy_code
+import yaml
+from images import ROOT, copy_code, manifest_tag
 from pod_failures import PodFailure, find_startup_failure
 from services import run, until
 from whole_cluster import FOLDER, Cluster
@@ -21,6 +23,12 @@ from whole_cluster import FOLDER, Cluster
 from sglang_kevlar.config import keys
 
 MANIFESTS = Path(__file__).parent / "manifests"
+CHART = ROOT / "docker/helm/sglang-kevlar"
+VALUES = Path(__file__).parent / "values"
+#: Helm releases -> their file in VALUES. No release is named `kevlar`, so that a hard-coded name in the chart fails.
+RELEASES = {"tiny": "server.yaml", "relay": "router.yaml"}
+#: the workers of the release `relay`
+SGLANG_SERVERS = MANIFESTS / "router/servers.yaml"
 #: seconds for new pods to serve, on a busy machine
 ROLLOUT_TIMEOUT_S = 1200
 #: how long `kubectl rollout status` blocks between two checks for failed pods
@@ -59,13 +67,33 @@ class Deployed:
         if not self.kubectl("get", "secret", "kevlar-cluster", quiet=True):
             self.kubectl("create", "secret", "generic", "kevlar-cluster", f"--from-literal=key={keys.generate()}")
 
-    def remove(self, folder: str) -> None:
-        self.kubectl("delete", "--ignore-not-found", "-k", MANIFESTS / folder)
+    def helm(self, *arguments: object) -> str:
+        return run(*self._cluster.plane.client_line("helm"), *arguments)
 
-    def apply(self, folder: str, wait: bool = True) -> None:
-        self.kubectl("apply", "-k", MANIFESTS / folder)
+    def remove(self, name: str) -> None:
+        """``name``: a folder in MANIFESTS, or one of RELEASES."""
+        if name in RELEASES:
+            self.helm("uninstall", "--ignore-not-found", name)
+        else:
+            self.kubectl("delete", "--ignore-not-found", "-k", MANIFESTS / name)
+
+    def apply(self, name: str, wait: bool = True) -> None:
+        """``name``: a folder in MANIFESTS, or one of RELEASES. An installed release stays as it is."""
+        if name == "relay":
+            self._apply_relayed_servers()
+        if name not in RELEASES:
+            self.kubectl("apply", "-k", MANIFESTS / name)
+        elif name not in self.helm("list", "--short").split():
+            self.helm("install", name, CHART, "-f", VALUES / RELEASES[name], f"--set=image.tag={manifest_tag()}")
         if wait:
             self.wait()
+
+    def _apply_relayed_servers(self) -> None:
+        # In SGLang's cumulative events, `output_ids` can be ahead of `completion_tokens`. Relay mode passes that on,
+        # and the clients could not check the count of each event.
+        servers = yaml.safe_load(SGLANG_SERVERS.read_text())
+        servers["spec"]["template"]["spec"]["containers"][0]["args"].append("--incremental-streaming-output")
+        self.kubectl("apply", "-f", "-", given=json.dumps(servers))
 
     def wait(self) -> None:
         """Wait until each workload has all its pods at the newest revision."""
@@ -123,9 +151,12 @@ class Deployed:
         running = [pod for pod in found if "deletionTimestamp" not in pod["metadata"]]
         return {pod["metadata"]["name"]: pod["spec"].get("nodeName", "") for pod in running}
 
-    def streams(self, service: str) -> Streams:
+    def streams(self, service: str, name: str) -> Streams:
+        """``name``: as for `apply`. Clients of a release send the key that the chart has generated."""
+        entry = '--template={{index .data "api-key" | base64decode}}'
+        api_key = self.kubectl("get", "secret", f"{name}-keys", entry) if name in RELEASES else ""
         address = self.kubectl("get", "service", service, "-o", "jsonpath={.spec.clusterIP}")
-        return Streams(f"http://{address}:30000")
+        return Streams(f"http://{address}:30000", api_key)
 
 
 class Result(NamedTuple):
@@ -136,10 +167,14 @@ class Result(NamedTuple):
 class Streams:
     """Clients outside the cluster. The constructor returns once they have received their first responses."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, api_key: str) -> None:
         command = [*nodes.inside("cp"), sys.executable, Path(__file__).with_name("streams.py"), url, FOLDER / "streams"]
         self._process = subprocess.Popen(
-            [str(part) for part in command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            [str(part) for part in command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env={**os.environ, "SGLANG_KEVLAR_API_KEY": api_key},
         )
         # After a failed scenario the clients would wait for their streams from a cluster that is gone.
         atexit.register(self._process.kill)

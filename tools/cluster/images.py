@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import re
 import shutil
 import sys
 import tarfile
@@ -22,6 +23,13 @@ SANDBOX = "localhost/sandbox:1"
 REGISTRY = "docker.io/library/"
 #: the tag and the version of this working tree to which an upgrade goes
 NEXT = "next"
+
+
+def manifest_tag() -> str:
+    """Return the image tag that the manifests use."""
+    found = re.search(r"image: sglang-kevlar:(\S+)", (ROOT / "docker/kubernetes/frontends.yaml").read_text())
+    assert found is not None
+    return found[1]
 
 
 def shared_folders(folder: Path) -> list[Path]:

@@ -10,7 +10,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from deployed import Deployed, Streams
+from deployed import CHART, Deployed, Streams
+from images import NEXT
 from services import until
 from whole_cluster import Cluster
 
@@ -21,13 +22,17 @@ GROUP, FRONTEND, SERVER, ROUTER = (
     "deployment/sglang",
     "deployment/kevlar-router",
 )
-#: which Service clients of these manifests use
-SERVICES = {"groups": "kevlar", "upgrade": "kevlar", "router": "kevlar-router"}
+#: which Service clients of these manifests and Helm releases use
+SERVICES = {"groups": "kevlar", "upgrade": "kevlar", "router": "kevlar-router", "tiny": "tiny", "relay": "relay-router"}
 #: In the scenario in which groups follow the load: requests of each group, and how many readings there are before one
 #: goes, as an autoscaler waits for a lull to last.
 REQUESTS_PER_GROUP, SCALE_DOWN_READINGS = 20, 4
 #: seconds after which Kubernetes has given a node up that is cut off, and made new pods
 NODE_EVICTION_S = 100
+#: seconds for a replaced pod to finish its responses
+POD_EXIT_TIMEOUT_S = 300
+#: Adds a flag in which frontends and groups must agree to those of values/server.yaml.
+NEW_MODEL_ARGS = "model.args={--dtype=float32,--random-seed=7,--max-total-tokens=200000,--context-length=16384}"
 
 
 class Scene(NamedTuple):
@@ -41,7 +46,7 @@ Act = Callable[[Scene], None]
 
 class Scenario(NamedTuple):
     about: str
-    #: the manifests that run before
+    #: the manifests or the Helm release that run before
     manifests: str
     act: Act
 
@@ -77,6 +82,22 @@ def _change_flags(scene: Scene) -> None:
     scene.deployed.apply("flag", wait=False)
     scene.deployed.wait_for_next(last, before, port=31000)
     scene.deployed.kubectl("rollout", "restart", GROUP)
+
+
+def _helm_upgrade(release: str, setting: str) -> Act:
+    def act(scene: Scene) -> None:
+        deployed, labels = scene.deployed, f"app={SERVICES[release]}"
+
+        def pod_ids() -> set[str]:
+            return set(deployed.kubectl("get", "pods", "-l", labels, "-o=jsonpath={.items[*].metadata.uid}").split())
+
+        old = pod_ids()
+        deployed.helm("upgrade", release, CHART, "--reuse-values", f"--set={setting}")
+        deployed.wait()
+        until("the upgrade to replace every pod", lambda: old and old.isdisjoint(pod_ids()), POD_EXIT_TIMEOUT_S)
+        deployed.helm("test", release)
+
+    return act
 
 
 def _drain(scene: Scene) -> None:
@@ -147,6 +168,9 @@ ALL = {
     "router-scale": Scenario("servers behind the router are scaled", "router", _scale(SERVER, 1, 3, 2)),
     "router-servers": Scenario("servers behind the router are rolled out", "router", _restart(SERVER)),
     "routers": Scenario("routers are rolled out", "router", _restart(ROUTER)),
+    "helm-image": Scenario("Helm upgrades the server's image", "tiny", _helm_upgrade("tiny", f"image.tag={NEXT}")),
+    "helm-flag": Scenario("Helm adds a model flag", "tiny", _helm_upgrade("tiny", NEW_MODEL_ARGS)),
+    "helm-router": Scenario("Helm upgrades the routers' image", "relay", _helm_upgrade("relay", f"image.tag={NEXT}")),
 }
 
 
@@ -162,7 +186,7 @@ def play(cluster: Cluster, names: Iterable[str]) -> bool:
             scenario = ALL[name]
             deployed.apply(scenario.manifests)
             if streams is None:
-                streams = deployed.streams(service)
+                streams = deployed.streams(service, scenario.manifests)
             began = time.monotonic()
             scenario.act(Scene(cluster, deployed, streams))
             deployed.wait()

@@ -4,7 +4,7 @@
 
 Records the baselines first if the folder lacks them, and prints a line once responses arrive. Commands on stdin: an
 empty line prints the tally since the previous one, `fewer` keeps a fifth of the clients, and `more` restores the rest.
-At the end of stdin the program waits for the in-flight responses.
+At the end of stdin the program waits for the in-flight responses. SGLANG_KEVLAR_API_KEY is the clients' key.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -46,7 +47,7 @@ async def run(url: str, folder: Path, streams: int, longest: int, out: TextIO) -
     """``longest``: the maximum response length in tokens. A fifth of the clients request long responses."""
     few = Load(clients=streams // 5, prompts=8, prompt_tokens=(20, 200), output_tokens=(longest // 2, longest))
     most = msgspec.structs.replace(few, clients=streams - few.clients, output_tokens=(20, max(21, longest // 10)))
-    async with session(None, READ_TIMEOUT_S) as http:
+    async with session(os.environ.get("SGLANG_KEVLAR_API_KEY") or None, READ_TIMEOUT_S) as http:
         known = await baselines(http, url, folder / "undisturbed.json", few)
         prompts = make_prompts(few, SEED)
         with Report(folder) as report:

@@ -1,0 +1,249 @@
+"""The Helm chart, rendered by Helm and installed into an API server without nodes. test_cluster.py runs its pods."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from kevlar_testing.paths import REPOSITORY
+from render_manifests import CHART, HELM, MANIFESTS, ROUTER, SERVER, SOURCES, TOOLS, HelmError, helm_template, render
+from sglang_kevlar import launch_router
+from sglang_kevlar.config import keys
+
+pytestmark = pytest.mark.skipif(
+    HELM is None or not (TOOLS / "kube-apiserver").exists(),
+    reason="no Helm or Kubernetes: tools/cluster/install.sh api",
+)
+
+Manifest = dict[str, Any]
+#: Runs helm or kubectl against the API server, and returns all its output.
+Client = Callable[..., str]
+ALL_OPTIONS = Path(__file__).with_name("helm_all_options.yaml")
+REQUIRED = {"image": {"tag": "test"}, "auth": {"existingSecret": "keys"}}
+AS_SERVER, AS_ROUTER = "model.path=org/model", "mode=router,router.workers.selector.app=sglang"
+both_modes = pytest.mark.parametrize("mode", [AS_SERVER, AS_ROUTER], ids=["server", "router"])
+
+
+def by_name(text: str) -> dict[str, Manifest]:
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(text) if each}
+
+
+def objects(*settings: str, values: Manifest = REQUIRED, chart: Path = CHART) -> dict[str, Manifest]:
+    return by_name(helm_template(values, *(f"--set={each}" for each in settings), release="chat", chart=chart))
+
+
+def container(workload: Manifest) -> Manifest:
+    return workload["spec"]["template"]["spec"]["containers"][0]
+
+
+@pytest.mark.parametrize("name", SOURCES)
+def test_the_plain_manifest_is_up_to_date(name: str) -> None:
+    assert (MANIFESTS / name).read_text() == render(name), "edit docker/helm, and run scripts/render_manifests.py"
+
+
+def test_the_token_mode_overlay_equals_the_charts_token_mode() -> None:
+    overlay = subprocess.check_output([TOOLS / "kubectl", "kustomize", MANIFESTS / "router-token-mode"], text=True)
+    chart = helm_template(ROUTER | {"image": SERVER["image"]}, "--set=router.mode=token", "-s=templates/router.yaml")
+    assert by_name(overlay) == by_name(chart)
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("model.path=", "model.path is required"),
+        ("image.tag=", "image.tag is required"),
+        ("image.tag=v1-router", "router image, which has no SGLang"),
+        ("image.repository=kevlar:v1", "image.repository"),
+        ("auth.existingSecret=", "auth.existingSecret is required without a connection"),
+        ("groups.replica=3", "replica'? (is )?not allowed"),
+        ("frontend.replicas=17", "frontend.replicas"),
+        ("mode=relay", "must be one of"),
+        ("fullnameOverride=qwen2.5", "lowercase letters, digits and hyphens"),
+        (f"fullnameOverride={'a' * 41}", "at most 40"),
+        ("model.tpSize=2,model.ppSize=2,groups.gpus=2", "needs 4 GPUs"),
+        (r"groups.resources.limits.nvidia\.com/gpu=2", "Set groups.gpus"),
+        ("groups.maxUnavailable=0", "both 0"),
+        ("groups.autoscaling.enabled=true", "Set monitoring.serviceMonitor.enabled"),
+        ("groups.autoscaling.enabled=true,groups.autoscaling.minReplicas=9", "exceeds maxReplicas"),
+        ("model.args={--tp=2}", "model.args must not contain --tp. Set model.tpSize"),
+        ("model.args={--dtype half}", "Write --dtype=VALUE"),
+        ("frontend.extraArgs={--api-key=secret}", r"frontend.extraArgs must not contain --api-key\. "),
+        ("groups.podLabels.app=mine", "groups.podLabels"),
+        ("ingress.enabled=true", "ingress.host is required"),
+        ("router.workers.selector.app=sglang", "Set mode=router"),
+        ("mode=router", "exactly one of"),
+        ("mode=router,router.workers.prefillSelector.app=p", "exactly one of"),
+        (f"{AS_ROUTER},router.workers.urls={{http://a}}", "exactly one of"),
+        (AS_ROUTER, "no effect on a router"),
+    ],
+)
+def test_a_wrong_value_is_rejected_with_its_cause(setting: str, message: str) -> None:
+    with pytest.raises(HelmError, match=message):
+        objects(AS_SERVER, setting)
+
+
+@both_modes
+def test_an_existing_secret_supplies_all_keys_and_none_is_optional(mode: str) -> None:
+    found = objects(mode)
+    assert "Secret" not in {each["kind"] for each in found.values()}
+    http = container(found.get("StatefulSet/chat-frontend") or found["Deployment/chat-router"])
+    sources = {variable["name"]: variable["valueFrom"].get("secretKeyRef") for variable in http["env"]}
+    assert sources["SGLANG_KEVLAR_ADMIN_API_KEY"] == {"name": "keys", "key": "admin-key"}
+    assert sources["SGLANG_KEVLAR_API_KEY"] == {"name": "keys", "key": "api-key"}
+    assert "--api-key=$(SGLANG_KEVLAR_API_KEY)" in http["args"]
+
+
+@pytest.mark.parametrize(("gpus", "limit"), [("auto", "6"), ("8", "8"), ("0", None)])
+def test_groups_get_the_models_flags_and_gpus(gpus: str, limit: str | None) -> None:
+    quoted = '--json-model-override-args={"a": "b #c"}'
+    values = REQUIRED | {"model": {"tpSize": 2, "ppSize": 3, "args": [quoted]}}
+    found = objects(AS_SERVER, f"groups.gpus={gpus}", values=values)
+    for name in ("StatefulSet/chat-frontend", "Deployment/chat-group"):
+        assert {"--model-path=org/model", "--tp-size=2", "--pp-size=3", quoted} <= set(container(found[name])["args"])
+    assert container(found["Deployment/chat-group"])["resources"]["limits"].get("nvidia.com/gpu") == limit
+
+
+@pytest.mark.parametrize(
+    ("part", "workload"),
+    [
+        ("frontend", "StatefulSet/chat-frontend"),
+        ("groups", "Deployment/chat-group"),
+        ("router", "Deployment/chat-router"),
+    ],
+)
+def test_pod_options_reach_the_pod(part: str, workload: str) -> None:
+    given = yaml.safe_load(ALL_OPTIONS.read_text())[part]
+    found = objects(AS_ROUTER if part == "router" else AS_SERVER, values=REQUIRED | {part: given})[workload]
+    metadata, pod = found["spec"]["template"]["metadata"], found["spec"]["template"]["spec"]
+    assert metadata["labels"] == found["spec"]["selector"]["matchLabels"] | given["podLabels"]
+    assert metadata["annotations"] == given["podAnnotations"]
+    assert pod["affinity"].keys() == {"nodeAffinity", "podAntiAffinity"}
+    assert pod["terminationGracePeriodSeconds"] > given["drainTimeoutSeconds"]
+    fields = pod | container(found)
+    for name in ("nodeSelector", "priorityClassName", "runtimeClassName", "topologySpreadConstraints", "envFrom"):
+        assert fields[name] == given[name]
+    for name in ("tolerations", "initContainers", "extraArgs", "extraEnv", "extraVolumes", "extraVolumeMounts"):
+        assert fields[re.sub("^extra(.)", lambda match: match[1].lower(), name)][-1:] == given[name]
+
+
+@pytest.mark.parametrize(
+    ("workers", "flags"),
+    [
+        ({"selector": {"a": "b", "c": "d"}}, "--selector a=b c=d"),
+        ({"prefillSelector": {"a": "p"}, "decodeSelector": {"a": "d"}}, "--decode-selector=a=d --prefill-selector=a=p"),
+        ({"urls": ["http://a:1", "http://b:1"], "apiKey": {"name": "own"}}, "http://a:1 http://b:1 --worker-api-key="),
+    ],
+)
+def test_the_router_accepts_the_flags_for_each_source_of_workers(workers: Manifest, flags: str) -> None:
+    found = objects("mode=router", values=REQUIRED | {"router": {"workers": workers}})
+    arguments = container(found["Deployment/chat-router"])["args"]
+    assert flags in " ".join(arguments)
+    assert launch_router.run(["--check", *arguments]) == 0
+    assert ("Role/chat-router" in found) == ("urls" not in workers)
+
+
+def test_the_autoscaler_owns_the_replica_count_and_reads_only_its_release() -> None:
+    found = objects(AS_SERVER, "groups.autoscaling.enabled=true,monitoring.serviceMonitor.enabled=true")
+    scaler = found["ScaledObject/chat-group"]["spec"]
+    assert "replicas" not in found[f"Deployment/{scaler['scaleTargetRef']['name']}"]["spec"]
+    assert scaler["triggers"][0]["metadata"]["query"].count('{namespace="default",service="chat-frontend"}') == 2
+
+
+@both_modes
+def test_the_packaged_chart_has_the_alerts_and_the_dashboard_and_scrapes_once(mode: str, tmp_path: Path) -> None:
+    subprocess.run([HELM, "package", CHART, "-d", tmp_path], check=True, timeout=120)
+    settings = [f"monitoring.{name}.enabled=true" for name in ("serviceMonitor", "prometheusRule", "dashboard")]
+    found = objects(mode, *settings, chart=next(tmp_path.glob("*.tgz"))).values()
+    kinds, originals = {each["kind"]: each for each in found}, REPOSITORY / "docker/monitoring"
+    assert kinds["PrometheusRule"]["spec"] == yaml.safe_load((originals / "alerts.yml").read_text())
+    (dashboard,) = kinds["ConfigMap"]["data"].values()
+    assert json.loads(dashboard) == json.loads((originals / "dashboard.json").read_text())
+    selector = kinds["ServiceMonitor"]["spec"]["selector"]["matchLabels"].items()
+    assert sum(each["kind"] == "Service" and selector <= each["metadata"]["labels"].items() for each in found) == 1
+
+
+# ---- with an API server
+
+
+@pytest.fixture(scope="module")
+def api_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(REPOSITORY / "tools/cluster")
+        from control_plane import standalone_api_server
+    with standalone_api_server(tmp_path_factory.mktemp("api-server")) as plane:
+        yield plane
+
+
+@pytest.fixture
+def namespace(request: pytest.FixtureRequest) -> str:
+    return "-".join(re.findall("[a-z]+", request.node.name)[-5:])
+
+
+@pytest.fixture
+def client(api_server: Any, namespace: str) -> Client:
+    def run(program: str, *arguments: object) -> str:
+        command = [*api_server.client_line(program), f"--namespace={namespace}", *map(str, arguments)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    return run
+
+
+def install(client: Client, settings: str, *flags: object, release: str = "chat") -> str:
+    settings = f"--set=image.tag=test,{settings}"
+    return client("helm", "upgrade", "--install", "--create-namespace", release, CHART, settings, *flags)
+
+
+def test_generated_keys_are_valid_and_survive_upgrades(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def stored(release: str = "chat") -> dict[str, str]:
+        return json.loads(client("kubectl", "get", "secret", f"{release}-keys", "-o=json"))["data"]
+
+    install(client, AS_SERVER)
+    first = stored()
+    monkeypatch.setenv(keys.ENVIRONMENT, base64.b64decode(first["key"]).decode())
+    assert keys.load(None) is not None
+    install(client, f"{AS_SERVER},image.tag=next")
+    assert stored() == first
+    client("helm", "uninstall", "chat")
+    install(client, AS_SERVER)
+    assert stored() == first
+    install(client, f"{AS_SERVER},auth.existingSecret=chat-keys")
+    assert stored() == first
+    install(client, AS_SERVER, release="other")
+    assert len({*first.values(), *stored("other").values()}) == 6
+
+
+@both_modes
+def test_default_pods_meet_the_restricted_security_level(client: Client, namespace: str, mode: str) -> None:
+    client("kubectl", "create", "namespace", namespace)
+    client("kubectl", "label", "namespace", namespace, "pod-security.kubernetes.io/warn=restricted")
+    assert "violate PodSecurity" not in install(client, mode)
+    assert "violate PodSecurity" in install(client, f"{mode},podSecurityContext.runAsNonRoot=false")
+
+
+@both_modes
+def test_the_api_server_accepts_all_options(client: Client, mode: str) -> None:
+    assert "unknown field" not in install(client, mode, "-f", ALL_OPTIONS)
+
+
+def test_the_router_may_watch_pods_in_the_workers_namespace(client: Client, namespace: str) -> None:
+    client("kubectl", "create", "namespace", "workers")
+    install(client, f"{AS_ROUTER},router.workers.namespace=workers")
+    permissions = ("kubectl", "auth", "can-i", "--list", f"--as=system:serviceaccount:{namespace}:chat-router")
+    assert "\npods " not in client(*permissions)
+    assert "\npods " in client(*permissions, "--namespace=workers")
+
+
+def test_an_upgrade_warns_only_if_it_removes_a_model_flag(client: Client) -> None:
+    install(client, AS_SERVER + ",model.args={--dtype=half}")
+    assert "rollout restart" not in install(client, AS_SERVER + ",model.args={--dtype=float32}")
+    assert "still inherit --dtype " in install(client, AS_SERVER)
