@@ -19,9 +19,6 @@ from sglang_kevlar.verify.workers.command import main
 
 pytestmark = [only_on("v1_0", "the scripted server replaces parts of SGLang 1.0"), pytest.mark.slow]
 
-SPLIT_MARKER = pytest.mark.xfail(
-    strict=True, reason="with reasoning off, relay mode resumes Qwen3's first call without the '<t' of '<tool_call>'"
-)
 TEXTS = [
     f"Waves of {color} water roll over the {thing}, and the tide carries them far out to the open sea again."
     for color, thing in itertools.product(("blue", "green", "grey"), ("shells", "stones", "weeds"))
@@ -45,7 +42,7 @@ def servers() -> Iterator[ScriptedServers]:
     ("name", "mode", "resumed"),
     [
         ("qwen3.5", "relay", 13),
-        pytest.param("qwen3", "relay", 13, marks=SPLIT_MARKER),
+        ("qwen3", "relay", 13),
         ("qwen3", "token", 13),
         ("gemma-3", "relay", 7),
     ],

@@ -167,11 +167,7 @@ class _FormatProbe:
         # The end of one message, if the model writes its reasoning and its content as two.
         end = output.after_reasoning.removesuffix(output.before_content) if output.before_content.strip() else ""
         after_prompt = self._after_prompt(up_to_name)
-        bare = (
-            up_to_name[len(template_turns.common_start([up_to_name, self._prompt])) :]
-            if after_prompt is None
-            else after_prompt
-        )
+        bare = up_to_name.removeprefix(await self._shared_with_prompt()) if after_prompt is None else after_prompt
         before_call = {
             START: output.before_content + bare if after_prompt is None else bare,
             REASONING: (end or output.after_reasoning) + bare,
@@ -186,6 +182,11 @@ class _FormatProbe:
         except WorkerRefusedError:
             return {}
         return before_call
+
+    async def _shared_with_prompt(self) -> str:
+        """Of a turn with only a call. By tokens, because markers such as <think> and <tool_call> begin alike."""
+        turn, prompt = await self._turns.turn([], [ANY_CALL]), await self._turns.prompt()
+        return await self._turns.text_of(template_turns.common_start([turn, prompt]))
 
     async def _control_tokens(self) -> dict[str, int]:
         """The special tokens of the renderings, which the detokenizer leaves out on request."""
