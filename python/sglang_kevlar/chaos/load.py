@@ -93,9 +93,11 @@ def session(api_key: str | None, read_timeout: float) -> aiohttp.ClientSession:
     )
 
 
-async def reference(http: aiohttp.ClientSession, url: str, prompt: list[int] | str, tokens: int) -> Reference:
+async def reference(
+    http: aiohttp.ClientSession, url: str, prompt: list[int] | str, tokens: int, **fields: str
+) -> Reference:
     """Fetch the failure-free baseline of a prompt. Raises aiohttp.ClientError, TimeoutError or ValueError."""
-    request = body(prompt, tokens, 0.0) | {"return_logprob": True, "top_logprobs_num": 2}
+    request = body(prompt, tokens, 0.0) | {"return_logprob": True, "top_logprobs_num": 2, **fields}
     async with http.post(f"{url}/generate", json=request) as response:
         content = await response.read()
     if response.status != 200:
@@ -109,6 +111,38 @@ async def reference(http: aiohttp.ClientSession, url: str, prompt: list[int] | s
         top_tokens=[(first[1], second[1]) for first, second in top],
         gaps=[first[0] - second[0] for first, second in top],
     )
+
+
+def process_event(content: bytes, result: RequestResult) -> None:
+    """Process one event. It has all tokens so far, or only new ones with ``--incremental-streaming-output``."""
+    try:
+        event = _EVENT.decode(content)
+    except msgspec.MsgspecError:
+        raise BrokenResponseError(
+            "cut", f"malformed event: {content[:MAX_ERROR_CHARS].decode(errors='replace')}"
+        ) from None
+    if event.error is not None:
+        raise BrokenResponseError("refused", str(event.error)[:MAX_ERROR_CHARS])
+    meta, before = event.meta_info, result.output
+    if meta.kevlar is not None:
+        result.redirects = meta.kevlar.redirects
+    if isinstance(meta.finish_reason, dict) and meta.finish_reason.get("type") == "abort":
+        raise BrokenResponseError("refused", str(meta.finish_reason)[:MAX_ERROR_CHARS])
+    if meta.finish_reason is None:
+        del event.output_ids[meta.completion_tokens :]  # under load, SGLang's cumulative list is ahead of its count
+    if len(event.output_ids) != meta.completion_tokens:
+        result.output = before + event.output_ids
+        if len(result.output) != meta.completion_tokens:
+            end: End = "doubled" if len(result.output) > meta.completion_tokens else "short"
+            raise BrokenResponseError(
+                end, f"received {len(result.output)} tokens, but the server counts {meta.completion_tokens}"
+            )
+    elif event.output_ids[: len(before)] != before:
+        raise BrokenResponseError(
+            "changed", f"the response no longer begins with the {len(before)} tokens already received"
+        )
+    else:
+        result.output = event.output_ids
 
 
 class Clients:
@@ -236,7 +270,7 @@ class Clients:
             if not request["stream"]:
                 content = await response.read()
                 result.first_token = time.monotonic()
-                self._process_event(content, result)
+                process_event(content, result)
                 self._finish(result)
                 return
             last, partial = 0.0, b""
@@ -249,7 +283,7 @@ class Clients:
                         self._finish(result)
                         return
                     before = len(result.output)
-                    self._process_event(event.removeprefix(b"data: "), result)
+                    process_event(event.removeprefix(b"data: "), result)
                     if len(result.output) == before:
                         continue
                     now = time.monotonic()
@@ -262,35 +296,6 @@ class Clients:
                         result.end = "left"
                         return
         raise BrokenResponseError("cut", f"ended without [DONE] after {len(result.output)} tokens")
-
-    def _process_event(self, content: bytes, result: RequestResult) -> None:
-        """Process one event. It has all tokens so far, or only new ones with ``--incremental-streaming-output``."""
-        try:
-            event = _EVENT.decode(content)
-        except msgspec.MsgspecError:
-            raise BrokenResponseError(
-                "cut", f"malformed event: {content[:MAX_ERROR_CHARS].decode(errors='replace')}"
-            ) from None
-        if event.error is not None:
-            raise BrokenResponseError("refused", str(event.error)[:MAX_ERROR_CHARS])
-        meta, before = event.meta_info, result.output
-        if meta.kevlar is not None:
-            result.redirects = meta.kevlar.redirects
-        if isinstance(meta.finish_reason, dict) and meta.finish_reason.get("type") == "abort":
-            raise BrokenResponseError("refused", str(meta.finish_reason)[:MAX_ERROR_CHARS])
-        if len(event.output_ids) != meta.completion_tokens:
-            result.output = before + event.output_ids
-            if len(result.output) != meta.completion_tokens:
-                end: End = "doubled" if len(result.output) > meta.completion_tokens else "short"
-                raise BrokenResponseError(
-                    end, f"received {len(result.output)} tokens, but the server counts {meta.completion_tokens}"
-                )
-        elif event.output_ids[: len(before)] != before:
-            raise BrokenResponseError(
-                "changed", f"the response no longer begins with the {len(before)} tokens already received"
-            )
-        else:
-            result.output = event.output_ids
 
     def _finish(self, result: RequestResult) -> None:
         baseline = self._references[result.prompt] if self._references is not None else None

@@ -15,7 +15,7 @@ TIMELINE = "timeline.jsonl"
 VERDICT = "verdict.json"
 #: events that are printed while the scenario runs
 _PRINTED_EVENTS = ("fault", "missed", "no bite", "stuck", "unreachable", "reachable", "new frontend", "frames")
-_RESULT_LABELS = {True: "held", False: "VIOLATED", None: "not judged"}
+RESULT_LABELS = {True: "held", False: "VIOLATED", None: "not judged"}
 
 
 class Report:
@@ -50,7 +50,7 @@ class Report:
         """Write the verdict as JSON beside the timeline, and print it as a table."""
         (self._directory / VERDICT).write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
         rows = [("check", "demanded", "found", "")]
-        rows += [(finding.check, finding.demanded, finding.found, _RESULT_LABELS[finding.held]) for finding in findings]
+        rows += [(finding.check, finding.demanded, finding.found, RESULT_LABELS[finding.held]) for finding in findings]
         widths = [max(len(row[column]) for row in rows) for column in range(3)]
         print()
         for number, row in enumerate(rows):

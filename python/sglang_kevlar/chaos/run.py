@@ -11,7 +11,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from sglang_kevlar.chaos import verdict
+from sglang_kevlar.chaos import repeatability, verdict
 from sglang_kevlar.chaos.faults import READY_TIMEOUT_S, Faults
 from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
 from sglang_kevlar.chaos.processes import NotLocalError, Processes
@@ -119,10 +119,13 @@ class Run:
         except (OSError, ValueError) as error:
             raise CannotRunError(f"prompts: {error}") from None
         seconds = None if self._kills is not None else (self._minutes or scenario.duration / 60) * 60
-        references = None
+        references, disagreement = None, ""
         if scenario.checks.answers == "exact":
             references = await self._references(http, prompts, seconds) or None
             prompts = prompts[: len(references or prompts)]
+            if references and (disagreement := await self._disagreement(http, prompts, references)):
+                report.say(f"two failure-free runs disagree ({disagreement}), so responses only have to be whole")
+                references = None
         faults = self._faults = Faults(scenario.faults, self._seed, watch, processes, report.record)
         clients = Clients(
             http,
@@ -159,6 +162,7 @@ class Run:
         evidence = Evidence(
             growth=self._growth,
             compared=references is not None,
+            disagreement=disagreement,
             failovers=len(watch.failovers),
             redirected=sum(record.redirected for record in watch.failovers.values()),
             uncounted=self._uncounted(watch),
@@ -211,6 +215,16 @@ class Run:
             progress.cancel()
         self._report.record("references", prompts=len(references), tokens=longest)
         return references
+
+    async def _disagreement(
+        self, http: aiohttp.ClientSession, prompts: list[list[int] | str], references: list[Reference]
+    ) -> str:
+        """Raises CannotRunError."""
+        try:
+            second_run = repeatability.measure(http, self._url, prompts, references, self._scenario.checks.tie)
+            return await unless(self._stopping, second_run) or ""
+        except (aiohttp.ClientError, TimeoutError, ValueError, msgspec.MsgspecError) as error:
+            raise CannotRunError(f"the second failure-free run failed: {error}") from None
 
     async def _log_baseline_progress(self, references: list[Reference], prompts: int) -> None:
         while True:

@@ -171,7 +171,8 @@ IN_RANK_FAULTS = (Error, Hang, Frames, Corrupt, Break)
 class Checks(_Strict, frozen=True, kw_only=True):
     """The pass criteria of a scenario. Optional checks run only if they are set."""
 
-    #: "exact": every token matches the failure-free baseline. "whole": all responses are complete. "any": no check.
+    #: "exact": every token matches the failure-free baseline, provided that two failure-free runs agree.
+    #: "whole": all responses are complete. "any": no check.
     answers: Literal["exact", "whole", "any"] = "exact"
     #: If two logprobs are closer than this, rounding decides between the tokens, and either is accepted.
     tie: Annotated[float, Meta(ge=0)] = 1e-4

@@ -158,6 +158,8 @@ class Evidence(msgspec.Struct, kw_only=True):
     growth: Growth
     #: whether there were baselines to compare with
     compared: bool
+    #: how two failure-free runs differed; empty if they agreed
+    disagreement: str = ""
     failovers: int
     #: number of migrations that the server counted
     redirected: int
@@ -236,9 +238,12 @@ def _check_responses(checks: Checks, tally: Tally, evidence: Evidence) -> Findin
         return Finding("answers", "any", found, True)
     if total == tally.ends["left"] + tally.ends["frontend"] + tally.ends["refused"]:
         return Finding("answers", checks.answers, found, None, "no request ran to completion")
+    note = ", ".join(f"{count} {end}" for end, count in bad.items())
+    if evidence.disagreement:
+        why = f"not exact, because two failure-free runs disagree: {evidence.disagreement}"
+        return Finding("answers", "whole", found, not bad, note or why)
     if checks.answers == "exact" and not evidence.compared:
         return Finding("answers", "exact", found, None, "there are no baselines to compare with")
-    note = ", ".join(f"{count} {end}" for end, count in bad.items())
     return Finding("answers", checks.answers, found, not bad, note)
 
 

@@ -57,6 +57,9 @@ class FakeServer:
         self.pace = 0.002
         #: seconds for a response with log-probabilities, which `chaos` requests as a baseline before the faults
         self.thinking = 0.0
+        #: by how much the logprobs of a second failure-free run differ
+        self.rounding = 0.0
+        self._baseline_prompts: list[list[int]] = []
         self.moved = 0
         self._epochs = [1, 1]
         self._down_since: list[float | None] = [None, None]
@@ -145,11 +148,7 @@ class FakeServer:
         right = answer_to(prompt, count)
         if body.get("return_logprob"):
             await asyncio.sleep(self.thinking)
-            top = [[[-1.0, token, None], [-3.0, token + 1, None]] for token in right]
-            if self.tie_at is not None:
-                top[self.tie_at][1][0] = -1.0 - 1e-6
-            meta = {"completion_tokens": count, "finish_reason": {"type": "length"}, "output_top_logprobs": top}
-            return web.json_response({"output_ids": right, "meta_info": meta})
+            return web.json_response(self._baseline(prompt, count))
         tokens = list(right)
         middle = count // 2
         if self.harm == "status":
@@ -167,6 +166,17 @@ class FakeServer:
         with contextlib.suppress(ConnectionResetError):  # clients may leave
             await self._stream(request, response, tokens, middle)
         return response
+
+    def _baseline(self, prompt: list[int], count: int) -> dict[str, Any]:
+        """Like a model, this continues an earlier response of which the prompt has a part."""
+        self._baseline_prompts.append(prompt)
+        first = next(each for each in self._baseline_prompts if prompt[: len(each)] == each)
+        start = len(prompt) - len(first)
+        tokens = answer_to(first, start + count)[start:]
+        gaps = [1e-6 if start + at == self.tie_at else 2.0 + self.rounding * bool(start) for at in range(count)]
+        top = [[[-1.0, token, None], [-1.0 - gap, token + 1, None]] for token, gap in zip(tokens, gaps, strict=True)]
+        meta = {"completion_tokens": count, "finish_reason": {"type": "length"}, "output_top_logprobs": top}
+        return {"output_ids": tokens, "meta_info": meta}
 
     async def _stream(self, request: web.Request, response: web.StreamResponse, tokens: list[int], middle: int) -> None:
         for length in range(1, len(tokens) + 1):

@@ -98,6 +98,17 @@ def test_every_damaged_response_is_detected(server: FakeServer, tmp_path: Path, 
         assert verdict["requests"].get(end), verdict
 
 
+@pytest.mark.parametrize(
+    ("rounding", "harm", "demanded", "held"),
+    [(1e-5, "changed", "exact", False), (0.06, "changed", "whole", True), (0.06, "taken back", "whole", False)],
+)
+def test_exact_output_is_demanded_only_if_two_failure_free_runs_agree(server, tmp_path, rounding, harm, demanded, held):
+    server.rounding, server.harm = rounding, harm
+    (check,) = run(server, tmp_path)[1]["checks"]
+    assert (check["demanded"], check["held"]) == (demanded, held)
+    assert ("logprobs differ by 0.06 nats" in check["note"]) == held
+
+
 @pytest.mark.parametrize("harm", ["status", "error"])
 def test_an_explicit_error_counts_as_refused_not_as_cut(server: FakeServer, tmp_path: Path, harm: str) -> None:
     server.harm = harm
