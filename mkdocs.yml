@@ -35,6 +35,7 @@ nav:
   - How-to guides:
       - Run a server: guides/run-a-server.md
       - Use the router: guides/router.md
+      - Reuse stored KV behind the router: guides/router-stored-kv.md
       - Migrate from sglang-router: guides/migrate-from-sglang-router.md
       - Run on multiple hosts: guides/multi-host.md
       - Deploy on Kubernetes or Ray: guides/kubernetes.md
@@ -42,6 +43,8 @@ nav:
       - Serve on spot instances: guides/spot-instances.md
       - Survive the loss of a GPU or node: guides/gpu-failures.md
       - Secure a deployment: guides/security.md
+      - Verify a deployment: guides/verify.md
+      - Verify running workers: guides/verify-workers.md
       - Test failover: guides/test-failover.md
       - Monitor a server: guides/monitoring.md
       - Detect silent corruption: guides/silent-corruption.md

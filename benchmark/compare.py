@@ -20,11 +20,9 @@ import dataclasses
 import datetime
 import importlib.metadata
 import importlib.util
-import math
 import os
 import random
 import shlex
-import socket
 import subprocess
 import sys
 import time
@@ -35,14 +33,18 @@ from typing import Any
 import report
 import servers as launches
 from experiment import outage, summary
-from experiment.driver import run_in_batches, run_load
-from experiment.systems import Deployment, Kevlar, KevlarRouter, SglangRouter, System
-from experiment.workload import Workload, shared_prefix_workload
-from load import CompactStream
+from experiment.systems import Deployment, KevlarRouter, SglangRouter
 from options import ROUTER_PYTHON, parse_with_quick
 from servers import TINY_MODEL_FLAGS, exit_on_sigterm, make_model
 from sglang_cpu import pacing
 from sglang_kevlar.config import given_flags
+from sglang_kevlar.verify.launch import is_port_free
+from sglang_kevlar.verify.load import timeline
+from sglang_kevlar.verify.load.driver import run_in_batches, run_load
+from sglang_kevlar.verify.load.streams import CompactStream
+from sglang_kevlar.verify.load.workload import Workload, shared_prefix_workload
+from sglang_kevlar.verify.options import bounded
+from sglang_kevlar.verify.systems import Kevlar, System
 
 #: Server flags that the benchmark sets itself, or that its clients cannot work with, and what to do instead.
 RESERVED_FLAGS = {
@@ -86,7 +88,7 @@ def measure_capacity(url: str, args: argparse.Namespace) -> float:
     return outage.saturated_throughput(streams)
 
 
-def measure(name: str, system: System, args: argparse.Namespace, seed: int, restart_s: float) -> summary.SystemResult:
+def measure(name: str, system: System, args: argparse.Namespace, seed: int, restart_s: float) -> timeline.SystemResult:
     """Warm the system up and run the load. ``restart_s``: the shortest outage of a paced replica, or 0."""
     workload = make_workload(args, seed, max(1, round(args.rate * args.duration)))
     system.wait_ready()
@@ -100,14 +102,14 @@ def measure(name: str, system: System, args: argparse.Namespace, seed: int, rest
     load = asyncio.run(run_load(system, workload.specs, workload.arrivals, args.kill_at, *timeouts, CompactStream))
     if (client_cpu := (time.thread_time() - cpu_before) / (time.monotonic() - began)) > CLIENT_CPU_LIMIT:
         print(f"Warning: with {name} the client used {client_cpu:.0%} of a core, which adds latency. Lower --rate.")
-    return summary.summarize(name, load)
+    return timeline.summarize(name, load)
 
 
 def measure_all(
     args: argparse.Namespace, deployment: Deployment, baseline_name: str, values: list[dict[str, Any]]
-) -> tuple[list[list[summary.SystemResult]], list[str]]:
+) -> tuple[list[list[timeline.SystemResult]], list[str]]:
     """Each system's runs, the baseline's first, and notes for the report. ``values`` gets each run as it ends."""
-    results: list[list[summary.SystemResult]] = []
+    results: list[list[timeline.SystemResult]] = []
     notes: list[str] = []
     for kind in ("baseline", *args.systems):
         name, log_dir = SYSTEM_NAMES.get(kind, baseline_name), deployment.log_dir / kind
@@ -153,26 +155,16 @@ def _progress(text: str) -> None:
     print(f"{datetime.datetime.now():%H:%M:%S} {text}", file=sys.stderr, flush=True)
 
 
-def _number(kind: type[int | float], at_least: float) -> Callable[[str], Any]:
-    def number(text: str) -> float:
-        value = kind(text)
-        if not (math.isfinite(value) and value >= at_least):
-            raise argparse.ArgumentTypeError(f"must be at least {at_least:g}, got {text}")
-        return value
-
-    return number
-
-
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    positive = _number(float, 0.001)
+    positive = bounded(float, 0.001)
 
     def add(group: Any, flag: str, kind: Callable[[str], Any], default: float, text: str) -> None:
         group.add_argument(flag, type=kind, default=default, metavar="N", help=f"{text} (default: %(default)s)")
 
     servers = parser.add_argument_group("servers")
     servers.add_argument("--model", help="a directory or a Hugging Face name (default: a tiny random-weight Llama)")
-    add(servers, "--replicas", _number(int, 2), 2, "model replicas of each system")
+    add(servers, "--replicas", bounded(int, 2), 2, "model replicas of each system")
     servers.add_argument(
         "--router",
         metavar="PYTHON",
@@ -190,7 +182,7 @@ def _parser() -> argparse.ArgumentParser:
         help="what to compare with the baseline: our server, or our router in one of its modes (default: server)",
     )
     servers.add_argument("--paced", metavar="PACE", help="simulate GPUs on CPUs, as in slowdown=4,load_s=0.1")
-    add(servers, "--restart-time", _number(float, 0), 0, "with --paced: seconds until a killed replica has weights")
+    add(servers, "--restart-time", bounded(float, 0), 0, "with --paced: seconds until a killed replica has weights")
     add(servers, "--start-timeout", positive, 1800, "seconds for a server to start")
     servers.add_argument("--port", type=int, default=30600, help="the first of the ports (default: %(default)s)")
     servers.add_argument("flags", nargs="*", help="after --: flags of SGLang, for both systems, and of SGLang-Kevlar")
@@ -199,15 +191,15 @@ def _parser() -> argparse.ArgumentParser:
     load.add_argument("--load", type=positive, metavar="N", help="in place of --rate: a share of the capacity, as 0.9")
     add(load, "--duration", positive, 180, "seconds during which requests arrive")
     add(load, "--kill-at", positive, 45, "seconds until the kill, which then waits for a running stream")
-    add(load, "--prefixes", _number(int, 1), 16, "shared prefixes, such as system prompts or documents")
-    add(load, "--prefix-len", _number(int, 0), 2048, "tokens of each shared prefix; 0 for none")
-    add(load, "--input-len", _number(int, 1), 256, "unique prompt tokens of each request, after its prefix")
-    add(load, "--output-len", _number(int, 2), 256, "output tokens of each request")
-    add(load, "--output-spread", _number(int, 0), 0, "output lengths vary by up to so many tokens")
+    add(load, "--prefixes", bounded(int, 1), 16, "shared prefixes, such as system prompts or documents")
+    add(load, "--prefix-len", bounded(int, 0), 2048, "tokens of each shared prefix; 0 for none")
+    add(load, "--input-len", bounded(int, 1), 256, "unique prompt tokens of each request, after its prefix")
+    add(load, "--output-len", bounded(int, 2), 256, "output tokens of each request")
+    add(load, "--output-spread", bounded(int, 0), 0, "output lengths vary by up to so many tokens")
     add(load, "--client-timeout", positive, 60, "seconds without a token after which a client retries")
     add(load, "--drain-timeout", positive, 300, "seconds after the last arrival until clients stop retrying")
     add(load, "--seed", int, 0, "seed of the prompts and the arrival times")
-    add(load, "--seeds", _number(int, 1), 1, "runs of each system, with consecutive seeds")
+    add(load, "--seeds", bounded(int, 1), 1, "runs of each system, with consecutive seeds")
     target = parser.add_argument_group("latency target")
     add(target, "--ttft-target", positive, 2.0, "seconds to the first token")
     add(target, "--itl-target", positive, 1.0, "seconds between any two tokens of a response")
@@ -231,14 +223,6 @@ def router_version(python: str) -> str | None:
         return subprocess.run([python, "-c", script], check=True, capture_output=True, text=True).stdout.strip()
     except (OSError, subprocess.CalledProcessError):
         return None
-
-
-def is_port_free(port: int) -> bool:
-    try:
-        socket.create_server(("127.0.0.1", port)).close()
-    except (OSError, OverflowError):
-        return False
-    return True
 
 
 def describe_load(args: argparse.Namespace) -> str:
@@ -293,9 +277,9 @@ def main() -> None:
             sys.exit(f"{str(error) or 'The warm-up timed out.'}\nThe logs are in {output_dir}.")
     results = [runs[0] for runs in systems]
 
-    from experiment.plots import draw_comparison  # imports matplotlib
+    from sglang_kevlar.verify.load import plots  # imports matplotlib
 
-    target = summary.LatencyTarget(args.ttft_target, args.itl_target)
+    target = timeline.LatencyTarget(args.ttft_target, args.itl_target)
     text = (
         f"{report.describe(machine)}\n\n"
         f"SGLang {importlib.metadata.version('sglang')}, {shlex.join([str(model), *flags])}\n\n"
@@ -305,7 +289,7 @@ def main() -> None:
     ) + "".join(f"\n{note}\n" for note in notes)
     (output_dir / "report.md").write_text(f"{text}\n![The metrics over time](timeline.png)\n")
     print(text)
-    draw_comparison(results, target, describe_load(args), output_dir / "timeline.png")
+    plots.comparison(results, target, describe_load(args)).savefig(output_dir / "timeline.png")
     print(f"The report, the plot (timeline.png) and the servers' logs are in {output_dir}")
 
 

@@ -25,9 +25,10 @@ from typing import Any
 import aiohttp
 
 import report
-from load import Load, Stream, client_session, random_prompt, request_body
 from options import parse_with_quick
-from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model, vocabulary
+from servers import Server, exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.verify.launch import START_TIMEOUT
+from sglang_kevlar.verify.load.streams import Load, Stream, client_session, random_prompt, request_body
 
 #: The process and the signal of each fault.
 FAULTS = {

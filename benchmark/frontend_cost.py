@@ -24,9 +24,9 @@ import numpy as np
 
 import report
 import token_cost
-from load import Stream, client_session, random_prompt, request_body
 from options import parse_with_quick
 from servers import Server, cpu_seconds, exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.verify.load.streams import Stream, client_session, random_prompt, request_body
 
 CONCURRENCIES = (1, 8)
 ROLES = ("frontend", "detokenizer", "scheduler")

@@ -26,7 +26,8 @@ import psutil
 
 import report
 from options import parse_with_quick
-from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model
+from servers import Server, exit_on_sigterm, make_model
+from sglang_kevlar.verify.launch import START_TIMEOUT
 
 #: The flags of each recovery method. The first method is unmodified SGLang, which has none of our flags.
 WAYS: dict[str, tuple[str, ...]] = {

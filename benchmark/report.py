@@ -7,15 +7,15 @@ import contextlib
 import datetime
 import json
 import os
-import platform
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+
+from sglang_kevlar.verify import hardware
 
 RESULTS = Path(os.environ.get("KEVLAR_BENCHMARK_RESULTS", Path(__file__).resolve().parent / "results"))
 
@@ -54,27 +54,14 @@ def _bootstrap(ours: np.ndarray, theirs: np.ndarray, statistic: Any, resamples: 
     return float(statistic(ours) / statistic(theirs)), float(low), float(high)
 
 
-def _gpus() -> str:
-    """The NVIDIA GPUs of this host, such as "2 x NVIDIA H100". Empty if there are none."""
-    command = ["nvidia-smi", "--query-gpu=name", "--format=csv,noheader"]
-    try:
-        names = subprocess.run(command, check=True, capture_output=True, text=True, timeout=30).stdout.splitlines()
-    except (OSError, subprocess.SubprocessError):
-        return ""
-    return ", ".join(f"{count} x {name}" for name, count in Counter(names).items())
-
-
 def machine() -> dict[str, Any]:
     """The time, commit, hardware and load average of the measurement."""
     root = Path(__file__).resolve().parents[1]
     commit = subprocess.run(["git", "describe", "--always", "--dirty"], cwd=root, capture_output=True, text=True)
-    models = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
     return {
         "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "commit": commit.stdout.strip(),
-        "cpu": models[0].partition(":")[2].strip() if models else platform.machine(),
-        "cores": len(os.sched_getaffinity(0)),
-        "gpus": _gpus(),
+        **hardware.describe(),
         "load": os.getloadavg(),
     }
 

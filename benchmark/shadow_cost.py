@@ -22,9 +22,9 @@ import aiohttp
 import numpy as np
 
 import report
-from load import Load, client_session, random_prompt, request_body
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.verify.load.streams import Load, client_session, random_prompt, request_body
 
 LOADS = (1, 8, 16)
 

@@ -25,9 +25,9 @@ from typing import Any
 import aiohttp
 
 import report
-from load import Load, Stream, client_session
 from options import parse_with_quick
 from servers import ROOT, Server, exit_on_sigterm
+from sglang_kevlar.verify.load.streams import Load, Stream, client_session
 
 NEW_TOKENS = 200
 #: The kill comes when a stream has this many tokens.

@@ -16,11 +16,12 @@ import sys
 import tempfile
 import time
 from array import array
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
-import report
-from servers import ROOT
+ROOT = Path(__file__).resolve().parents[1]
+sys.path.append(str(ROOT / "test"))
 
 PROMOTED_TOKENS = 8192
 
@@ -106,6 +107,8 @@ def main() -> None:
     if args.json:
         print(json.dumps(measure(args.steps)))
         return
+    import report  # needs this version of the package, which the run with --json may not have
+
     columns: dict[str, dict[str, str]] = {}
     with report.keeping("shadow-scale", args, columns) as machine:
         if args.against:

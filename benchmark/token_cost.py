@@ -22,7 +22,8 @@ import psutil
 
 import report
 from plain_stand_in import text_of
-from servers import ROOT, START_TIMEOUT, Launch, StandIn, cpu_seconds
+from servers import ROOT, Launch, StandIn, cpu_seconds
+from sglang_kevlar.verify.launch import START_TIMEOUT
 
 #: tokens of an answer, and of one that costs little more than its request
 LENGTH, SHORT = 200, 2

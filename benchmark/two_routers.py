@@ -26,9 +26,10 @@ from pathlib import Path
 import aiohttp
 
 import report
-from load import Stream, client_session
 from options import ROUTER_PYTHON, parse_with_quick
-from servers import ROOT, Restarted, Server, exit_on_sigterm, make_model
+from servers import ROOT, Server, exit_on_sigterm, make_model
+from sglang_kevlar.verify.launch import Restarted
+from sglang_kevlar.verify.load.streams import Stream, client_session
 
 SERVERS = 4
 #: Concurrent conversations per router, and documents per router.

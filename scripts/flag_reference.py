@@ -21,6 +21,7 @@ from sglang_kevlar.ctl import __main__ as ctl
 from sglang_kevlar.install_engine import __main__ as install_engine
 from sglang_kevlar.router.flags import FLAGS
 from sglang_kevlar.router.translation import note_of
+from sglang_kevlar.verify.server import command as verify
 
 PAGE = Path(__file__).resolve().parents[1] / "docs/reference/flags.md"
 _INTRODUCTION = """# Flags
@@ -77,6 +78,11 @@ COMMANDS = {
         ctl.main,
         "administers a running server. It exits with status 0 (done), 1 (refused or timed out), 2 (invalid command "
         "line), 3 (server unreachable) or 4 (wrong key). It needs neither torch nor SGLang.",
+    ),
+    "verify": Command(
+        lambda argv: verify.make_parser().parse_args(argv),
+        "[compares a server with unmodified SGLang](../guides/verify.md) through a kill and a hang. It also takes the "
+        "arguments of `serve`. With `--worker-urls` it [tests running workers](../guides/verify-workers.md) instead.",
     ),
     "chaos": Command(
         chaos.main,

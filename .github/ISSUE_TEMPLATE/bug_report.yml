@@ -52,6 +52,14 @@ body:
     validations:
       required: true
   - type: textarea
+    id: verify
+    attributes:
+      label: Report of `sglang-kevlar verify`
+      description: >-
+        If you have free devices, run `sglang-kevlar verify MODEL` with your server's flags, and attach `report.json` or
+        `report.html`. They contain no prompt, key or host name. For a router, paste the output of
+        `sglang-kevlar verify --worker-urls URL`.
+  - type: textarea
     id: status
     attributes:
       label: Server status

@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass, field
 
 import numpy as np
 
-from experiment.driver import Kill
-from retrying_client import RequestRecord
+from sglang_kevlar.verify.load.driver import Kill
+from sglang_kevlar.verify.load.retrying_client import RequestRecord
 
 #: The window of the rolling curves.
 WINDOW_S = 5.0

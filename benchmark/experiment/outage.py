@@ -11,8 +11,8 @@ import numpy as np
 
 import report
 from experiment.figures import mean_p99
-from experiment.summary import RequestTimeline, SystemResult
-from load import Stream
+from sglang_kevlar.verify.load.streams import Stream
+from sglang_kevlar.verify.load.timeline import RequestTimeline, SystemResult
 
 #: Tokens that a replica had sent may still arrive this long after its kill.
 LAST_TOKEN_S = 0.5

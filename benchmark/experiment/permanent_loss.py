@@ -23,18 +23,19 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from compare import describe_overruns
-from experiment.driver import run_in_batches, run_load
 from experiment.figures import Run, collect
 from experiment.outage import saturated_throughput
 from experiment.plots import draw
 from experiment.run import KEVLAR, ratios, table
-from experiment.systems import Deployment, Kevlar, SglangRouter
-from experiment.workload import Workload, shared_prefix_workload
+from experiment.systems import Deployment, SglangRouter
 from kevlar_testing.net.hosts import Hosts
 from options import ROUTER_PYTHON
 from servers import TINY_MODEL_FLAGS, Server, WorkerGroup, exit_on_sigterm, make_model
 from sglang_cpu import pacing
 from sglang_kevlar.config import keys
+from sglang_kevlar.verify.load.driver import run_in_batches, run_load
+from sglang_kevlar.verify.load.workload import Workload, shared_prefix_workload
+from sglang_kevlar.verify.systems import Kevlar
 
 BASELINE = "SGLang behind sglang-router"
 PROMPT_TOKENS, OUTPUT_TOKENS = 32, 32
@@ -53,8 +54,8 @@ class KevlarOnNodes(Kevlar):
         listen = f"{hosts['front'].address}:{deployment.port + 1}"
         flags = ["--listen", listen, "--node-grace", str(args.node_grace)]
         place = deployment.model, deployment.port, deployment.log_dir / "frontend.log"
-        self._server = Server(*place, *flags, groups=0, joined=2, default_flags=deployment.flags)
-        self.url, self._nodes = self._server.url, {}
+        self.server = Server(*place, *flags, groups=0, joined=2, default_flags=deployment.flags)
+        self.url, self._nodes = self.server.url, {}
         for host in [host for host in hosts if host.name != "front"]:
             group, rank = host.name
             flags = ["--join", listen, "--name", group, "--host-label", host.name, "--node-rank", rank]
@@ -68,7 +69,7 @@ class KevlarOnNodes(Kevlar):
         self._nodes[self._victim].process.kill()
 
     def close(self) -> None:
-        for launch in (self._server, *self._nodes.values()):
+        for launch in (self.server, *self._nodes.values()):
             launch.__exit__()
 
 

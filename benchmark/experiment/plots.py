@@ -1,4 +1,4 @@
-"""Plots of the systems' metrics over time, around the kill."""
+"""The plot of the paper's experiment."""
 
 from __future__ import annotations
 
@@ -8,14 +8,10 @@ from pathlib import Path
 import matplotlib
 
 from experiment.figures import WINDOW_S, Run, rolling_ttft, throughput
-from experiment.summary import LatencyTarget, SystemResult, throughput_over_time
+from sglang_kevlar.verify.load.plots import mark_fault
 
 matplotlib.use("Agg")
 from matplotlib import pyplot
-from matplotlib.axes import Axes
-from matplotlib.ticker import MaxNLocator
-
-THROUGHPUT_BINS = 40
 
 
 def draw(runs: Sequence[Run], path: Path) -> None:
@@ -27,7 +23,7 @@ def draw(runs: Sequence[Run], path: Path) -> None:
         above.plot(at - run.killed_at, ttft, label=run.system)
         at, tokens = throughput(run)
         below.plot(at - run.killed_at, tokens, label=run.system)
-    _mark_kill([above, below])
+    mark_fault([above, below])
     # A run that is shorter than the window has no points, which matplotlib cannot put on a logarithmic axis.
     if any(len(line.get_ydata()) for line in above.lines[: len(runs)]):
         above.set_yscale("log")
@@ -37,52 +33,3 @@ def draw(runs: Sequence[Run], path: Path) -> None:
     figure.suptitle(f"{runs[0].rate:g} requests per second")
     figure.savefig(path)
     pyplot.close(figure)
-
-
-def draw_comparison(results: Sequence[SystemResult], target: LatencyTarget, title: str, path: Path) -> None:
-    """The plot of `compare.py`: TTFT, ITL, throughput, failed requests and missed latency targets."""
-    figure, panels = pyplot.subplots(
-        5, 1, sharex=True, figsize=(9, 10), height_ratios=(3, 3, 3, 2, 2), layout="constrained"
-    )
-    ttft, itl, tokens, failed, missed = panels
-    begin = min(result.began for result in results)
-    end = max(max([0.0, *result.token_times(), *(r.arrived for r in result.requests)]) for result in results)
-    for number, result in enumerate(results):
-        line = {"color": f"C{number}", "linestyle": "--" if number else "-"}
-        dots = {"color": f"C{number}", "marker": "x" if number else "o", "s": 16, "alpha": 0.8}
-        started = [request for request in result.requests if request.tokens]
-        ttft.scatter([r.arrived for r in started], [r.ttft for r in started], label=result.name, **dots)
-        longest = [max(zip(r.itls, r.tokens, strict=False)) for r in started if r.itls]
-        itl.scatter([when for _, when in longest], [gap for gap, _ in longest], **dots)
-        edges, rates = throughput_over_time(result, (end - begin) / THROUGHPUT_BINS)
-        tokens.stairs(rates, edges, linewidth=1.5, **line)
-        for panel, moments in (
-            (failed, [r.failed for r in result.requests]),
-            (missed, [r.missed_at(target) for r in result.requests]),
-        ):
-            times = sorted(when for when in moments if when is not None)
-            counts = [*range(len(times) + 1), len(times)]
-            panel.step([begin, *times, max([end, *times])], counts, where="post", **line)
-    for panel, limit_s in ((ttft, target.ttft_s), (itl, target.itl_s)):
-        panel.axhline(limit_s, color="red", linewidth=0.8, linestyle=":", label="latency target")
-        panel.set_yscale("log")
-    for panel in (failed, missed):
-        panel.yaxis.set_major_locator(MaxNLocator(4, integer=True))
-        panel.set_ylim(-0.2, max(1.2, panel.get_ylim()[1]))
-    ttft.set_ylabel("TTFT of each request, s\n(at its arrival)")
-    itl.set_ylabel("longest ITL of\neach request, s\n(at the gap's start)")
-    tokens.set_ylabel("output tokens/s")
-    failed.set_ylabel("failed requests\n(cumulative)")
-    missed.set_ylabel("missed the target\n(cumulative)")
-    _mark_kill(panels)
-    figure.legend(*ttft.get_legend_handles_labels(), loc="outside lower center", ncols=3)
-    figure.suptitle(title)
-    figure.savefig(path)
-    pyplot.close(figure)
-
-
-def _mark_kill(panels: Sequence[Axes]) -> None:
-    for panel in panels:
-        panel.axvline(0, color="black", linewidth=0.8, linestyle="--")
-        panel.grid(alpha=0.3)
-    panels[-1].set_xlabel("seconds after a replica was killed")

@@ -20,14 +20,15 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
-from experiment.driver import run_in_batches, run_load
 from experiment.figures import Run, collect, mean_p99
 from experiment.plots import draw
-from experiment.systems import Deployment, Kevlar, RestartedSglang, SglangRouter, System
+from experiment.systems import Deployment, SglangRouter
 from experiment.workload import conversation, poisson, read_trace
 from options import parse_with_quick
-from retrying_client import RequestSpec
 from servers import exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.verify.load.driver import run_in_batches, run_load
+from sglang_kevlar.verify.load.retrying_client import RequestSpec
+from sglang_kevlar.verify.systems import Kevlar, RestartedSglang, System
 
 RATES = (0.5, 1.0, 1.5)
 DURATION_S, KILL_AT_S, DRAIN_TIMEOUT_S = 60.0, 20.0, 120.0

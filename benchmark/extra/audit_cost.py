@@ -25,9 +25,9 @@ import aiohttp
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
-from load import Stream, client_session, random_prompt, request_body
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.verify.load.streams import Stream, client_session, random_prompt, request_body
 
 SIDES = {"on": (), "off": ("--audit-share", "0")}
 UNIQUE_TOKENS, NEW_TOKENS = 64, 32

@@ -30,7 +30,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from options import parse_with_quick
-from servers import START_TIMEOUT, Server, exit_on_sigterm, make_model
+from servers import Server, exit_on_sigterm, make_model
+from sglang_kevlar.verify.launch import START_TIMEOUT
 
 CONTEXT, TOKENS = 64, 160
 #: Each stream cycles through this many prompts.

@@ -28,9 +28,10 @@ from urllib.request import Request, urlopen
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
-from load import random_prompt
 from options import parse_with_quick
-from servers import START_TIMEOUT, Launch, Server, exit_on_sigterm, make_model, vocabulary
+from servers import Launch, Server, exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.verify.launch import START_TIMEOUT
+from sglang_kevlar.verify.load.streams import random_prompt
 
 #: how many tokens the chat has left at the kill
 REMAINING_TOKENS = 200

@@ -24,7 +24,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from options import parse_with_quick
-from servers import START_TIMEOUT, exit_on_sigterm
+from servers import exit_on_sigterm
+from sglang_kevlar.verify.launch import START_TIMEOUT
 
 POLL_INTERVAL_S = 0.005
 COLUMNS = {"seconds": "first response, s", "cpu_seconds": "CPU time, s", "mib": "resident memory, MiB"}

@@ -11,8 +11,9 @@ from typing import Any, Self
 
 import aiohttp
 
-from load import Stream
-from servers import Restarted, Server
+from servers import Server
+from sglang_kevlar.verify.launch import Restarted
+from sglang_kevlar.verify.load.streams import Stream
 
 HOST = "127.0.0.1"
 FLAGS = {

@@ -18,6 +18,9 @@ commands:
   worker-group --join HOST:PORT
                          add a worker group on this host to a server on another one
   ctl                    control a running server: status, drain, restart, update weights
+  verify MODEL [flags]   compare with unmodified SGLang through a kill and a hang, and write a report
+  verify --worker-urls URL ...
+                         test a router's resume against running servers, without harming them
   chaos SCENARIO         inject faults into a staging server under load, and judge the result
   install-engine         install SGLang for this machine, with a GPU or without
 
@@ -32,6 +35,7 @@ _COMMANDS = {
     "router": "launch_router:run",
     "worker-group": "launch_worker_group:run",
     "ctl": "ctl.__main__:main",
+    "verify": "verify.__main__:main",
     "chaos": "chaos.__main__:main",
     "install-engine": "install_engine.__main__:main",
 }

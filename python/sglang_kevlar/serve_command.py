@@ -30,6 +30,12 @@ def launch_flags(argv: Sequence[str]) -> list[str]:
     return flags
 
 
+def flags_or_cookbook(argv: Sequence[str]) -> list[str]:
+    flags = launch_flags(argv)
+    is_bare_model = len(flags) == 2 and flags[0] == "--model-path" and "--model-path" not in argv
+    return _with_cookbook(flags) if is_bare_model else flags
+
+
 def _with_cookbook(flags: list[str]) -> list[str]:
     """A model without flags gets the flags of SGLang's cookbook for the GPUs at hand, as with ``sglang serve``."""
     if engine_required.problem():
@@ -67,9 +73,7 @@ def run(argv: Sequence[str]) -> int:
     from sglang_kevlar import demo, launch_server
 
     given = [token for token in argv if token != "--dry-run"]
-    flags = launch_flags(given)
-    if len(flags) == 2 and flags[0] == "--model-path" and "--model-path" not in given:
-        flags = _with_cookbook(flags)
+    flags = flags_or_cookbook(given)
     if len(given) < len(argv):
         print(shlex.join(["sglang-kevlar", "serve", *flags]), flush=True)
         _print_device_outlook(flags)

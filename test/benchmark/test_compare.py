@@ -16,9 +16,11 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from sglang_kevlar.verify.load import driver, retrying_client, streams, timeline
+from sglang_kevlar.verify.load.workload import shared_prefix_workload
+
 BENCHMARKS = Path(__file__).parents[2] / "benchmark"
-MODULES = "compare load retrying_client experiment.driver experiment.summary experiment.systems experiment.workload"
-MODULES += " experiment.outage"
+MODULES = "compare experiment.summary experiment.systems experiment.outage"
 
 
 @pytest.fixture
@@ -38,11 +40,11 @@ def event(tokens: int) -> bytes:
     return b"data: " + json.dumps({"text": '"completion_tokens": 99', "meta_info": meta_info}).encode()
 
 
-def record(bench: Any, arrived: float, attempts: Sequence[dict[float, int]], complete: bool = True) -> Any:
+def record(arrived: float, attempts: Sequence[dict[float, int]], complete: bool = True) -> Any:
     """A request whose ``attempts`` map the time of each event to its token count. All but the last one failed."""
-    result = bench.retrying_client.RequestRecord(0, bench.retrying_client.RequestSpec([1], 4), arrived)
+    result = retrying_client.RequestRecord(0, retrying_client.RequestSpec([1], 4), arrived)
     for events in attempts:
-        result.attempts.append(stream := bench.load.CompactStream({}))
+        result.attempts.append(stream := streams.CompactStream({}))
         for when, tokens in events.items():
             stream._record([event(tokens)], when)
     result.failures = ["truncated" if events else "refused" for events in attempts[: -1 if complete else None]]
@@ -52,15 +54,15 @@ def record(bench: Any, arrived: float, attempts: Sequence[dict[float, int]], com
 
 def test_metrics_count_a_retry_as_a_stall_and_not_as_throughput(bench: Any) -> None:
     records = [
-        record(bench, 100, [{101: 1, 102: 2, 103: 3, 104: 4}]),
-        record(bench, 107, [{108: 1, 109: 2}, {}, {113: 1, 114: 2, 115: 3, 116: 4}]),
-        record(bench, 111, [{}], complete=False),
-        record(bench, 112, [{117: 1, 118: 2, 120: 4}]),
+        record(100, [{101: 1, 102: 2, 103: 3, 104: 4}]),
+        record(107, [{108: 1, 109: 2}, {}, {113: 1, 114: 2, 115: 3, 116: 4}]),
+        record(111, [{}], complete=False),
+        record(112, [{117: 1, 118: 2, 120: 4}]),
     ]
-    load = bench.driver.LoadResult(100, records, bench.driver.Kill(110, None, 31.5))
-    result = bench.summary.summarize("system", load)
+    load = driver.LoadResult(100, records, driver.Kill(110, None, 31.5))
+    result = timeline.summarize("system", load)
 
-    assert bench.summary.metrics(result, bench.summary.LatencyTarget(ttft_s=5, itl_s=2)) == {
+    assert bench.summary.metrics(result, timeline.LatencyTarget(ttft_s=5, itl_s=2)) == {
         "requests": "4",
         "mid-stream at the kill, all replicas": "1",
         "failed requests (the client had to retry)": "2 (50.0%)",
@@ -75,18 +77,20 @@ def test_metrics_count_a_retry_as_a_stall_and_not_as_throughput(bench: Any) -> N
         "prefix cache hit rate": "80.0%",
         "killed replica ready again, s": "31.5",
     }
-    target = bench.summary.LatencyTarget(ttft_s=4, itl_s=3)
+    target = timeline.LatencyTarget(ttft_s=4, itl_s=3)
     assert [request.missed_at(target) for request in result.requests] == [None, 2, 5, 6]
-    edges, rates = bench.summary.throughput_over_time(result, bin_s=10)
+    edges, rates = timeline.throughput_over_time(result, bin_s=10)
     assert (list(edges), list(rates)) == ([-10, 0, 10, 20], [0.6, 0.4, 0.2])
 
 
 def test_a_system_that_served_nothing_gets_a_table_and_a_plot(bench: Any, tmp_path: Path) -> None:
-    load = bench.driver.LoadResult(0, [record(bench, 1, [{}], complete=False)], bench.driver.Kill(2, None, None))
-    results, target = [bench.summary.summarize("system", load)], bench.summary.LatencyTarget(1, 1)
+    load = driver.LoadResult(0, [record(1, [{}], complete=False)], driver.Kill(2, None, None))
+    results, target = [timeline.summarize("system", load)], timeline.LatencyTarget(1, 1)
     assert "| requests that never completed | 1 (100.0%) |" in bench.summary.table(results, target)
     if importlib.util.find_spec("matplotlib"):  # only the full tier installs it
-        importlib.import_module("experiment.plots").draw_comparison(results, target, "", tmp_path / "plot.png")
+        importlib.import_module("sglang_kevlar.verify.load.plots").comparison(results, target, "").savefig(
+            tmp_path / "plot.png"
+        )
         assert (tmp_path / "plot.png").stat().st_size
 
 
@@ -102,10 +106,10 @@ def test_the_client_ignores_keep_alives_and_retries_a_truncated_stream(bench: An
         runner = web.AppRunner(app)
         await runner.setup()
         await web.SockSite(runner, listener).start()
-        system = SimpleNamespace(url=f"http://127.0.0.1:{listener.getsockname()[1]}")
-        spec = bench.retrying_client.RequestSpec([1], 4)
+        system = SimpleNamespace(next_url=lambda: f"http://127.0.0.1:{listener.getsockname()[1]}")
+        spec = retrying_client.RequestSpec([1], 4)
         try:
-            return await bench.driver.run_load(system, [spec], [0], None, 300, 300, bench.load.CompactStream)
+            return await driver.run_load(system, [spec], [0], None, 300, 300, streams.CompactStream)
         finally:
             await runner.cleanup()
 
@@ -119,8 +123,8 @@ def test_the_client_ignores_keep_alives_and_retries_a_truncated_stream(bench: An
 
 def test_the_warm_up_covers_every_prefix_of_the_workload(bench: Any) -> None:
     sizes = {"requests": 50, "duration_s": 10, "prefixes": 3, "prefix_len": 20, "input_len": 5, "output_len": 30}
-    workload = bench.workload.shared_prefix_workload(random.Random(1), **sizes)
-    assert workload == bench.workload.shared_prefix_workload(random.Random(1), **sizes)
+    workload = shared_prefix_workload(random.Random(1), **sizes)
+    assert workload == shared_prefix_workload(random.Random(1), **sizes)
     assert {(*spec.prompt[:20],) for spec in workload.specs} == {(*spec.prompt[:20],) for spec in workload.warm_up}
     assert len({(*spec.prompt,) for spec in workload.specs + workload.warm_up}) == 53
     assert {(len(spec.prompt), spec.new_tokens) for spec in workload.specs} == {(25, 30)}
@@ -186,10 +190,10 @@ def test_a_port_in_use_is_refused(
 
 def test_a_stall_counts_against_a_system_only_while_a_replica_has_a_free_place(bench: Any) -> None:
     """Two replicas with one place each. The killed one is back after 10 s, and its stream resumes 3 s later."""
-    timeline = bench.summary.RequestTimeline
-    survivor = timeline(-2, [step / 10 for step in range(-10, 200)], [], None, True)
-    migrated, late = timeline(-3, [-1, 13, 14], ["truncated"], 0.1, True), timeline(11, [15, 16], [], None, True)
-    run = bench.summary.SystemResult("system", -3, 10, [survivor, migrated, late], outage_tokens=100)
+    request = timeline.RequestTimeline
+    survivor = request(-2, [step / 10 for step in range(-10, 200)], [], None, True)
+    migrated, late = request(-3, [-1, 13, 14], ["truncated"], 0.1, True), request(11, [15, 16], [], None, True)
+    run = timeline.SystemResult("system", -3, 10, [survivor, migrated, late], outage_tokens=100)
     expected = {
         "streams that had begun and were lost": 2,
         "longest stall, s": 14,

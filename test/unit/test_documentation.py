@@ -70,7 +70,7 @@ def test_no_private_phrase_is_used(file: Path) -> None:
 
 
 # `serve --help` also prints SGLang's own text. Our part of it is in the flag reference, which is among the pages.
-@pytest.mark.parametrize("command", ["help", "router", "worker-group", "ctl", "chaos", "install-engine"])
+@pytest.mark.parametrize("command", ["help", "router", "worker-group", "ctl", "chaos", "verify", "install-engine"])
 def test_no_private_phrase_is_in_the_help(command: str) -> None:
     text = subprocess.check_output([sys.executable, "-m", "sglang_kevlar", command, "--help"], text=True)
     assert "usage:" in text and not private_phrases(text)

@@ -14,7 +14,7 @@ from kevlar_testing.paths import REPOSITORY, TESTS
 
 PACKAGE = REPOSITORY / "python" / "sglang_kevlar"
 #: Commands and the client, which are no part of a server.
-WITH_THEIR_OWN_CLOCK = {"chaos", "client.py", "ctl", "install_engine"}
+WITH_THEIR_OWN_CLOCK = {"chaos", "client.py", "ctl", "install_engine", "verify"}
 #: Programs that the documentation names.
 COMMANDS = {"sim/campaign.py"} | {
     f"conformance/{name}.py" for name in ("families", "kill_busiest", "non_repeatable", "run", "systems", "wait_whole")

@@ -49,9 +49,9 @@ def cpu_pins(version: str) -> CpuPins:
 def cuda_wanted(version: str) -> list[str]:
     """What to install for a GPU. The toolkit compiles SGLang's kernels, and has the release of PyTorch's CUDA.
 
-    FlashInfer's sampler includes cuRAND's headers, which PyTorch 2.15 no longer brings.
+    FlashInfer's sampler includes cuRAND's headers, which PyTorch 2.15 no longer brings. matplotlib is for `verify`.
     """
-    return [f"sglang=={version}", "cuda-toolkit[nvcc,cccl,curand]"]
+    return [f"sglang=={version}", "cuda-toolkit[nvcc,cccl,curand]", "matplotlib"]
 
 
 def cuda_pins(version: str) -> list[str]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from experiment.systems import System
-from load import Load, Stream, client_session, request_body
-from retrying_client import IDLE_TIMEOUT_S, RequestRecord, RequestSpec, send_with_retries
+from sglang_kevlar.verify.load.retrying_client import IDLE_TIMEOUT_S, RequestRecord, RequestSpec, send_with_retries
+from sglang_kevlar.verify.load.streams import Load, Stream, client_session, request_body
+from sglang_kevlar.verify.systems import System
 
 POLL_INTERVAL_S = 0.1
 
@@ -41,6 +41,7 @@ async def run_load(
     drain_timeout_s: float,
     idle_timeout_s: float = IDLE_TIMEOUT_S,
     stream_class: type[Stream] = Stream,
+    inject: Callable[[], None] | None = None,
 ) -> LoadResult:
     """Send each request at its arrival time, whether or not earlier requests have finished.
 
@@ -49,6 +50,7 @@ async def run_load(
         kill_at: Seconds until the kill, which then waits for a response that is mid-stream. None: no kill.
         drain_timeout_s: How long after the last arrival clients still retry, and the killed replica may recover.
         idle_timeout_s: A client abandons an attempt that has had no event for this long.
+        inject: Another fault in place of the kill.
     """
     began = time.monotonic()
     deadline = began + max(arrivals) + drain_timeout_s
@@ -59,17 +61,21 @@ async def run_load(
 
         async def send(record: RequestRecord) -> None:
             await asyncio.sleep(record.arrived - time.monotonic())
-            await send_with_retries(session, system.url, record, deadline, stream_class, idle_timeout_s)
+            await send_with_retries(session, system.next_url, record, deadline, stream_class, idle_timeout_s)
 
         clients = asyncio.gather(*map(send, records))
         kill = None
-        if kill_at is not None:
-            await asyncio.sleep(kill_at)
-            # At a low request rate, a kill at a fixed time would often hit an idle system.
-            while not clients.done() and not any(map(_is_mid_stream, records)):
-                await asyncio.sleep(POLL_INTERVAL_S / 10)
-            kill = await _kill(system, deadline)
-        await clients
+        try:
+            if kill_at is not None:
+                await asyncio.sleep(kill_at)
+                # At a low request rate, a kill at a fixed time would often hit an idle system.
+                while not clients.done() and not any(map(_is_mid_stream, records)):
+                    await asyncio.sleep(POLL_INTERVAL_S / 10)
+                kill = await _fail(system, inject or system.kill, deadline)
+            await clients
+        finally:
+            clients.cancel()
+            await asyncio.gather(clients, return_exceptions=True)
     return LoadResult(began, records, kill)
 
 
@@ -80,9 +86,9 @@ def _is_mid_stream(record: RequestRecord) -> bool:
     return 0 < len(record.attempts[-1].times) <= record.spec.new_tokens / 2
 
 
-async def _kill(system: System, deadline: float) -> Kill:
-    """Kill a replica, and wait until it has recovered or the deadline has passed."""
-    await asyncio.to_thread(system.kill)
+async def _fail(system: System, inject: Callable[[], None], deadline: float) -> Kill:
+    """Inject a fault, and wait until the replica has recovered or the deadline has passed."""
+    await asyncio.to_thread(inject)
     at, wall_clock = time.monotonic(), time.time()
     recovered_after = None
     while recovered_after is None and time.monotonic() < deadline:

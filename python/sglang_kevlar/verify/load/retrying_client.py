@@ -11,7 +11,7 @@ from typing import Any
 
 import aiohttp
 
-from load import Stream, request_body
+from sglang_kevlar.verify.load.streams import Stream, request_body
 
 #: The client abandons a stream that has had no event for this long.
 IDLE_TIMEOUT_S = 30.0
@@ -76,7 +76,7 @@ class RequestRecord:
 
 async def send_with_retries(
     session: aiohttp.ClientSession,
-    url: str,
+    url: str | Callable[[], str],
     record: RequestRecord,
     deadline: float,
     stream_of: Callable[[dict[str, Any]], Stream] = Stream,
@@ -86,7 +86,8 @@ async def send_with_retries(
     while time.monotonic() < deadline:
         stream = stream_of(request_body(record.spec.prompt, record.spec.new_tokens))
         record.attempts.append(stream)
-        failure = await _attempt(session, url, stream, record.spec.new_tokens, idle_timeout_s)
+        target = url() if callable(url) else url
+        failure = await _attempt(session, target, stream, record.spec.new_tokens, idle_timeout_s)
         if failure is None:
             record.finished = stream.times[-1]
             return

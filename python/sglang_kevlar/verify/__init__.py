@@ -1,0 +1,1 @@
+"""``sglang-kevlar verify``: shows what failover a deployment gets, on its own hardware."""

@@ -1,0 +1,110 @@
+"""The contents of a report as tables of text, for the terminal and the HTML page."""
+
+from __future__ import annotations
+
+from statistics import median
+from typing import NamedTuple
+
+from sglang_kevlar.chaos.report import RESULT_LABELS
+from sglang_kevlar.verify.server.checks import describe_problems, is_repeatable
+from sglang_kevlar.verify.server.results import Report, Trial
+from sglang_kevlar.verify.systems import LIVENESS_TIMEOUT_S
+
+_FAULT_NOTES = {
+    "kill": "The busiest replica's scheduler gets SIGKILL. SGLang is restarted at once, and its clients retry.",
+    "hang": f"That scheduler hangs for good. SGLang is killed after {LIVENESS_TIMEOUT_S:g} s, as by a liveness probe.",
+}
+
+
+class Table(NamedTuple):
+    title: str
+    note: str
+    #: the first row is the head
+    rows: list[list[str]]
+
+
+def headline(report: Report) -> str:
+    if report.verdict == "held":
+        return "PASSED: no request was lost to a kill or a hang"
+    return f"{'FAILED' if report.verdict == 'violated' else 'INCONCLUSIVE'}: {describe_problems(report.checks)}"
+
+
+def checks(report: Report) -> Table:
+    note = "Two failure-free runs of SGLang agree, so resumed responses must be exact."
+    if not is_repeatable(report):
+        note = (
+            "Two failure-free runs of SGLang disagree, so exact output is not demanded. "
+            f"Its own tokens are up to {report.healthy_deviation:.2g} nats less likely than the best ones."
+        )
+    rows = [[each.check, each.demanded, each.found, RESULT_LABELS[each.held]] for each in report.checks]
+    return Table("Checks", note, [["check", "demanded", "found", "result"], *rows])
+
+
+def overhead(report: Report) -> Table:
+    runs = report.baseline, report.kevlar
+    rows = [["", *(run.name for run in runs), "ratio"]]
+    for column, label in enumerate(("output tokens/s", "TTFT, ms", "ITL, ms") if report.kevlar.rounds else ()):
+        theirs, ours = ([(each.tokens_per_s, each.ttft_ms, each.itl_ms)[column] for each in run.rounds] for run in runs)
+        cells = [f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f})" for values in (theirs, ours)]
+        rows.append([label, *cells, f"{median(ours) / median(theirs):.2f}" if median(theirs) else "-"])
+    rows.append(["start, s", *(_number(run.start_s, ".0f") for run in runs), ""])
+    note = f"Median and range of {report.load.rounds} batches of {report.load.batch} requests."
+    return Table("Overhead while nothing fails", note, rows)
+
+
+def fault(report: Report, name: str) -> Table:
+    columns = {run.name: _figures(run.trials[name]) for run in (report.baseline, report.kevlar) if name in run.trials}
+    rows = [[label, *(column[label] for column in columns.values())] for label in next(iter(columns.values()), {})]
+    return Table(f"A {name}", _FAULT_NOTES[name], [["", *columns], *rows])
+
+
+def _figures(trial: Trial) -> dict[str, str]:
+    moved = trial.failover
+    return {
+        "lost requests": f"{sum(trial.lost.values())} of {trial.requests}",
+        "longest stall, s": f"{trial.stall_s:.2f}",
+        "restart, s": _number(trial.restart_s, ".1f"),
+        "KV reused, tokens": f"{moved.reused_tokens} of {moved.reused_tokens + moved.recomputed_tokens}"
+        if moved
+        else "-",
+        "left in /dev/shm": f"{trial.shm_files} ({trial.shm_bytes / 2**20:.1f} MiB)",
+    }
+
+
+def recoveries(report: Report) -> Table:
+    labels = ["longest stall, s", "restart, s", "KV reused, tokens"]
+    rows = [["flags", *labels, "result"]]
+    for run in report.recoveries:
+        figures = _figures(run.trials["kill"]) if run.trials else {}
+        rows.append(
+            [run.name, *(figures.get(each, "-") for each in labels), report.recovery_problems[run.name] or "passed"]
+        )
+    return Table("Faster recoveries", "Each row is a new server with one kill. You can add flags that passed.", rows)
+
+
+def self_check(report: Report) -> Table:
+    states: dict[str, list[str]] = {}
+    for each in report.kevlar.features:
+        states.setdefault(each.feature, []).append(each.state + (each.cause and f" ({each.cause})"))
+    rows = [[feature, ", ".join(each)] for feature, each in states.items()]
+    return Table("Self-check", "The optional features at the end of the run.", [["feature", "on each replica"], *rows])
+
+
+def audits(report: Report) -> Table:
+    rows = [["replica", "audit", "difference", "threshold", "result"]]
+    for each in report.kevlar.audits:
+        rows.append([str(each.group), each.kind, _number(each.difference), _number(each.threshold), each.result])
+    return Table("Audit noise", "In nats. A healthy difference near its threshold may cause false alarms.", rows)
+
+
+def setup(report: Report) -> Table:
+    load = report.load
+    note = (
+        f"Random prompts of {load.input_len} tokens, with {load.output_len} output tokens. "
+        f"Around each fault, {load.requests_per_s:.2g} requests/s arrive for {load.duration_s:g} s."
+    )
+    return Table("Setup", note, [["", ""], *([name, str(value)] for name, value in report.setup.items() if value)])
+
+
+def _number(value: float | None, style: str = "g") -> str:
+    return "-" if value is None else format(value, style)

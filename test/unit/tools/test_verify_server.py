@@ -1,0 +1,184 @@
+"""The flags, the checks and the report of `sglang-kevlar verify MODEL`. test/e2e/test_verify.py runs real servers."""
+
+from __future__ import annotations
+
+import json
+import mmap
+import re
+import subprocess
+import sys
+
+import msgspec
+import pytest
+
+from sglang_kevlar.verify.load.streams import request_body
+from sglang_kevlar.verify.load.timeline import RequestTimeline, SystemResult
+from sglang_kevlar.verify.server import checks, command, flags, render, shared_memory
+from sglang_kevlar.verify.server.results import Audit, Failover, Feature, Load, Report, Round, Run, Trial
+from sglang_kevlar.verify.server.scoring import CheckedStream
+
+
+def test_a_production_command_line_loses_its_addresses_and_keys(tmp_path):
+    (file := tmp_path / "server.yaml").write_text("api-key: secret\r\nport: 80\r\ntp-size: 4\r\n", encoding="utf-8-sig")
+    argv = f"{tmp_path} --config {file} --tp 2 --host=0.0.0.0 --admin-api-key other --keep-kv on".split()
+    assert command._read_flags(argv) == {"--model-path": [str(tmp_path)], "--tp-size": ["2"], "--keep-kv": ["on"]}
+
+
+@pytest.mark.parametrize(
+    ("argv", "message"),
+    [
+        ("", "give a model"),
+        ("org/model --nnodes 2", "this host alone"),
+        ("org/model --stock", "runs unmodified SGLang too"),
+        ("org/model --tp-size two", "invalid int value"),
+        ("org/model --duration nan", "must be at least 1"),
+        ("org/model --tp-sise 2", "--tp-size"),
+        ("org/model --device cpu --out /dev/null/report", "Not a directory"),
+    ],
+)
+def test_a_mistake_is_named_before_any_server_starts(argv, message, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        command.main(argv.split())
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("argv", "gpus", "replicas"),
+    [
+        ("", 0, 2),
+        ("", 1, 1),
+        ("--tp-size 4", 8, 2),
+        ("--tp-size 4 --base-gpu-id 1", 8, 1),
+        ("--tp-size 4 --pp-size 2", 8, 1),
+        ("--dp-size 4", 8, 4),
+        ("--worker-groups 1", 8, 1),
+        ("--tp-size 8 --dp-size 8 --enable-dp-attention", 8, 1),
+    ],
+)
+def test_both_systems_get_the_replicas_that_a_server_would_start(argv, gpus, replicas):
+    count, of_one = flags.split_replicas(flags.parse(argv.split()), gpus)
+    assert count == replicas and ("--dp-size" in of_one) == ("attention" in argv)
+
+
+@pytest.mark.parametrize(
+    ("argv", "on_gpus", "last_flags"),
+    [
+        ("", True, ["--keep-kv", "--next-epoch", "--spare-ranks"]),
+        ("--keep-kv on", True, ["--next-epoch", "--spare-ranks"]),
+        ("", False, []),
+        ("--next-epoch off", False, ["--next-epoch"]),
+    ],
+)
+def test_only_recoveries_that_are_off_are_tried(argv, on_gpus, last_flags):
+    assert [[*each][-1] for each in flags.faster_recoveries(flags.parse(argv.split()), on_gpus)] == last_flags
+
+
+def test_the_report_keeps_no_free_text_of_the_flags():
+    given = flags.parse(["--tp-size=2", "--dtype=half", "--advertise=10.0.0.7", "--watermark-key=1234", "--x=gpu7"])
+    shown = "--tp-size 2 --dtype half --advertise ... --watermark-key ... --x ..."
+    assert flags.redacted(given, {"--dtype": ["half"]}) == shown
+
+
+@pytest.mark.parametrize(
+    ("ids", "count", "end"),
+    [
+        ([5, 6, 7], 3, ""),
+        ([7], 3, ""),
+        ([5, 6, 7, 8], 3, ""),
+        ([5, 9, 7], 3, "changed"),
+        ([6, 7], 3, "doubled"),
+        ([8], 4, "short"),
+    ],
+)
+def test_a_stream_fails_if_a_token_is_changed_repeated_or_lost(ids, count, end):
+    stream = CheckedStream(request_body([1], 4))
+    for output, tokens in ([5, 6], 2), (ids, count):
+        event = {"output_ids": output, "meta_info": {"completion_tokens": tokens}}
+        stream._record([b"data: " + json.dumps(event).encode()], 0.0)
+    assert (stream.error and stream.result.end) == end
+
+
+def healthy_run(name: str) -> Run:
+    timeline = SystemResult(name, -5.0, 3.0, [RequestTimeline(-2.0, [-1.0, 0.5, 0.6], [], None, True)])
+    failover = Failover(
+        migrated=1, reused_tokens=9, recomputed_tokens=1, deviation=0.0, stale_shm=0, methods=["--keep-kv"]
+    )
+    trial = Trial(
+        requests=8, lost={}, stall_s=1.5, restart_s=3.0, shm_files=0, shm_bytes=0, timeline=timeline, failover=failover
+    )
+    features, audits = [Feature(0, "kv-promotion", "off", "no gain")], [Audit(0, "kv", "healthy", 0.01, 0.15)]
+    return Run(name, 30.0, [Round(100.0, 50.0, 10.0)], {"kill": trial}, features, audits)
+
+
+@pytest.fixture
+def report() -> Report:
+    load = Load(input_len=8, output_len=16, batch=4, duration_s=10)
+    return Report(setup={"model": "<b>"}, load=load, baseline=healthy_run("SGLang"), kevlar=healthy_run("ours"))
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "verdict"),
+    [
+        ("stall_s", 99.0, "PASSED"),
+        ("lost", {"error": 2}, "FAILED: requests at the kill: 2 of 8 lost (2 error)"),
+        ("restart_s", None, "FAILED: replica after the kill: did not come back"),
+        ("deviation", 0.1, "FAILED: output after the kill: 1 resumed, off by 0.1 nats"),
+        ("migrated", 0, "INCONCLUSIVE: output after the kill: 0 resumed"),
+        ("stale_shm", 1, "FAILED: /dev/shm after the kill: 1 left"),
+        ("cause", "self-check", "FAILED: optional features: kv-promotion is off (self-check)"),
+        ("result", "corrupt", "FAILED: audits: 1 of 1 found corruption"),
+        ("failed_at", "running audits", "FAILED: server: error while running audits"),
+    ],
+)
+def test_the_verdict_names_what_has_failed(report, field, value, verdict):
+    run, trial = report.kevlar, report.kevlar.trials["kill"]
+    parts = run, trial, trial.failover, *run.features, *run.audits
+    setattr(next(part for part in parts if hasattr(part, field)), field, value)
+    checks.judge(report)
+    assert render.text(report).splitlines()[-1].startswith(verdict)
+
+
+@pytest.mark.parametrize(
+    ("healthy", "resumed", "verdict"), [(0.0, 0.3, "held"), (0.1, 2, "violated"), (0.8, 2, "held")]
+)
+def test_if_runs_disagree_responses_may_deviate_as_healthy_ones_do(report, healthy, resumed, verdict):
+    report.disagreement, report.healthy_deviation = "logprobs differ", healthy
+    report.kevlar.trials["kill"].failover.deviation = resumed
+    checks.judge(report)
+    assert report.verdict == verdict
+
+
+def test_a_recovery_passes_only_if_it_was_in_effect_and_never_changes_the_verdict(report):
+    report.recoveries = [
+        healthy_run("--keep-kv on"),
+        healthy_run("--next-epoch on"),
+        Run("--reform on", failed_at="starting"),
+    ]
+    checks.judge(report)
+    problems = ["", "--next-epoch had no effect; the log says why", "server: error while starting"]
+    assert report.verdict == "held" and [*report.recovery_problems.values()] == problems
+    assert re.search(r"--keep-kv on .* passed\n", render.text(report))
+
+
+def test_the_page_is_self_contained_even_if_the_server_never_started(report):
+    report.kevlar = Run("ours", failed_at="starting")
+    checks.judge(report)
+    page = render.page(msgspec.json.decode(msgspec.json.encode(report), type=Report))
+    assert re.findall(r'(?:src|href)="([^;]*)', page) == ["data:image/png"]
+    assert "FAILED: server: error while starting" in page and "<b>" not in page
+
+
+def test_only_files_that_no_process_uses_count_as_left(tmp_path, monkeypatch):
+    monkeypatch.setattr(shared_memory, "DIRECTORY", tmp_path)
+    for name in ("left", "open", "mapped"):
+        (tmp_path / name).write_text("x")
+    with (tmp_path / "mapped").open("r+") as file:
+        mapping = mmap.mmap(file.fileno(), 1)
+    with mapping, (tmp_path / "open").open():
+        assert shared_memory.unused(shared_memory.files()).keys() == {tmp_path / "left"}
+
+
+def test_the_command_explains_itself_without_the_engine():
+    script = "import sys; sys.modules.update(numpy=None, torch=None, sglang=None)\n"
+    script += "import sglang_kevlar.__main__ as m; m.main()"
+    assert "--skip-recoveries" in subprocess.check_output([sys.executable, "-c", script, "verify", "--help"], text=True)
