@@ -223,7 +223,7 @@ def _devices(server: Server, args: argparse.Namespace) -> tuple[Any, str]:
     if args.command == "restore":
         reply = server.order_devices("restore")
         return reply, tables.format_names("restarting worker group", reply["groups"])
-    reply = server.order_devices(args.device, args.command, reason=getattr(args, "reason", ""))
+    reply = server.order_devices(args.device, args.command, reason=vars(args).get("reason", ""))
     return reply, tables.format_names(f"{args.command} ordered for", reply["devices"])
 
 

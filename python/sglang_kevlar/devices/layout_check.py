@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from sglang_kevlar.config import group_count
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import LaunchPlan, NodeArgs
+from sglang_kevlar.config.support_matrix import known_fields
 from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.devices.layouts import DIVIDE_TP_SIZE, ModelLimits, flags_for, smaller_layouts
 from sglang_kevlar.runtime.launcher.prepare import resolve_again
@@ -32,7 +33,7 @@ class LayoutCheck:
         self._environment = dict(os.environ)
         self._sizes: dict[str, int | None] = {}
         self._configured = self.resolve(plan.layout, plan.node)
-        self._sizes = {name: getattr(self._configured, name, None) for name in DIVIDE_TP_SIZE}
+        self._sizes = {name: getattr(self._configured, name) for name in DIVIDE_TP_SIZE if name in known_fields()}
 
     def resolve(self, layout: Layout, node: NodeArgs | None) -> ServerArgs:
         """Leaves the environment variables as this layout needs them. Raises LaunchRefusedError."""

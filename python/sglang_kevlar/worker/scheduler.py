@@ -662,7 +662,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         """
         # A rank of another host may be compiling a kernel, which this host cannot see.
         self.heartbeat.wait_for_device(self.device == "cuda" and self.server_args.nnodes == 1)
-        if getattr(result, "copy_done", None) is not None:
+        if result.copy_done is not None:
             result.copy_done.synchronize()
         elif self._exposes_kv and self.device == "cuda" and get_parallel().pp_size == 1:
             torch.cuda.current_stream().synchronize()  # a pipeline has waited already
