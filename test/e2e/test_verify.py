@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 from sglang_cpu import non_repeatable, pacing
+from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -26,7 +27,7 @@ def verify(models: Path, out: Path, *flags: str, **variables: str):
     """Afterwards, no process that the command has started may be left."""
     command = [sys.executable, "-m", "sglang_kevlar", "verify", str(models / "llama-f32"), "--dtype", "float32"]
     command += ["--duration", "16", "--out", str(out), "--sleep-on-idle", "--hang-timeout", "10", *flags]
-    env = {**os.environ, pacing.VARIABLE: "slowdown=2,load_s=0.1", **variables}
+    env = {**os.environ, pacing.VARIABLE: "slowdown=2,load_s=0.1", NO_SLOW_DETECTION_ENVIRONMENT: "", **variables}
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=env, cwd=out
     ) as run:

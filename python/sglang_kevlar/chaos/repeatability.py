@@ -19,15 +19,17 @@ from sglang_kevlar.chaos.responses import Reference
 PROMPTS, TOKENS = 4, 16
 #: In nats. Rounding in float32 stays below this, and one step of a logit in half precision is above it.
 FLOAT32_ROUNDING = 1e-3
+#: No rounding explains this difference. A replica may be corrupt, so responses are still compared.
+GROSS_DIFFERENCE = 3.0
 
 
 def disagreement(first: Reference, second: Reference, start: int, tie: float) -> str:
-    """How ``second`` differs from ``first``, which it continues from token ``start``. Empty if they agree."""
+    """How ``second`` rounds differently from ``first``, which it continues from token ``start``; or empty."""
     tolerance = max(tie, FLOAT32_ROUNDING)
     for at, (token, gap) in enumerate(zip(second.output, second.gaps, strict=True), start):
         if token != first.output[at]:
-            return "" if first.gaps[at] < tolerance else "greedy decoding chose another token"
-        if (difference := abs(gap - first.gaps[at])) > tolerance:
+            return "greedy decoding chose another token" if tolerance <= first.gaps[at] < GROSS_DIFFERENCE else ""
+        if tolerance < (difference := abs(gap - first.gaps[at])) < GROSS_DIFFERENCE:
             return f"logprobs differ by {difference:.2g} nats"
     return ""
 

@@ -22,6 +22,8 @@ from sglang_kevlar.verify.launch import START_TIMEOUT, Restarted, Server
 
 #: A hung SGLang server is killed after this long, as by Kubernetes' default liveness probe.
 LIVENESS_TIMEOUT_S = 30.0
+#: SGLang would otherwise wait a minute for dumps of its surviving ranks before it exits.
+_NO_CRASH_DUMPS = {"SGLANG_CUDA_COREDUMP_BEFORE_CRASH": "0", "SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0"}
 _ENDLESS_HANG_S = 86_400.0
 
 
@@ -146,12 +148,12 @@ class RestartedSglang(System):
         self._timeout_s = deployment.start_timeout_s
         port = deployment.port if replica is None else deployment.replica_port(replica)
         gpu = ["--base-gpu-id", str(deployment.base_gpu_id(replica or 0))]
-        cores = {} if replica is None else {SERVERS_ENV: str(deployment.replicas)}  # only CPUs need this
+        variables = _NO_CRASH_DUMPS | ({} if replica is None else {SERVERS_ENV: str(deployment.replicas)})
 
         def start(earlier_starts: int) -> Server:
             log = deployment.log_dir / f"sglang-{port}-{earlier_starts}.log"
             return deployment.server_class(
-                deployment.model, port, log, *gpu, stock=True, variables=cores, default_flags=deployment.flags
+                deployment.model, port, log, *gpu, stock=True, variables=variables, default_flags=deployment.flags
             )
 
         self._worker = Restarted(start)

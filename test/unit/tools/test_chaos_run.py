@@ -100,7 +100,12 @@ def test_every_damaged_response_is_detected(server: FakeServer, tmp_path: Path, 
 
 @pytest.mark.parametrize(
     ("rounding", "harm", "demanded", "held"),
-    [(1e-5, "changed", "exact", False), (0.06, "changed", "whole", True), (0.06, "taken back", "whole", False)],
+    [
+        (1e-5, "changed", "exact", False),
+        (9, "changed", "exact", False),
+        (0.06, "changed", "whole", True),
+        (0.06, "taken back", "whole", False),
+    ],
 )
 def test_exact_output_is_demanded_only_if_two_failure_free_runs_agree(server, tmp_path, rounding, harm, demanded, held):
     server.rounding, server.harm = rounding, harm

@@ -11,6 +11,7 @@ import sys
 import msgspec
 import pytest
 
+from kevlar_testing.paths import TESTS
 from sglang_kevlar.verify.load.streams import request_body
 from sglang_kevlar.verify.load.timeline import RequestTimeline, SystemResult
 from sglang_kevlar.verify.server import checks, command, flags, render, shared_memory
@@ -51,6 +52,7 @@ def test_a_mistake_is_named_before_any_server_starts(argv, message, capsys):
         ("--tp-size 4 --base-gpu-id 1", 8, 1),
         ("--tp-size 4 --pp-size 2", 8, 1),
         ("--dp-size 4", 8, 4),
+        ("--enable-hierarchical-cache", 8, 1),
         ("--worker-groups 1", 8, 1),
         ("--tp-size 8 --dp-size 8 --enable-dp-attention", 8, 1),
     ],
@@ -100,14 +102,12 @@ def test_a_stream_fails_if_a_token_is_changed_repeated_or_lost(ids, count, end):
 
 def healthy_run(name: str) -> Run:
     timeline = SystemResult(name, -5.0, 3.0, [RequestTimeline(-2.0, [-1.0, 0.5, 0.6], [], None, True)])
-    failover = Failover(
-        migrated=1, reused_tokens=9, recomputed_tokens=1, deviation=0.0, stale_shm=0, methods=["--keep-kv"]
-    )
+    failover = Failover(migrated=1, reused_tokens=9, recomputed_tokens=1, deviation=0.0, stale_shm=0)
     trial = Trial(
         requests=8, lost={}, stall_s=1.5, restart_s=3.0, shm_files=0, shm_bytes=0, timeline=timeline, failover=failover
     )
     features, audits = [Feature(0, "kv-promotion", "off", "no gain")], [Audit(0, "kv", "healthy", 0.01, 0.15)]
-    return Run(name, 30.0, [Round(100.0, 50.0, 10.0)], {"kill": trial}, features, audits)
+    return Run(name, 30.0, [Round(100.0, 50.0, 10.0)], {"kill": trial}, features, audits, ["--keep-kv"])
 
 
 @pytest.fixture
@@ -139,7 +139,8 @@ def test_the_verdict_names_what_has_failed(report, field, value, verdict):
 
 
 @pytest.mark.parametrize(
-    ("healthy", "resumed", "verdict"), [(0.0, 0.3, "held"), (0.1, 2, "violated"), (0.8, 2, "held")]
+    ("healthy", "resumed", "verdict"),
+    [(0.0, 0.3, "held"), (0.1, 2, "violated"), (0.8, 2, "held"), (100, 100, "not judged")],
 )
 def test_if_runs_disagree_responses_may_deviate_as_healthy_ones_do(report, healthy, resumed, verdict):
     report.disagreement, report.healthy_deviation = "logprobs differ", healthy
@@ -178,7 +179,6 @@ def test_only_files_that_no_process_uses_count_as_left(tmp_path, monkeypatch):
         assert shared_memory.unused(shared_memory.files()).keys() == {tmp_path / "left"}
 
 
-def test_the_command_explains_itself_without_the_engine():
-    script = "import sys; sys.modules.update(numpy=None, torch=None, sglang=None)\n"
-    script += "import sglang_kevlar.__main__ as m; m.main()"
-    assert "--skip-recoveries" in subprocess.check_output([sys.executable, "-c", script, "verify", "--help"], text=True)
+def test_the_command_loads_without_the_engine():
+    program = TESTS / "unit/programs/import_without.py"
+    assert subprocess.call([sys.executable, program, "numpy,torch,sglang", command.__name__]) == 0

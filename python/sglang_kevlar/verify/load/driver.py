@@ -83,7 +83,7 @@ def _is_mid_stream(record: RequestRecord) -> bool:
     """Whether the request is in the first half of its output, so that it still runs when the signal arrives."""
     if record.finished is not None or not record.attempts:
         return False
-    return 0 < len(record.attempts[-1].times) <= record.spec.new_tokens / 2
+    return 0 < len(record.attempts[-1].token_times()) <= record.spec.new_tokens / 2
 
 
 async def _fail(system: System, inject: Callable[[], None], deadline: float) -> Kill:

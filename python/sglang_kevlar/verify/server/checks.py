@@ -10,6 +10,8 @@ from sglang_kevlar.verify.server.results import Report, Run, Trial
 HEALTHY_MULTIPLE = 3.0
 #: In nats. Few responses are scored, so their maximum may miss a rare rounding event, such as another choice of expert.
 MIN_TOLERANCE = 1.0
+#: With a larger tolerance, wrong KV could pass.
+MAX_TOLERANCE = 6.0
 #: a feature that is off for one of these causes has failed
 _FAILURE_CAUSES = ("self-check", "crash", "other groups", "safe mode")
 
@@ -32,9 +34,7 @@ def describe_problems(findings: list[Finding]) -> str:
 def _problem_of_recovery(report: Report, run: Run) -> str:
     if problems := describe_problems(_check_run(report, run)):
         return problems
-    failover = run.trials["kill"].failover
-    assert failover is not None
-    unused = [flag for flag in run.name.split()[::2] if flag not in failover.methods]
+    unused = [flag for flag in run.name.split()[::2] if flag not in run.methods]
     return f"{unused[0]} had no effect; the log says why" if unused else ""
 
 
@@ -69,6 +69,8 @@ def _check_trial(report: Report, fault: str, trial: Trial) -> list[Finding]:
         demanded = f"within {tolerance:.2g} nats"
     found = f"{failover.migrated} resumed, off by {failover.deviation:.2g} nats"
     held = failover.deviation <= tolerance and (True if failover.migrated else None)
+    if held and failover.deviation > MAX_TOLERANCE:
+        held, found = None, f"{found}, which this model's rounding may explain"
     return [
         *findings,
         Finding(f"output after the {fault}", demanded, found, held),

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import msgspec
 import psutil
@@ -154,7 +155,7 @@ def _setup(deployment: Deployment, flags: Flags) -> dict[str, Any]:
     choices = {names[0]: value.get("choices") or () for names, value in given_flags.declared_values()}
     return {
         "date": time.strftime("%Y-%m-%d"),
-        "model": Path(str(deployment.model).partition("?")[0]).name,
+        "model": Path(urlsplit(str(deployment.model)).path).name,
         "flags": server_flags.redacted(flags, choices),
         "replicas": deployment.replicas,
         "simulated": ", ".join(what for name, what in _SIMULATIONS.items() if os.environ.get(name)),

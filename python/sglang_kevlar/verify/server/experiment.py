@@ -13,15 +13,17 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, median
-from typing import Any
 
 import aiohttp
 import msgspec
+import psutil
+from prometheus_client.parser import text_string_to_metric_families
 
 from sglang_kevlar.chaos import repeatability
 from sglang_kevlar.chaos.load import reference, session
 from sglang_kevlar.chaos.processes import InjectionError, NotLocalError, Processes
 from sglang_kevlar.chaos.verdict import stale_shared_memory
+from sglang_kevlar.config import cli
 from sglang_kevlar.verify.load import timeline
 from sglang_kevlar.verify.load.driver import run_in_batches, run_load
 from sglang_kevlar.verify.load.retrying_client import RequestRecord, RequestSpec
@@ -40,7 +42,7 @@ MIN_REQUESTS, MAX_REQUESTS = 4, 2000
 #: A fault that hits no request shows nothing, and is repeated.
 FAULT_ATTEMPTS = 3
 MAX_SCORED_RESPONSES = 32
-#: A replica must be back after this long, plus twice the time of its first start.
+#: A replica must be back after this long, plus its hang deadline and twice the time of its first start.
 RECOVERY_MARGIN_S = 180.0
 _ERRORS = (RuntimeError, OSError, ValueError, aiohttp.ClientError, InjectionError, NotLocalError)
 
@@ -49,6 +51,8 @@ class Experiment:
     def __init__(self, deployment: Deployment, report: Report, progress: Progress) -> None:
         self._deployment, self._report, self._load, self._progress = deployment, report, report.load, progress
         self._timeout_s = deployment.start_timeout_s
+        kevlar, tokens = cli.split_args(deployment.flags)[0], self._load.batch * self._load.input_len
+        self._hang_deadline_s = kevlar.hang_timeout + kevlar.hang_per_ktoken * tokens / 1000
         self._known_shm: set[Path] = set()
 
     def run_baseline(self) -> None:
@@ -82,8 +86,14 @@ class Experiment:
         self._report.recoveries.append(run := Run(" ".join(flags)))
         (log_dir := self._deployment.log_dir / "".join(flags[::2]).strip("-")).mkdir(exist_ok=True)
         with contextlib.ExitStack() as servers, self._recording_errors(run):
-            self._start(system := Kevlar(dataclasses.replace(self._deployment, log_dir=log_dir), *flags), run, servers)
+            system = Kevlar(dataclasses.replace(self._deployment, log_dir=log_dir), *flags, "--enable-metrics")
+            self._start(system, run, servers)
+            if "--spare-ranks" in flags:
+                self._progress.begin("giving the spare ranks the time of one start")
+                time.sleep(run.start_s or 0.0)
+            earlier_pids = set(psutil.pids())
             if self._fail_over(system, run, "kill", self._load.duration_s / 3):
+                run.methods = _methods_in_effect(system, earlier_pids)
                 self._audit(system, run)
 
     @contextlib.contextmanager
@@ -103,7 +113,7 @@ class Experiment:
         began = time.monotonic()
         system.wait_ready()
         run.start_s = time.monotonic() - began
-        self._timeout_s = RECOVERY_MARGIN_S + 2 * run.start_s
+        self._timeout_s = RECOVERY_MARGIN_S + self._hang_deadline_s + 2 * run.start_s
         self._progress.begin(f"warming up with --input-len {self._load.input_len} --output-len {self._load.output_len}")
         # The first request gets no retries, so that a length above the server's limit is reported at once.
         first = self._workload("first", 1).specs
@@ -175,12 +185,14 @@ class Experiment:
         return self._workload(seed, max(MIN_REQUESTS, round(self._load.requests_per_s * duration_s)), duration_s)
 
     def _trial(self, system: BalancedSglang | Kevlar, run: Run, fault: str, load: Workload) -> list[RequestRecord]:
+        """Returns the streams that had begun before the fault, and have resumed."""
         self._progress.begin(f"serving {len(load.specs)} requests through a {fault}, and waiting for the replica")
         fault_at, inject = load.arrivals[len(load.arrivals) // 4], system.kill if fault == "kill" else system.hang
         timeouts = self._timeout_s, self._timeout_s
         seen = asyncio.run(run_load(system, load.specs, load.arrivals, fault_at, *timeouts, CheckedStream, inject))
         result = timeline.summarize(run.name, seen)
-        gaps = (end - begin for each in result.requests for begin, end in itertools.pairwise(each.tokens) if end > 0)
+        in_flight = ([each.arrived, *each.tokens] for each in result.requests if each.arrived < 0)
+        gaps = (end - begin for times in in_flight for begin, end in itertools.pairwise(times) if end > 0)
         left = shared_memory.unused(shared_memory.files() - self._known_shm)
         self._known_shm.update(left)
         trial = run.trials[fault] = Trial(
@@ -193,7 +205,8 @@ class Experiment:
             timeline=result,
         )
         self._progress.say(f"  {sum(trial.lost.values())} lost, longest stall {trial.stall_s:.2f} s")
-        return [record for record in seen.records if not record.failures and result_of(record).redirects]
+        begun = itertools.compress(seen.records, (each.tokens and each.tokens[0] < 0 for each in result.requests))
+        return [record for record in begun if not record.failures and result_of(record).redirects]
 
     def _fail_over(self, system: Kevlar, run: Run, fault: str, duration_s: float) -> bool:
         """Returns whether the replica has come back."""
@@ -217,19 +230,23 @@ class Experiment:
             recomputed_tokens=sum(each["recomputed_tokens"] for each in failovers),
             deviation=max(asyncio.run(self._deviation(system, records)) for records in scored),
             stale_shm=len(stale_shared_memory(launch_id, {group["id"]: group["epoch"] for group in after["groups"]})),
-            methods=_methods_in_effect(before["groups"], after["groups"]),
         )
         return True
 
 
-def _methods_in_effect(before: list[dict[str, Any]], after: list[dict[str, Any]]) -> list[str]:
+def _methods_in_effect(system: Kevlar, earlier_pids: set[int]) -> list[str]:
     """A server falls back to a slower recovery without an error, so the flags alone prove nothing."""
-    old, new = next((old, new) for old, new in zip(before, after, strict=True) if new["epoch"] > old["epoch"])
-    has_kept_weights = (new["last_outage"] or {}).get("weights_from") == "memory"
+    groups, families = (
+        system.server.status()["groups"],
+        text_string_to_metric_families(system.server.get("/metrics").decode()),
+    )
+    samples = (sample for family in families for sample in family.samples if sample.value)
+    formed = {sample.labels["how"] for sample in samples if sample.name == "sglang_kevlar_groups_formed_total"}
     effects = {
-        "--keep-kv": new["kv"] is not None,
-        "--next-epoch": old["next_epoch"] == "ready",
-        "--reform": has_kept_weights,
-        "--spare-ranks": has_kept_weights,
+        "--keep-kv": any(kv["kept_tokens"] + kv["copied_tokens"] for group in groups if (kv := group["kv"])),
+        "--next-epoch": "ahead" in formed,
+        "--reform": "reformed" in formed,
+        "--spare-ranks": "reformed" in formed
+        and all(earlier_pids.issuperset(group["pids"]["ranks"]) for group in groups),
     }
     return [flag for flag, has_effect in effects.items() if has_effect]

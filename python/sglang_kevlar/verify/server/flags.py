@@ -12,8 +12,11 @@ Flags: TypeAlias = dict[str, list[str]]
 
 #: The servers are private to the test. These flags would expose them, or tie them to a production server.
 _IGNORED = re.compile(
-    r"--(host|port|(admin-)?api-key|(admin|nccl)-port|ssl-.*|enable-ssl-refresh|dist-init-addr|run-dir|listen|peers|config)"
+    r"--((prometheus-)?host|((admin|nccl|prometheus|gated-launch)-)?port|(admin-)?api-key|ssl-.*|enable-ssl-refresh"
+    r"|dist-init-addr|run-dir|listen|peers|config|kv-events-config|load-publish-endpoint)"
 )
+#: With these, a second replica may not fit the host (`config.group_count`), so it takes --worker-groups.
+_FOR_ONE_REPLICA = {"--enable-hierarchical-cache", "--cpu-offload-gb", "--numa-node", "--weight-cache-socket"}
 _REFUSED = {
     "--stock": "verify runs unmodified SGLang too",
     "--is-embedding": "verify needs a model that generates",
@@ -46,7 +49,7 @@ def split_replicas(flags: Flags, gpus: int) -> tuple[int, Flags]:
     replicas = max(_number(flags, name) for name in counts)
     if _number(flags, "--worker-groups") < 1:
         raise ValueError("--worker-groups: verify needs a replica on this host")
-    if replicas == 1 and "--worker-groups" not in flags:
+    if replicas == 1 and flags.keys().isdisjoint({"--worker-groups", *_FOR_ONE_REPLICA}):
         usable = len(range(_number(flags, "--base-gpu-id", 0), gpus, _number(flags, "--gpu-id-step")))
         replicas = 2 if not gpus or usable >= 2 * _number(flags, "--tp-size") * _number(flags, "--pp-size") else 1
     return replicas, {name: values for name, values in flags.items() if name not in counts}

@@ -45,8 +45,6 @@ class Failover(msgspec.Struct, kw_only=True):
     deviation: float
     #: files of the failed epoch that are still in /dev/shm
     stale_shm: int
-    #: the flags of the faster recovery methods that were in effect
-    methods: list[str]
 
 
 class Trial(msgspec.Struct, kw_only=True):
@@ -55,7 +53,7 @@ class Trial(msgspec.Struct, kw_only=True):
     requests: int
     #: requests that a client without retries would have lost, by how they ended
     lost: dict[str, int]
-    #: the longest ITL after the fault, over all attempts of a request
+    #: the longest wait for a new token, over all attempts of a request that was in flight at the fault
     stall_s: float
     #: None if the replica did not come back
     restart_s: float | None
@@ -91,6 +89,8 @@ class Run(msgspec.Struct):
     trials: dict[str, Trial] = {}
     features: list[Feature] = []
     audits: list[Audit] = []
+    #: of a faster recovery: the flags that were in effect
+    methods: list[str] = []
     #: the step at which the run ended with an error; empty if it did not
     failed_at: str = ""
 
