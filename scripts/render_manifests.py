@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generate the plain manifests in docker/kubernetes from the Helm chart."""
+"""Generate the plain manifests in docker/kubernetes from the Helm chart, and update the chart's monitoring files."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ from sglang_kevlar.install_engine import pins
 
 CHART = ROOT / "docker/helm/sglang-kevlar"
 MANIFESTS = ROOT / "docker/kubernetes"
+#: Helm reads no file outside a chart, so the chart has copies of these files of docker/.
+COPIED = ("monitoring/alerts.yml", "monitoring/dashboard.json")
 TOOLS = Path(os.environ.get("KEVLAR_CLUSTER", "/var/tmp/kevlar-cluster")) / "tools/bin"
 HELM = shutil.which("helm", path=TOOLS) or shutil.which("helm")
 HELM_TIMEOUT_S = 120
@@ -98,6 +100,8 @@ def render(name: str) -> str:
 
 def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
+    for name in COPIED:
+        shutil.copyfile(ROOT / "docker" / name, CHART / name)
     try:
         rendered = {name: render(name) for name in SOURCES}
     except HelmError as error:

@@ -14,7 +14,19 @@ import pytest
 import yaml
 
 from kevlar_testing.paths import REPOSITORY
-from render_manifests import CHART, HELM, MANIFESTS, ROUTER, SERVER, SOURCES, TOOLS, HelmError, helm_template, render
+from render_manifests import (
+    CHART,
+    COPIED,
+    HELM,
+    MANIFESTS,
+    ROUTER,
+    SERVER,
+    SOURCES,
+    TOOLS,
+    HelmError,
+    helm_template,
+    render,
+)
 from sglang_kevlar import launch_router
 from sglang_kevlar.config import keys
 
@@ -47,6 +59,11 @@ def container(workload: Manifest) -> Manifest:
 @pytest.mark.parametrize("name", SOURCES)
 def test_the_plain_manifest_is_up_to_date(name: str) -> None:
     assert (MANIFESTS / name).read_text() == render(name), "edit docker/helm, and run scripts/render_manifests.py"
+
+
+@pytest.mark.parametrize("name", COPIED)
+def test_the_charts_copy_is_up_to_date(name: str) -> None:
+    assert (CHART / name).read_text() == (REPOSITORY / "docker" / name).read_text(), "run scripts/render_manifests.py"
 
 
 def test_the_token_mode_overlay_equals_the_charts_token_mode() -> None:

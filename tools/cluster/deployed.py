@@ -90,7 +90,7 @@ class Deployed:
 
     def _apply_relayed_servers(self) -> None:
         # In SGLang's cumulative events, `output_ids` can be ahead of `completion_tokens`. Relay mode passes that on,
-        # and the clients could not check the count of each event.
+        # and the clients can check each event's count exactly only if it is incremental.
         servers = yaml.safe_load(SGLANG_SERVERS.read_text())
         servers["spec"]["template"]["spec"]["containers"][0]["args"].append("--incremental-streaming-output")
         self.kubectl("apply", "-f", "-", given=json.dumps(servers))

@@ -237,5 +237,5 @@ spec:
 {{/* (root, file name) */}}
 {{- define "kevlar.monitoringFile" -}}
 {{- $path := printf "monitoring/%s" (last .) }}
-{{- (first .).Files.Get $path | required (printf "the chart lacks %s. Its folder `monitoring` is a symbolic link: copy the chart with `helm package`" $path) }}
+{{- (first .).Files.Get $path | required (printf "the chart lacks %s" $path) }}
 {{- end }}

@@ -1,0 +1,118 @@
+groups:
+  - name: sglang-kevlar
+    rules:
+      - alert: KevlarFrontendGone
+        expr: up{job="sglang-kevlar"} == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Frontend {{ $labels.instance }} is down: Prometheus cannot scrape it"
+          description: The launcher restarts the frontend, and its worker groups keep running. Check the launcher's log.
+
+      - alert: KevlarNoGroupServes
+        # A router whose workers were all removed has no series of any group, but it always reports held requests.
+        expr: (max by (instance) (sglang_kevlar_group_ready) or 0 * max by (instance) (sglang_kevlar_held_requests)) == 0
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker group (model replica) of {{ $labels.instance }} is ready"
+          description: Requests are held for --hold-timeout, then fail with 503. `cause` in /kevlar/status says why each group is down.
+
+      - alert: KevlarCapacityLost
+        # A sum instead of one alert per group, because a standby group does not serve until another group fails.
+        expr: sum by (instance) (sglang_kevlar_group_ready) < sum by (instance) (sglang_kevlar_wanted_groups)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Only {{ $value }} worker groups of {{ $labels.instance }} are ready, fewer than expected"
+          description: A group fails to restart, or is drained. /kevlar/status names the group and the cause.
+
+      - alert: KevlarGroupsKeepDying
+        expr: sum by (instance, group) (increase(sglang_kevlar_failovers_total{cause!="operator"}[15m])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} failed over {{ $value | humanize }} times in 15 minutes"
+          description: Failover hides the crashes from clients, but the hardware or the model may be faulty. /kevlar/status has the causes.
+
+      - alert: KevlarGroupSlow
+        expr: sglang_kevlar_group_slowdown > 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} is {{ $value | humanize }} times slower than comparable groups"
+          description: The group gets less traffic, and is not restarted. Check its GPUs for throttling, and its host for other workloads.
+
+      - alert: KevlarRequestsRefused
+        expr: sum by (instance, kind) (increase(sglang_kevlar_refused_requests_total[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} requests failed ({{ $labels.kind }}) in 5 minutes"
+          description: The log has the id and the reason of each failed request (logger sglang_kevlar.events).
+
+      - alert: KevlarRequestsWait
+        expr: sglang_kevlar_held_requests > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} requests are held at {{ $labels.instance }}, waiting for a worker group"
+          description: The load exceeds the capacity, or no group is ready. Requests beyond --hold-queue or --hold-timeout fail with 503.
+
+      - alert: KevlarRedirectsAreSlow
+        expr: histogram_quantile(0.99, sum by (instance, le) (rate(sglang_kevlar_redirect_stall_seconds_bucket[15m]))) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "Migrated requests stalled for {{ $value | humanizeDuration }} (p99)"
+          description: Long contexts are recomputed (see KevlarNoShadow), or the remaining groups have no free capacity.
+
+      - alert: KevlarNoShadow
+        # Only for ready groups, because a starting group does not replicate yet.
+        expr: sglang_kevlar_shadow_linked == 0 and on (instance, group) sglang_kevlar_group_ready == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The KV cache of worker group {{ $labels.group }} of {{ $labels.instance }} is not replicated"
+          description: If the group crashes, the contexts of its requests are recomputed. Check its shadow (KV cache replication) in /kevlar/status.
+
+      - alert: KevlarShadowIsBehind
+        expr: sglang_kevlar_shadow_lag_seconds > 10
+        for: 2m
+        labels: {severity: info}
+        annotations:
+          summary: "KV cache replication of worker group {{ $labels.group }} lags by {{ $value | humanizeDuration }}"
+          description: The link to the group that stores the KV, or --shadow-bandwidth, is too slow for this load.
+
+      - alert: KevlarShadowIsWrong
+        expr: sglang_kevlar_shadow_wrong_blocks > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The audit found corrupt replicated KV in the store of worker group {{ $labels.group }}"
+          description: Audited requests were recomputed and are correct; other responses may be wrong. Restart with --shadow-memory 0, and report the bug.
+
+      - alert: KevlarSilentCorruption
+        expr: sum by (instance, kind) (increase(sglang_kevlar_audits_total{result="corrupt"}[15m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "An audit ({{ $labels.kind }}) found a worker of {{ $labels.instance }} that responds with wrong output"
+          description: ctl status names the group and shows whether it is repaired. The log lists the affected requests (event affected_requests).
+
+      - alert: KevlarDeviceQuarantined
+        expr: sglang_kevlar_device_quarantined == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "GPU {{ $labels.device }} ({{ $labels.uuid }}) of {{ or $labels.host $labels.instance }} is quarantined"
+          description: ctl devices shows the reason, and the layout in which its worker group runs meanwhile. Repair or reset the GPU or its node.
+
+      - alert: KevlarGroupNotRestored
+        expr: sglang_kevlar_group_displaced == 1 unless on (instance) sglang_kevlar_device_quarantined == 1
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "Worker group {{ $labels.name }} of {{ $labels.instance }} is not back on its own GPUs after their repair"
+          description: The last serving group restarts only on an order, because its requests stall meanwhile. Run ctl restore.
+
+      - alert: KevlarFeatureSwitchedOff
+        expr: sglang_kevlar_feature_off{cause=~"self-check|crash|other groups|safe mode"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.feature }} is off in worker group {{ $labels.group }} of {{ $labels.instance }}"
+          description: Requests still fail over. ctl features shows the reason; please report it. ctl enable turns the feature on again.
