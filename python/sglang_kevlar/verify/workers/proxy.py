@@ -97,7 +97,7 @@ class WorkerProxy:
                 return _disconnect(request) if trial.cut else response
             if trial and trial.cut:
                 if not (trial.cut.had_more or trial.resumes):  # a busy router may have lagged behind the tokens
-                    trial.cut.delivered = trial.received.of(trial.case.part)
+                    trial.cut.prefix = trial.received.of(trial.case.part)
                 trial.resumes.append(Resume(self._index, prompt_of(body), output))
             async for event in events:
                 output.add(event)

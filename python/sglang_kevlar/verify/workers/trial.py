@@ -13,7 +13,7 @@ from sglang_kevlar.verify.workers.output import Output
 class Cut:
     worker: int
     #: what had passed the cut of the part under test
-    delivered: str
+    prefix: str
     #: Whether the withheld event had more of that part. Token mode's events are not parsed yet, so they do not tell.
     had_more: bool
 

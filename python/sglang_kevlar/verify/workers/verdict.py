@@ -54,7 +54,7 @@ def judge(trials: Sequence[Trial]) -> Result:
         return Result(case, Outcome.RESUMED, _how_resumed(trial, cut))
     if any(not isinstance(resume.prompt, str) for resume in trial.resumes):
         return Result(case, Outcome.NOT_TESTED, "the stream finished, but checking it needs /v1/detokenize")
-    return Result(case, Outcome.FAILED, f"output was lost, repeated or changed after {cut.delivered!r}")
+    return Result(case, Outcome.FAILED, f"output was lost, repeated or changed after {cut.prefix!r}")
 
 
 def lacks_api(trial: Trial) -> bool:
@@ -91,16 +91,16 @@ def _call_problem(trial: Trial) -> str | None:
 
 
 def _text_problem(trial: Trial, cut: Cut) -> str | None:
-    before, whole = _comparable(cut.delivered), _comparable(trial.received.of(trial.case.part))
+    before, whole = _comparable(cut.prefix), _comparable(trial.received.of(trial.case.part))
     if not whole.startswith(before):
         return f"the {trial.case.part} before the cut changed"
     if len(set(before)) >= _DISTINCT_CHARACTERS and whole.startswith(before * 2):
-        return f"the {trial.case.part} started again after {cut.delivered!r}"
+        return f"the {trial.case.part} started again after {cut.prefix!r}"
     return None
 
 
 def _ends_at_cut(trial: Trial) -> bool:
-    return trial.cut is not None and trial.cut.delivered.startswith(trial.received.of(trial.case.part).rstrip())
+    return trial.cut is not None and trial.cut.prefix.startswith(trial.received.of(trial.case.part).rstrip())
 
 
 def _matches_worker(trial: Trial, cut: Cut) -> bool:
@@ -110,7 +110,7 @@ def _matches_worker(trial: Trial, cut: Cut) -> bool:
         texts = [value for value in values if isinstance(value, str)]
     else:
         texts = [trial.received.of(trial.case.part)]
-    length = len(_comparable(cut.delivered)) + COMPARED_CHARACTERS
+    length = len(_comparable(cut.prefix)) + COMPARED_CHARACTERS
     contexts = (
         _comparable(resume.prompt + "".join(map(resume.output.of, Part)))
         for resume in trial.resumes
@@ -125,7 +125,7 @@ def _comparable(text: str) -> str:
 
 def _how_resumed(trial: Trial, cut: Cut) -> str:
     notes = [f"worker {cut.worker} -> {trial.resumes[-1].worker}", f"{trial.mode} mode"]
-    if trial.resumes[-1].output.of(trial.case.part).startswith(cut.delivered):
+    if trial.resumes[-1].output.of(trial.case.part).startswith(cut.prefix):
         notes.append("replayed")
     if trial.is_forced_call:
         notes.append("forced call")
