@@ -4,7 +4,8 @@
     python benchmark/shadow_stall.py [--loads 0.4 0.8] [--copy-gb-s 20]
 
 Both servers run at the same time. The load is the share of a replica's places that its streams take. One replica is
-killed and stays out. Times are those of the simulated GPU (`kevlar_testing.e2e.paced_copies`).
+killed and stays out. Times are those of the simulated GPU (`kevlar_testing.e2e.paced_copies`). The two-layer model
+is that of the tests, which `./scripts/test` creates.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import httpx
 import numpy as np
 
 import report
-from servers import exit_on_sigterm, make_model
+from servers import ROOT, exit_on_sigterm
 
 # isort: split
 from kevlar_testing.e2e import paced_copies
@@ -73,7 +74,9 @@ def main() -> None:
         for load in loads:
             start, runs = threading.Barrier(2), []
             for name, flags in ("with", ()), ("without", ("--shadow-memory", "0")):
-                server = paced_copies.serve(make_model(), folder / f"{load}-{name}.log", args.copy_gb_s * 1e9, *flags)
+                server = paced_copies.serve(
+                    ROOT / "models/llama-f32", folder / f"{load}-{name}.log", args.copy_gb_s * 1e9, *flags
+                )
                 runs.append(both.submit(measure, server, 2 * round(load * PLACES), context, start))
             (rate, stall, lost), (plain_rate, plain_stall, plain_lost) = (run.result() for run in runs)
             ratios = stall / plain_stall, lost / plain_lost, rate / plain_rate

@@ -13,7 +13,7 @@ from kevlar_testing.e2e.server import Server
 from sglang_cpu import pacing
 from sglang_kevlar.shadow_sizing import token_bytes
 
-SCALE, SLOWDOWN = 8, 5
+SCALE, SLOWDOWN = 8, 8
 #: contexts of 32,000 tokens that a replica holds
 PLACES = 10
 CONTEXT_TOKENS = 32_000 // SCALE
