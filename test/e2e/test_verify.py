@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import psutil
@@ -61,6 +62,7 @@ def test_wrong_replicated_kv_fails_the_check_of_the_output(models, tmp_path):
 def test_ctrl_c_under_load_leaves_no_process(models, tmp_path):
     with verify(models, tmp_path) as run:
         assert any("through a kill" in line for line in run.stdout)
+        time.sleep(3)  # the line is printed just before the load begins
         run.send_signal(signal.SIGINT)
         printed = run.communicate()[0]
     assert run.returncode == 130 and "Interrupted" in printed and "Traceback" not in printed, printed
