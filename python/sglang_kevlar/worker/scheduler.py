@@ -26,6 +26,7 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
+from sglang.srt.managers.scheduler_pp_mixin import _pp_can_skip_output_comm
 from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule
 from sglang.srt.server_args import PortArgs, ServerArgs
 
@@ -457,6 +458,21 @@ class KevlarScheduler(scheduler_api.Scheduler):
             0, self.mbs, self.last_rank_comm_queue, self.pp_outputs
         )
         self.pp_outputs = None
+        if self.pp_group.is_first_rank:
+            self._release_last_stage()
+
+    def _release_last_stage(self) -> None:
+        """Receive the sampled tokens of the microbatches in flight, and keep them for the steps that process them.
+
+        The last stage sends a microbatch's tokens ``pp_size - 1`` steps before the first stage asks for them, and
+        cannot finish its next step until then.
+        """
+        slot = next(slot for slot, batch in enumerate(self.running_mbs) if batch is self.running_batch)
+        in_flight = [self.mbs[(slot + ahead) % len(self.mbs)] for ahead in range(1, get_parallel().pp_size)]
+        sent = [batch for batch in in_flight if batch is not None and not _pp_can_skip_output_comm(batch)]
+        # SGLang reads its inbox first, so tokens that an earlier step has received keep their order.
+        outputs = [self._pp_recv_dict_from_prev_stage() for _ in sent]
+        self._pp_tensor_dict_inbox["output"].extend(outputs)
 
     def send_to_frontend(self, message: Any) -> None:
         self.ipc_channels.send_to_tokenizer.send_output(message)

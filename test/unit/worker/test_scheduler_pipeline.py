@@ -78,7 +78,7 @@ def test_messages_relayed_early_are_not_sent_to_the_next_stage_again(monkeypatch
     monkeypatch.setattr(Scheduler, name, lambda self, data, *_: sent.append(data) or ["work"])
     monkeypatch.setattr(Scheduler, "_pp_send_output_to_next_stage", lambda self, *args: sent.append(args[-1]))
     stage: Any = KevlarScheduler.__new__(KevlarScheduler)
-    stage.pp_group = SimpleNamespace(is_last_rank=False)
+    stage.pp_group = SimpleNamespace(is_first_rank=False, is_last_rank=False)
     stage.send_req_work = stage.send_output_work = stage.mbs = stage.last_rank_comm_queue = None
     stage.pp_outputs = "tokens"
     first: list[Any] = []
