@@ -71,12 +71,21 @@ SAMPLES = [
 TEXTS = [json.dumps(sample, ensure_ascii=False) for sample in SAMPLES]
 
 
+def with_17_digits(text):
+    """How the XGrammar of SGLang 0.5 spells a constant."""
+    return text.replace("3.2,", f"{3.2:.17g},")
+
+
+def test_a_constant_that_is_replayed_with_17_digits_is_the_delivered_number():
+    assert JsonReplayFilter("[3.2,").new_part(with_17_digits("[3.2, 1]")) == " 1]"
+
+
 @pytest.mark.parametrize("text", TEXTS)
 def test_a_pinned_schema_allows_exactly_the_samples_that_begin_with_the_delivered_text(text):
     for cut in range(1, len(text) + 1):
         delivered = text[:cut]
         grammar = Grammar.from_json_schema(json.dumps(pin(SCHEMA, delivered)))
-        allowed = [other for other in TEXTS if accepts(grammar, other)]
+        allowed = [other for other in TEXTS if accepts(grammar, other) or accepts(grammar, with_17_digits(other))]
         assert allowed == [other for other in TEXTS if other.startswith(delivered)], delivered
 
 
