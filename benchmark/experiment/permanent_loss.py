@@ -97,7 +97,9 @@ def measure(args: argparse.Namespace, hosts: Hosts, values: dict[str, Any]) -> l
     """The baseline's capacity sets the request rate, and its outputs are the reference."""
     runs, rate, reference = [], 0.0, []
     flags = [*TINY_MODEL_FLAGS, "--pp-size", str(args.stages), "--sleep-on-idle"]
-    flags += ["--max-running-requests", str(PLACES), *args.flags]
+    # With a fixed microbatch size, a pipeline that has lost a stage also runs fewer requests.
+    flags += ["--max-running-requests", str(PLACES), "--pp-max-micro-batch-size", str(PLACES // args.stages)]
+    flags += args.flags
     for name in (BASELINE, KEVLAR):
         deployment = Deployment(make_model(), 30540, Path(tempfile.mkdtemp(prefix="kevlar-bench-")), flags)
         os.environ.update({pacing.VARIABLE: args.paced, pacing.REPORT_VARIABLE: str(deployment.log_dir)})
