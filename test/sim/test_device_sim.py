@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 
 import pytest
@@ -118,6 +119,22 @@ def test_a_drain_for_growing_back_has_a_time_limit_and_ends_if_the_other_replica
     assert world.run(200) == ["TP1", None] and not world.pool.drains
     world.unstartable = set()
     assert world.run(150) == ["TP2", "TP2"] and not world.pool.drains
+
+
+@pytest.mark.parametrize("pause_s", [1, 100])
+@pytest.mark.parametrize(
+    ("ranks", "replicas", "lost"), [(2, 2, (1, 2)), (2, 2, (0, 1, 2)), (4, 2, (0, 1, 4, 5)), (2, 3, (0, 2, 4))]
+)
+def test_replicas_return_to_their_own_devices_in_any_order_of_repairs(ranks, replicas, lost, pause_s):
+    for order in itertools.permutations(lost):
+        world = serving(Layout(ranks, 1), replicas)
+        world.dead = {("local", index) for index in lost}
+        world.run(30)
+        for index in order:
+            world.dead.remove(("local", index))
+            world.run(pause_s)
+        world.run(700)
+        assert world.ready == world.homes, order
 
 
 def test_replicas_that_have_each_others_devices_return_together_on_an_order():

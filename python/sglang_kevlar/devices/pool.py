@@ -325,10 +325,19 @@ class DevicePool:
         for other in others:
             if self._is_home_free(other, replicas, now):
                 idle.difference_update(devices_of(other.home))
-        found, current = self._plan([replica], idle, now)[replica.home.replica], replica.placement
-        if isinstance(found, str) or current is None:
+        if (current := replica.placement) is None:
             return None
-        return found if self._ranked.index(found.layout) < self._ranked.index(current.layout) else None
+        rank = self._ranked.index(current.layout)
+        returning = self._able_to_return(replicas, now)
+        if replica in returning and not any(self._is_home_free(each, replicas, now) for each in returning):
+            # These replicas have each other's devices. To grow would use up the idle ones that let one step aside.
+            borrowed = {device for each in returning if each is not replica for device in devices_of(each.home)}
+            if borrowed.intersection(devices_of(current)):
+                aside = self._plan([replica], idle - borrowed, now)[replica.home.replica]
+                if isinstance(aside, Placement) and self._ranked.index(aside.layout) <= rank:
+                    return aside
+        found = self._plan([replica], idle, now)[replica.home.replica]
+        return found if isinstance(found, Placement) and self._ranked.index(found.layout) < rank else None
 
     def _others_serve(self, replica: Replica) -> bool:
         return any(name != replica.group_name for name in self._server.available)
