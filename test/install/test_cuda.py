@@ -6,6 +6,7 @@ The machine needs no GPU. If it has a toolkit, the test hides the toolkit from t
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -74,6 +75,10 @@ def test_kernels_compile_with_pip_packages_alone(wheel: Path, models: Path, tmp_
         assert environment.run("pip", "install", str(wheel), timeout=900).returncode == 0
         flags = ["--device", "cuda", "--sglang", releases.tested_version()]
         installed = environment.run("sglang-kevlar", "install-engine", *flags, timeout=5400)
+        missing = re.search(r"the package index has no (\S+)", installed.stderr)
+        # A missing pin that SGLang does not require is our mistake, and fails the test.
+        if missing and f"sglang {releases.tested_version()} depends on {missing[1]}" in installed.stderr:
+            pytest.skip(f"SGLang itself requires {missing[1]}, which this package index lacks")
         assert installed.returncode == 0, installed.stderr
         # install-engine has compiled one kernel as a check.
         assert list((tmp_path / "kernels").rglob("*kvcache*.so"))
