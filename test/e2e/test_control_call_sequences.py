@@ -126,4 +126,5 @@ def test_every_control_route_is_called(server: Server, calls: list[Call]) -> Non
     routes = server.get("/openapi.json").json()["paths"]
     changing = [path for path, operations in routes.items() if {"post", "put", "delete"} & operations.keys()]
     controls = [path for path in changing if not path.startswith(("/v1/", "/v2/", "/api/"))]  # client routes
-    assert [path for path in controls if not {path, path.replace("{group}", "0")} & known] == []
+    example = {"group": 0, "device": 0, "feature": "kv-replication", "action": "enable"}
+    assert [path for path in controls if path not in known and path.format_map(example) not in known] == []

@@ -26,6 +26,7 @@ def device() -> None:
 def on_simulated_gpu(module: str, *arguments: str) -> Any:
     done = warm.program(PROGRAM, module, *arguments)
     assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-5000:]
+    print(done.stderr[-5000:])  # a rank that has raised does not end the program
     return json.loads(done.stdout.splitlines()[-1])
 
 

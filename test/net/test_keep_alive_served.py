@@ -5,7 +5,6 @@ from __future__ import annotations
 import signal
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -30,7 +29,7 @@ def test_a_stream_outlives_an_outage_that_is_longer_than_the_proxys_timeout(mode
         Balancer({"a": ("127.0.0.1", server.port)}, kind="nginx") as nginx,
     ):
         expected = CASE.run(nginx.url)
-        streams = Streams(SimpleNamespace(url=nginx.url), [CASE])
+        streams = Streams(lambda case, events: case.run(nginx.url, events=events, timeout=3 * OUTAGE_S), [CASE])
         streams.wait()
         server.kill(0, "rank", signal.SIGSTOP)
         stopped_at = time.monotonic()

@@ -10,6 +10,7 @@ import signal
 import sys
 import tempfile
 import threading
+import traceback
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -145,6 +146,8 @@ def child(serve: Callable[..., None], *arguments: Any) -> list[list[Any]]:
         os.close(reads)
         try:
             serve(*arguments, writes)
+        except Exception:
+            traceback.print_exc()
         finally:
             sys.stdout.flush()
             os._exit(0)

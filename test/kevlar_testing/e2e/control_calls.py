@@ -45,6 +45,7 @@ class Call:
 #: Routes that no sequence calls. Client routes are covered by `field_values`.
 LEFT_OUT = {
     "/kevlar/groups/{group}/restart": "starts a group anew, as asked",
+    "/kevlar/devices/{device}/quarantine": "stops the device's group, as asked",
     "/init_weights_send_group_for_remote_instance": "waits for another server, which SGLang tells it to do",
 }
 
@@ -80,6 +81,10 @@ def every_call(model: Path, half: Path, adapter: Path) -> list[Call]:
         ("/hicache/storage-backend/clear", [{}]),
         ("/init_weights_update_group", [{"master_address": "", "master_port": -1, "rank_offset": 1, "world_size": 1}]),
         ("/kevlar/audit", [{}]),
+        ("/kevlar/devices/0/release", [{}]),
+        ("/kevlar/devices/restore", [{}]),
+        ("/kevlar/features/kv-replication/disable", [{}]),
+        ("/kevlar/features/kv-replication/enable", [{}]),
         ("/kevlar/groups/0/drain?grace=0", [{}]),
         ("/kevlar/groups/0/undrain", [{}]),
         ("/kevlar/groups/1/drain?grace=0", [{}]),

@@ -26,6 +26,8 @@ from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.weights.rank import persistent_host
 
 TIMEOUT_S = 300.0
+#: The first finding starts a calibration of 128 decode steps. With SmolLM2 under load, each step takes seconds.
+AUDIT_TIMEOUT_S = 1200.0
 
 
 def paths_of(server: Server, group: int = 0) -> Paths:
@@ -89,7 +91,7 @@ def zero_shared_weights(server: Server, name: str) -> None:
 
 
 def audit(server: Server) -> list[dict]:
-    response = httpx.post(f"{server.admin_url}/kevlar/audit", timeout=TIMEOUT_S)
+    response = httpx.post(f"{server.admin_url}/kevlar/audit", timeout=AUDIT_TIMEOUT_S)
     assert response.status_code == 200, response.text
     return response.json()["audits"]
 

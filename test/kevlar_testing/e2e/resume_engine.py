@@ -13,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 from kevlar_testing import warm
+from kevlar_testing.ports import free_port
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -88,6 +89,8 @@ class ResumeEngine(Engine):
         from sglang_kevlar.features.messages import wire_types
 
         register_wire_types(*wire_types())
+        # Upstream's choice could be a port that a warm standby of another test is about to bind.
+        kwargs.setdefault("nccl_port", free_port())
         warm.fork_server()
         fork_server = functools.partial(multiprocessing.set_start_method, "forkserver", force=True)
         # Upstream asks for "spawn", with which each process of each engine imports SGLang anew.

@@ -96,7 +96,7 @@ def numbers_of_others_are_not_compared() -> None:
 def others_cannot_be_mapped() -> None:
     """As between GPUs without peer access."""
 
-    def refuse(*_: Any) -> None:
+    def refuse(*_: Any, **__: Any) -> None:
         raise OSError("a CUDA driver call for persistent GPU memory failed: CUDA_ERROR_NOT_SUPPORTED")
 
     DeviceMemory.adopt = refuse  # type: ignore[method-assign, assignment]
