@@ -52,7 +52,7 @@ class IntegrityPlugin(ServerPlugin):
             self._sends_probes = True
             # Without the memory saver, a release leaves the weights in place.
             discards = manager.server_args.enable_memory_saver and not manager.server_args.enable_weights_cpu_backup
-            failover.hooks.append(SglangProbes(failover, frontend.control.is_idle, bool(discards)))
+            failover.hooks.append(SglangProbes(failover, frontend.control, bool(discards)))
             repairs = Repairs(failover, manager, self.service.report, self._name_in_all_frontends)
             floor = floor_for(manager.model_config.dtype)
             self.service.audits.append(Auditor(failover, self.service.report, repairs, floor, self._prompt()))

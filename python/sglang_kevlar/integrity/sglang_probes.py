@@ -11,13 +11,13 @@ import itertools
 import math
 import secrets
 from collections import defaultdict
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from sglang.srt.managers.io_struct import (
     AbortReq,
     CheckWeightsReqInput,
+    FlushCacheReqInput,
     GetInternalStateReq,
     ResumeMemoryOccupationReqInput,
     TokenizedGenerateReqInput,
@@ -32,6 +32,7 @@ from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.integrity.probe import InconclusiveError, Probe
 from sglang_kevlar.integrity.scores import Scores
+from sglang_kevlar.server.control_requests import ControlRequests, is_under_load
 from sglang_kevlar.upstream.adapter import kv_api, outputs_api
 from sglang_kevlar.worker.messages import PROBE_SUFFIX, WEIGHT_UPDATES, audit_feature
 
@@ -43,6 +44,8 @@ ABORT_TIMEOUT_S = 10.0
 QUIET_S = 2.0
 #: A scheduler is still busy for a moment after a request's last output.
 SETTLE_S = 0.25
+#: With slow steps that moment is longer. Until this long after a probe, a flush waits for an idle scheduler.
+FLUSH_WAIT_S = 3.0
 #: after so many probes of one kind in a row have ended with the loss of their group, audits are suspended
 MAX_CRASHES = 3
 
@@ -56,15 +59,10 @@ class _Running:
 
 
 class SglangProbes(RequestHooks):
-    def __init__(
-        self, failover: Failover[Any], control_is_idle: Callable[[], bool], release_discards_weights: bool
-    ) -> None:
-        """``control_is_idle``: `ControlRequests.is_idle`, which is false while memory is released.
-
-        ``release_discards_weights``: whether the weights' memory has arbitrary content after a release and a resume.
-        """
+    def __init__(self, failover: Failover[Any], control: ControlRequests, release_discards_weights: bool) -> None:
+        """``release_discards_weights``: whether the weights have arbitrary content after a release and a resume."""
         self._release_discards_weights = release_discards_weights
-        self._control_is_idle = control_is_idle
+        self._control = control
         self._groups, self._dispatcher = failover.groups, failover.dispatcher
         # With the frontend's mark, outputs come back to this frontend, and its successor aborts what is left.
         self._rid_prefix = f"{failover.journal.mark}kevlar-audit-{secrets.token_hex(8)}."
@@ -73,7 +71,7 @@ class SglangProbes(RequestHooks):
         #: counts control requests; scores from before and after one are not comparable
         self.generation = 0
         self._quiet_until = 0.0
-        self._settled_at = 0.0
+        self._last_ended_at = -math.inf
         #: whether a trainer has overwritten or discarded the weights, and has not updated them yet
         self._weights_are_void = False
         #: by the probe's number of decode steps, which tells the known answer from KV audits
@@ -86,7 +84,7 @@ class SglangProbes(RequestHooks):
             return "audits are suspended, because worker groups have crashed while they ran probes"
         if self._weights_are_void:
             return "the weights were released or reset, and have not been updated since"
-        if now < self._quiet_until or not self._control_is_idle():
+        if now < self._quiet_until or not self._control.is_idle():
             return "generation is paused, or an admin call is in progress"
         if not self._dispatcher.all_have_resumed():
             return "migrated requests are resuming"
@@ -109,7 +107,7 @@ class SglangProbes(RequestHooks):
             running.ended.set_result(str(error))
         finally:
             del self._running[rid]
-            self._settled_at = clock.monotonic() + SETTLE_S
+            self._last_ended_at = clock.monotonic()
             if not running.ended.done():
                 self._groups.send(channel, AbortReq(rid=rid))
         result = running.ended.result() if running.ended.done() else f"no response within {PROBE_TIMEOUT_S:g} s"
@@ -134,8 +132,13 @@ class SglangProbes(RequestHooks):
                 self._groups.send(running.channel, AbortReq(rid=rid))
             await asyncio.wait([running.ended for running in self._running.values()], timeout=ABORT_TIMEOUT_S)
             await asyncio.sleep(SETTLE_S)
-        elif (unsettled_s := self._settled_at - clock.monotonic()) > 0:
+        elif (unsettled_s := self._last_ended_at + SETTLE_S - clock.monotonic()) > 0:
             await asyncio.sleep(unsettled_s)
+        # With retracted requests a scheduler flushes at once, but never becomes idle.
+        if isinstance(request, FlushCacheReqInput) and not (self._control.paused or is_under_load(request)):
+            wait_s = self._last_ended_at + FLUSH_WAIT_S - clock.monotonic()
+            if wait_s > (request.timeout_s or 0):
+                request.timeout_s = wait_s
         self._quiet_until = clock.monotonic() + QUIET_S
 
     def on_unjournaled_output(self, wire_rid: str, message: Any, row: int | None) -> None:

@@ -79,7 +79,7 @@ FLUSH_ATTEMPTS, FLUSH_RETRY_S = 5, 0.5
 PIPELINE_FLUSH_S = 5.0
 
 
-def _is_under_load(request: Any) -> bool:
+def is_under_load(request: Any) -> bool:
     return isinstance(request, FlushCacheReqInput) and request.rid == _UNDER_LOAD
 
 
@@ -144,7 +144,7 @@ class ControlRequests:
         """
         running = {group: load.requests for group, load in self._groups.router.groups.items()}
         members = sorted(self._up_to_date(), key=lambda member: running.get(member[0], 0))
-        if _is_under_load(request):
+        if is_under_load(request):
             members = [member for member in members if self._groups.channels[member[0]].refusal(_RETRACT) is None]
         if isinstance(request, _NO_CANARY) or len(members) < 2:
             return [members] if members else []
@@ -166,7 +166,7 @@ class ControlRequests:
             # A group that flushes at once must not copy KV that a busy group still has.
             self._groups.set_flushing(True)
             self._flush_others()
-        if _is_under_load(request):
+        if is_under_load(request):
             return {member for member, channel in channels.items() if self._send_under_load(channel, request)}
         return self._send(request, channels, messages)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from array import array
+from types import SimpleNamespace
 
 import pytest
 
@@ -26,7 +27,7 @@ from sglang_kevlar.observability.metrics import NoMetrics
 
 class ScriptedProbes(SglangProbes):
     def __init__(self, failover) -> None:
-        super().__init__(failover, lambda: True, release_discards_weights=True)
+        super().__init__(failover, SimpleNamespace(is_idle=lambda: True, paused=False), release_discards_weights=True)
         self.count = 0
         #: what every probe returns for each token; None makes probes inconclusive
         self.logprob: float | None = -1.0

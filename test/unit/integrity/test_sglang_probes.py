@@ -31,9 +31,10 @@ class World:
         self.channel = SimpleNamespace(group=0, closed=False, lifecycle=lifecycle)
         dispatcher = SimpleNamespace(all_have_resumed=lambda: True)
         groups = SimpleNamespace(send=lambda _, message: self.sent.append(message))
+        self.control = SimpleNamespace(is_idle=lambda: True, paused=False)
         self.probes = SglangProbes(
             SimpleNamespace(groups=groups, dispatcher=dispatcher, journal=SimpleNamespace(mark="")),
-            lambda: True,
+            self.control,
             release_discards_weights,
         )
 
@@ -82,6 +83,26 @@ async def test_a_group_that_never_replies_delays_neither_probe_nor_control_reque
             await probe
 
     await run(World())
+
+
+@in_a_world
+async def test_only_just_after_a_probe_does_a_flush_wait_for_an_idle_scheduler(world):
+    async def timeout_of(**fields):
+        await world.probes.before_control(flush := io_struct.FlushCacheReqInput(**fields))
+        return flush.timeout_s
+
+    assert await timeout_of() is None
+    probe = await world.begin()
+    world.abort()
+    with pytest.raises(InconclusiveError):
+        await probe
+    world.control.paused = True
+    assert await timeout_of() is None
+    world.control.paused = False
+    assert await timeout_of() == pytest.approx(sglang_probes.FLUSH_WAIT_S)
+    assert await timeout_of(timeout_s=30) == 30
+    await asyncio.sleep(sglang_probes.FLUSH_WAIT_S + 1)
+    assert await timeout_of() is None
 
 
 @in_a_world
