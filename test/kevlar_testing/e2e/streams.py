@@ -5,11 +5,12 @@ The kill is timed by received tokens, and not by the clock, because the duration
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Self
+from typing import Any, Protocol, Self
 
 import httpx
 
@@ -68,16 +69,20 @@ class Repeated:
         return difference
 
 
+class Endpoint(Protocol):
+    url: str
+
+
 class Streams:
     """Requests, each in its own thread. Non-streaming requests show no progress until they finish."""
 
-    def __init__(self, target: Server | Client, cases: Sequence[Case], silence: float = 180.0) -> None:
+    def __init__(self, target: Endpoint | Client, cases: Sequence[Case], silence: float = 180.0) -> None:
         """``silence``: seconds that each client of a server waits for its next token."""
 
         def run(case: Case, events: list[dict[str, Any]]) -> Answer:
-            if not isinstance(target, Server):
+            if callable(target):
                 return target(case, events)
-            with target.network():
+            with target.network() if isinstance(target, Server) else contextlib.nullcontext():
                 return case.run(target.url, events=events, timeout=silence)
 
         pool = ThreadPoolExecutor(len(cases))
