@@ -241,6 +241,25 @@ def test_invalid_values_do_not_keep_a_response_from_starting(path: str, value: o
 
 
 @pytest.mark.parametrize(
+    ("fields", "other_facts", "exact_only", "why"),
+    [
+        ({}, {}, False, None),
+        ({"options": 5}, {}, False, None),
+        ({"options": {"stop": ["END"]}}, {}, False, "replay"),
+        (ONLY_REPLAYED, {}, False, "replay"),
+        ({}, {"fields": {}}, False, "replay"),
+        ({}, {"repeats": False}, False, "replay"),
+        ({}, {}, True, "replay"),
+    ],
+)
+def test_an_ollama_stream_is_unprotected_only_if_it_may_need_a_replay(fields, other_facts, exact_only, why) -> None:
+    known = {"fields": {OLLAMA: frozenset(["prompt", "options", *ONLY_REPLAYED])}}
+    facts = dataclasses.replace(ScriptedWorker().facts, **known | other_facts)
+    chosen = dataclasses.replace(settings(), exact_only=exact_only)
+    assert routes.open_stream(OLLAMA, b"{}", {"prompt": "Hi", **fields}, facts, chosen).why_unprotected(facts) == why
+
+
+@pytest.mark.parametrize(
     ("path", "fields"),
     [
         (MESSAGES, {"later_field": 1}),

@@ -9,13 +9,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
 from sglang_kevlar.router.relay.resume import chat_prompt, sampling, sse, worker_text
 from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event, TypedEventStream, known_format
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Client, Worker, WorkerRefusedError
+from sglang_kevlar.router.workers.server_info import ServerFacts
 
 _LINES = msgspec.json.Decoder(Event)
 #: The request fields of the known releases. SGLang ignores many of them.
@@ -100,6 +101,18 @@ class OllamaStream(TypedEventStream):
     def encode(event: Event) -> bytes:
         return msgspec.json.encode(event) + b"\n"
 
+    def why_unprotected(self, facts: ServerFacts) -> Literal["field", "replay"] | None:
+        options = self.request.get("options")  # it is not validated
+        # A stream that is cut at the beginning of a stop string is replayed.
+        has_stops = isinstance(options, dict) and options.get("stop")
+        continues = self._may_use_generate(facts) and not has_stops and not self.settings.exact_only
+        return None if continues else super().why_unprotected(facts)
+
+    def _may_use_generate(self, facts: ServerFacts) -> bool:
+        fields = facts.fields.get(self.path)
+        # With incremental output, the route cuts each piece of text by the length of the previous piece.
+        return bool(fields and facts.repeats and fields & self.request.keys() <= _KNOWN_FIELDS)
+
     async def resume(self, worker: Worker, client: Client) -> None:
         delivered = DeliveredLines()
         await self.read_transcript(delivered)
@@ -120,9 +133,7 @@ class OllamaStream(TypedEventStream):
 
     async def _prompt_ids(self, worker: Worker) -> list[int] | None:
         """The prompt as this route makes it; None if ``/generate`` may not give the same response."""
-        fields = worker.facts.fields.get(self.path)
-        # With incremental output, the route cuts each piece of text by the length of the previous piece.
-        if not fields or not worker.facts.repeats or not fields & self.request.keys() <= _KNOWN_FIELDS:
+        if not self._may_use_generate(worker.facts):
             return None
         if self.path == "/api/chat":
             messages = [{"role": each["role"], "content": each["content"]} for each in self.request["messages"]]
