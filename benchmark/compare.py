@@ -118,8 +118,9 @@ def measure_all(
             os.environ.update({pacing.VARIABLE: args.paced, pacing.REPORT_VARIABLE: str(log_dir)})
         _progress(f"{name}: starting {args.replicas} replicas")
         with contextlib.closing(start(kind, dataclasses.replace(deployment, log_dir=log_dir), args)) as system:
+            system.wait_ready()
+            system.settle()
             if args.load and isinstance(system, SglangRouter):
-                system.wait_ready()
                 capacity = measure_capacity(system.workers[0].url, args)
                 args.rate = round(args.load * args.replicas * capacity / args.output_len, 3)
                 notes.append(f"One saturated SGLang server generates {capacity:.1f} tokens/s. Load: {args.load:.0%}.")

@@ -59,10 +59,11 @@ def test_wrong_replicated_kv_fails_the_check_of_the_output(models, tmp_path):
     assert run.returncode == 1 and "must be exact" in printed and "FAILED: output after the" in printed
 
 
-def test_ctrl_c_under_load_leaves_no_process(models, tmp_path):
+@pytest.mark.parametrize("load_s", [0, 3])
+def test_ctrl_c_under_load_leaves_no_process(models, tmp_path, load_s):
     with verify(models, tmp_path) as run:
         assert any("through a kill" in line for line in run.stdout)
-        time.sleep(3)  # the line is printed just before the load begins
+        time.sleep(load_s)  # the line is printed just before the load begins
         run.send_signal(signal.SIGINT)
         printed = run.communicate()[0]
     assert run.returncode == 130 and "Interrupted" in printed and "Traceback" not in printed, printed

@@ -85,6 +85,20 @@ class Launch:
                     found.append(process.pid)
         return found
 
+    def busy_cores(self, name: str, duration_s: float = 2.0) -> float:
+        """Measure how many cores the processes of `pids_of` use, including those that start meanwhile."""
+        before = self._cpu_seconds(name)
+        time.sleep(duration_s)
+        return sum(used - before.get(pid, 0.0) for pid, used in self._cpu_seconds(name).items()) / duration_s
+
+    def _cpu_seconds(self, name: str) -> dict[int, float]:
+        used = {}
+        for pid in self.pids_of(name):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                times = psutil.Process(pid).cpu_times()
+                used[pid] = times.user + times.system
+        return used
+
 
 class Server(Launch):
     """One ``python -m sglang_kevlar.launch_server``, SGLang-Kevlar or, with ``stock``, unmodified SGLang."""

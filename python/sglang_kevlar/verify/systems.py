@@ -18,13 +18,18 @@ from sglang_cpu.threads import SERVERS_ENV
 from sglang_kevlar.chaos.processes import Processes, send_command
 from sglang_kevlar.chaos.protocol import HangCommand
 from sglang_kevlar.config import given_flags
-from sglang_kevlar.verify.launch import START_TIMEOUT, Restarted, Server
+from sglang_kevlar.runtime.launcher import standby_frontend
+from sglang_kevlar.verify.launch import ROLES, START_TIMEOUT, Restarted, Server
 
 #: A hung SGLang server is killed after this long, as by Kubernetes' default liveness probe.
 LIVENESS_TIMEOUT_S = 30.0
 #: SGLang would otherwise wait a minute for dumps of its surviving ranks before it exits.
 _NO_CRASH_DUMPS = {"SGLANG_CUDA_COREDUMP_BEFORE_CRASH": "0", "SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0"}
 _ENDLESS_HANG_S = 86_400.0
+#: Frontends that use less than this share of a core have finished their imports.
+_IDLE_CORES = 0.1
+#: A measurement begins after this long, even if the frontends are still busy.
+SETTLE_TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True)
@@ -74,6 +79,10 @@ class System(abc.ABC):
     def wait_ready(self) -> None:
         """Raises RuntimeError if a server exits, or is not ready in time."""
 
+    def settle(self) -> None:
+        """Wait for work that a ready system does only once, and that a measurement would count as overhead."""
+        return
+
     @abc.abstractmethod
     def kill(self) -> None:
         """SIGKILL the first scheduler of the replica with the most running requests."""
@@ -111,6 +120,13 @@ class Kevlar(System):
         self.server.wait_ready(self._timeout_s)
         # A warm standby that is still starting would compete with the load for the CPU.
         wait_until(lambda: all(group.get("next_epoch") != "starting" for group in self._groups()), self._timeout_s)
+
+    def settle(self) -> None:
+        # The first audits run during this delay. Then the standby frontend imports SGLang, which takes a whole core.
+        time.sleep(standby_frontend.START_DELAY_S)
+        deadline = time.monotonic() + SETTLE_TIMEOUT_S
+        while self.server.busy_cores(ROLES["frontend"]) > _IDLE_CORES and time.monotonic() < deadline:
+            pass
 
     def kill(self) -> None:
         os.kill(self._take_busiest()["pids"]["ranks"][0], signal.SIGKILL)

@@ -7,14 +7,17 @@ import mmap
 import re
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from kevlar_testing.paths import TESTS
+from sglang_kevlar.verify import systems
+from sglang_kevlar.verify.launch import ROLES, Launch
 from sglang_kevlar.verify.load.streams import request_body
 from sglang_kevlar.verify.load.timeline import RequestTimeline, SystemResult
-from sglang_kevlar.verify.server import checks, command, flags, render, shared_memory
+from sglang_kevlar.verify.server import checks, command, flags, render, shared_memory, tables
 from sglang_kevlar.verify.server.results import Audit, Failover, Feature, Load, Report, Round, Run, Trial
 from sglang_kevlar.verify.server.scoring import CheckedStream
 
@@ -159,6 +162,43 @@ def test_a_recovery_passes_only_if_it_was_in_effect_and_never_changes_the_verdic
     problems = ["", "--next-epoch had no effect; the log says why", "server: error while starting"]
     assert report.verdict == "held" and [*report.recovery_problems.values()] == problems
     assert re.search(r"--keep-kv on .* passed\n", render.text(report))
+
+
+def test_an_earlier_first_token_raises_only_the_mean_itl(report):
+    report.baseline.rounds = [Round.from_token_times([[4, 5, 6, 7], [4, 5, 6, 7]])]
+    report.kevlar.rounds = [Round.from_token_times([[2, 5, 6, 7], [4, 5, 6, 7]])]
+    assert {row[0]: row[-1] for row in tables.overhead(report).rows[1:-1]} == {
+        "output tokens/s": "1.00",
+        "mean E2E latency, ms": "1.00",
+        "mean TTFT, ms": "0.75",
+        "mean ITL, ms": "1.33",
+        "median ITL, ms": "1.00",
+    }
+
+
+def test_a_round_with_the_first_three_fields_of_the_format_still_loads():
+    assert msgspec.json.decode('{"tokens_per_s": 9, "ttft_ms": 5, "itl_ms": 1}', type=Round) == Round(9, 5, 1, 0, 0)
+
+
+@pytest.mark.parametrize(("timeout_s", "samples"), [(3600, 3), (0, 1)])
+def test_settling_ends_when_the_frontends_are_idle_or_at_its_timeout(monkeypatch, tmp_path, timeout_s, samples):
+    monkeypatch.setattr(systems.standby_frontend, "START_DELAY_S", 0)
+    monkeypatch.setattr(systems, "SETTLE_TIMEOUT_S", timeout_s)
+    system = systems.Kevlar(systems.Deployment("model", 0, tmp_path, server_class=Mock()))
+    system.server.busy_cores.side_effect = [1.0, 0.4, 0.01, 0.01]
+    system.settle()
+    assert system.server.busy_cores.call_count == samples
+
+
+def test_only_the_named_processes_count_as_busy(tmp_path):
+    with Launch(["sh", "-c", "while :; do :; done", ROLES["scheduler"]], tmp_path / "log") as launch:
+        systems.wait_until(lambda: launch.busy_cores(ROLES["scheduler"], 0.1) > 0, 60)
+        assert launch.busy_cores(ROLES["frontend"], 0.1) == 0
+
+
+def test_ctrl_c_while_an_event_loop_is_built_prints_no_traceback():
+    run = subprocess.run([sys.executable, TESTS / "unit/programs/interrupted_verify.py"], capture_output=True)
+    assert (run.stdout, run.stderr) == (b"interrupted\n", b"")
 
 
 def test_the_page_is_self_contained_even_if_the_server_never_started(report):

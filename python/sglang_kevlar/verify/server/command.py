@@ -12,12 +12,14 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
+import logging
 import os
 import platform
 import random
 import signal
 import sys
 import time
+import warnings
 from collections.abc import Iterator, Sequence
 from importlib.metadata import version
 from pathlib import Path
@@ -177,6 +179,10 @@ def _ending_all_descendants() -> Iterator[None]:
 
     def interrupt(*_: object) -> None:
         handle_signals(kill_all)
+        # The exception may leave an event loop, a task or a session half built, whose finalizer would then complain.
+        sys.unraisablehook = lambda _: None
+        warnings.simplefilter("ignore")
+        logging.getLogger("asyncio").disabled = True
         raise KeyboardInterrupt
 
     def kill_all(*_: object) -> None:

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from statistics import fmean, median
+from statistics import median
 
 import aiohttp
 import msgspec
@@ -76,6 +76,8 @@ class Experiment:
         with contextlib.ExitStack() as servers, self._recording_errors(run):
             self._start(system := Kevlar(self._deployment, "--allow-chaos"), run, servers)
             self._read_features(system, run)
+            self._progress.begin("waiting for the first audits and the standby frontend")
+            system.settle()
             self._time_rounds(system, run)
             for fault in ("kill", "hang"):
                 if not self._fail_over(system, run, fault, self._load.duration_s):
@@ -145,9 +147,7 @@ class Experiment:
                 break
             records += (batch := self._batch(system, self._workload(f"round {number}", self._load.batch).specs))
             times = [[when - record.arrived for when in record.token_times()] for record in batch]
-            ttft_s = fmean(each[0] for each in times)
-            itl_s = fmean((each[-1] - each[0]) / (len(each) - 1) for each in times)
-            run.rounds.append(Round(sum(map(len, times)) / max(map(max, times)), 1e3 * ttft_s, 1e3 * itl_s))
+            run.rounds.append(Round.from_token_times(times))
         self._load.rounds = len(run.rounds)
         return records
 

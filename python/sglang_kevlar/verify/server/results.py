@@ -5,6 +5,9 @@ People attach reports to issues. So no field holds text from a server, which cou
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import fmean, median
 from typing import Any
 
 import msgspec
@@ -28,11 +31,27 @@ class Load(msgspec.Struct, kw_only=True):
 
 
 class Round(msgspec.Struct):
-    """One failure-free batch. Latencies are means."""
+    """One failure-free batch. Latencies are means, unless their name says otherwise."""
 
     tokens_per_s: float
     ttft_ms: float
+    #: Includes other requests' prefills after the first token, so a first token that comes sooner raises it.
     itl_ms: float
+    #: These two are 0 in a report that lacks them.
+    median_itl_ms: float = 0.0
+    e2e_latency_ms: float = 0.0
+
+    @classmethod
+    def from_token_times(cls, times: Sequence[Sequence[float]]) -> Round:
+        """``times``: for each request, the seconds from the start of the batch to each of its tokens."""
+        itls = [later - earlier for each in times for earlier, later in pairwise(each)]
+        return cls(
+            tokens_per_s=sum(map(len, times)) / max(each[-1] for each in times),
+            ttft_ms=1e3 * fmean(each[0] for each in times),
+            itl_ms=1e3 * fmean(itls),
+            median_itl_ms=1e3 * median(itls),
+            e2e_latency_ms=1e3 * fmean(each[-1] for each in times),
+        )
 
 
 class Failover(msgspec.Struct, kw_only=True):

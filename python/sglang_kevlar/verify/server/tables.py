@@ -43,8 +43,15 @@ def checks(report: Report) -> Table:
 def overhead(report: Report) -> Table:
     runs = report.baseline, report.kevlar
     rows = [["", *(run.name for run in runs), "ratio"]]
-    for column, label in enumerate(("output tokens/s", "TTFT, ms", "ITL, ms") if report.kevlar.rounds else ()):
-        theirs, ours = ([(each.tokens_per_s, each.ttft_ms, each.itl_ms)[column] for each in run.rounds] for run in runs)
+    labels = {
+        "tokens_per_s": "output tokens/s",
+        "e2e_latency_ms": "mean E2E latency, ms",
+        "ttft_ms": "mean TTFT, ms",
+        "itl_ms": "mean ITL, ms",
+        "median_itl_ms": "median ITL, ms",
+    }
+    for field, label in labels.items() if report.kevlar.rounds else ():
+        theirs, ours = ([getattr(each, field) for each in run.rounds] for run in runs)
         cells = [f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f})" for values in (theirs, ours)]
         rows.append([label, *cells, f"{median(ours) / median(theirs):.2f}" if median(theirs) else "-"])
     rows.append(["start, s", *(_number(run.start_s, ".0f") for run in runs), ""])
