@@ -34,7 +34,8 @@ def plan(needs: Sequence[Need], idle: Collection[Device], spares: Collection[Dev
     free = set(idle)
     #: The replica with the most survivors takes the fewest devices from others.
     waiting = sorted(needs, key=lambda need: (-len(free.intersection(devices_of(need.home))), need.home.replica))
-    result: dict[str, Placement | str] = {}
+    by_priority = list(waiting)
+    placed: dict[str, Placement] = {}
     # Spares, then the survivors of others, then a smaller layout, and last whatever those steps have left over.
     for shrinks, borrows in ((False, False), (False, True), (True, False), (True, True)):
         for need in list(waiting):
@@ -45,18 +46,48 @@ def plan(needs: Sequence[Need], idle: Collection[Device], spares: Collection[Dev
                 others = [device for device in others if device in spares or (shrinks and device not in claimed)]
             devices = [*(device for device in own if device in free), *others]
             layouts = smaller_layouts(need.home.layout) if shrinks else [need.home.layout]
-            possible = (_place(need.home, layout, devices) for layout in layouts if layout not in need.refusals)
-            if (placement := next(filter(None, possible), None)) is not None:
-                result[need.home.replica] = placement
+            if (placement := _place_best(need, layouts, devices)) is not None:
+                placed[need.home.replica] = placement
                 waiting.remove(need)
                 free = without(free, [placement], whole_hosts=len(need.home.parts) > 1)
-    return result | {need.home.replica: _why_nothing_fits(need, sorted(free)) for need in waiting}
+    # A replica that shrank first was kept off the survivors of later replicas, which may not have used them all.
+    while better := next(filter(None, (_improve(need, placed, idle, spares) for need in by_priority)), None):
+        placed[better.replica] = better
+    reasons = {
+        need.home.replica: _why_nothing_fits(need, sorted(_available_to(need, placed, idle)))
+        for need in waiting
+        if need.home.replica not in placed
+    }
+    return {**placed, **reasons}
+
+
+def _available_to(need: Need, placed: Mapping[str, Placement], idle: Collection[Device]) -> set[Device]:
+    others = [placement for replica, placement in placed.items() if replica != need.home.replica]
+    return without(set(idle), others, whole_hosts=len(need.home.parts) > 1)
+
+
+def _improve(
+    need: Need, placed: Mapping[str, Placement], idle: Collection[Device], spares: Collection[Device]
+) -> Placement | None:
+    """A placement with a better layout than the replica has in ``placed``, on devices that no other replica uses."""
+    layouts = [need.home.layout, *smaller_layouts(need.home.layout)]
+    if current := placed.get(need.home.replica):
+        del layouts[layouts.index(current.layout) :]
+    own = devices_of(need.home)
+    devices = sorted(_available_to(need, placed, idle), key=lambda each: (each not in own, each not in spares, each))
+    return _place_best(need, layouts, devices)
 
 
 def without(devices: set[Device], placements: Sequence[Placement], whole_hosts: bool) -> set[Device]:
     """What placements leave of ``devices``. ``whole_hosts``: their hosts can run no second replica."""
     hosts = {part.host for placement in placements for part in placement.parts} if whole_hosts else ()
     return {device for device in devices.difference(*map(devices_of, placements)) if device[0] not in hosts}
+
+
+def _place_best(need: Need, layouts: Sequence[Layout], devices: Sequence[Device]) -> Placement | None:
+    """With the first of ``layouts`` that is allowed and fits."""
+    possible = (_place(need.home, layout, devices) for layout in layouts if layout not in need.refusals)
+    return next(filter(None, possible), None)
 
 
 def _place(home: Placement, layout: Layout, devices: Sequence[Device]) -> Placement | None:

@@ -128,3 +128,12 @@ def test_the_model_and_the_memory_limit_the_layouts(limits, layout, reason):
 def test_sizes_that_divide_the_tp_size_shrink_with_it():
     sizes = {"ep_size": 8, "dcp_size": 2, "moe_dense_tp_size": None}
     assert flags_for(Layout(4, 1), sizes) == ["--tp-size=4", "--pp-size=1", "--ep-size=4"]
+
+
+def test_a_replica_that_shrinks_first_gets_the_device_that_a_later_one_leaves():
+    layout, allowed = Layout(1, 8), {Layout(1, 7), Layout(1, 6), Layout(1, 2)}
+    refusals = dict.fromkeys({layout, *smaller_layouts(layout)} - allowed, "refused")
+    homes = [Placement(str(first), layout, (Part("", tuple(range(first, first + 8))),)) for first in (0, 8)]
+    idle = {("", index) for index in (*range(6), *range(8, 11))}
+    results = plan([Need(home, refusals) for home in homes], idle, ())
+    assert [results[home.replica].parts[0].devices for home in homes] == [(0, 1, 2, 3, 4, 5, 10), (8, 9)]
