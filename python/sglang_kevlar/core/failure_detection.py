@@ -34,8 +34,11 @@ SUPERVISOR_TIMEOUT_S = 60.0
 #: While a process runs or waits for a CPU, its phase ages this much more slowly.
 #: So its deadline is four times as long at most.
 BUSY_DEADLINE_FACTOR = 4.0
-#: A process counts as running when it uses, or waits for, at least this share of a CPU. Idle threads need less.
+#: A process is busy when it uses at least this share of a CPU. Its idle threads together need less.
 PROGRESS_SHARE = 0.05
+#: It is also busy when one thread waits for a CPU for this share of the time. The sum over all threads proves nothing:
+#: each Gloo communicator has a thread that wakes 100 times a second, and on a loaded host waits briefly each time.
+STARVED_SHARE = 0.25
 #: A process is *held up* when it is stopped much of the time but not for good: by a debugger, or by a CPU limiter that
 #: stops and continues it. It is slow, and has not crashed. So its requests migrate, and the deadlines of its epoch are
 #: extended by this many seconds.
@@ -72,38 +75,49 @@ class Loss(msgspec.Struct, frozen=True):
     since: float
 
 
+def _was_busy(before: CpuTime, after: CpuTime, interval_s: float) -> bool:
+    return after.run - before.run >= PROGRESS_SHARE * interval_s or any(
+        wait - before.waits.get(thread, 0.0) >= STARVED_SHARE * interval_s for thread, wait in after.waits.items()
+    )
+
+
 class PhaseWatch:
     """How long a process has been observed in one phase of one step, or in one iteration of an idle loop."""
 
-    def __init__(self, beat: Heartbeat) -> None:
+    def __init__(self, beat: Heartbeat, cpu: CpuTime | None) -> None:
         self._began = beat.phase, beat.since_ns, beat.steps
         #: seconds that we watched
         self.watched = 0.0
-        #: the same seconds, but those in which the process ran count less (`BUSY_DEADLINE_FACTOR`)
-        self.age = 0.0
         #: seconds in which its epoch was held up, and which count as neither
         self.held_up = 0.0
         #: seconds in which a compiler ran, and which count as neither
         self.compiled = 0.0
         #: watched seconds since the ranks began to do nothing but wait for their GPUs
         self.on_device = 0.0
-        self._sample: tuple[CpuTime, float] | None = None
-        self._running = False
+        #: the last sample, the age at that time, and the watched seconds since
+        self._sample = cpu
+        self._age_at_sample = 0.0
+        self._since_sample = 0.0
+        self._busy = False
+
+    @property
+    def age(self) -> float:
+        """The watched seconds, of which the busy ones count less. A process is presumed busy until the next sample if
+        it was busy before the last one."""
+        return self._age_at_sample + self._since_sample / (BUSY_DEADLINE_FACTOR if self._busy else 1)
 
     def same_phase(self, beat: Heartbeat) -> bool:
         return self._began == (beat.phase, beat.since_ns, beat.steps)
 
     def advance(self, tick: float, cpu: CpuTime | None) -> None:
         self.watched += tick
-        if cpu is not None:
-            # CPU time is compared with watched seconds, too: while the whole machine paused, no process got any CPU.
-            if self._sample is not None and self.watched > self._sample[1]:
-                before, at = self._sample
-                # When a thread ends, its waiting time disappears from the sum. So a negative difference proves nothing.
-                used = max(0.0, cpu.run - before.run) + max(0.0, cpu.wait - before.wait)
-                self._running = used >= PROGRESS_SHARE * (self.watched - at)
-            self._sample = (cpu, self.watched)
-        self.age += tick / BUSY_DEADLINE_FACTOR if self._running else tick
+        self._since_sample += tick
+        if cpu is None:
+            return
+        # CPU time is compared with watched seconds, too: while the whole machine paused, no process got any CPU.
+        if self._sample is not None and self._since_sample > 0:
+            self._busy = _was_busy(self._sample, cpu, self._since_sample)
+        self._sample, self._age_at_sample, self._since_sample = cpu, self.age, 0.0
 
 
 def deadline(beat: Heartbeat, args: FailoverSettings) -> float | None:
@@ -249,7 +263,7 @@ class EpochWatch:
         for name, beat in obs.beats.items():
             watch = self._phases.get(name)
             if watch is None or not watch.same_phase(beat):
-                self._phases[name] = PhaseWatch(beat)
+                self._phases[name] = PhaseWatch(beat, obs.cpu.get(name))
                 continue
             limit = deadline(beat, self._args)
             if limit is None or (busy and beat.phase is Phase.IDLE):

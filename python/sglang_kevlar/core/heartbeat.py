@@ -62,10 +62,11 @@ def unpack(data: bytes) -> tuple[int, Heartbeat] | None:
 
 
 class CpuTime(msgspec.Struct, frozen=True):
-    """Seconds in which a process used a CPU, and in which its threads were ready but had none; since its start."""
+    """The CPU time of a process since its start, in seconds."""
 
     run: float
-    wait: float
+    #: by thread ID: how long the thread was ready to run but had no CPU
+    waits: Mapping[int, float] = {}
 
 
 class Observation(msgspec.Struct, frozen=True):

@@ -122,7 +122,7 @@ class Frontend:
         return Observation(
             {name: p.work.beat for name, p in alive.items() if not self._faults.should_inject("beat not read", 0.01)},
             frozenset(name for name, p in alive.items() if p.halted or p.work.limited_for),
-            {name: CpuTime(p.work.cpu, 0.0) for name, p in old.items()},
+            {name: CpuTime(p.work.cpu) for name, p in old.items()},
             frozenset(name for name, p in alive.items() if p.work.traced_for),
             {name: p.work.runs for name, p in alive.items()},
         )

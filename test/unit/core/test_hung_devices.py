@@ -26,7 +26,7 @@ def test_spinning_ranks_stall_and_are_killed_in_time(monkeypatch, ranks, tokens,
     monkeypatch.delenv(NO_SLOW_DETECTION_ENVIRONMENT, raising=False)
     beats = {f"rank{n}": Heartbeat(Phase.FORWARD, tokens, 0, 0, 1, *each) for n, each in enumerate(ranks)}
     watch, now, stalled_at = EpochWatch(KevlarArgs(**flags), 0.0), 0.0, None
-    while watch.observe(Observation(beats, cpu=dict.fromkeys(beats, CpuTime(now, 0.0))), now) is None:
+    while watch.observe(Observation(beats, cpu=dict.fromkeys(beats, CpuTime(now))), now) is None:
         if stalled_at is None and any(why.endswith(STALLED) for why in watch.suspicions):
             stalled_at = round(now)
         now += 0.1

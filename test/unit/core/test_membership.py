@@ -411,35 +411,38 @@ def test_slow_forward_passes_that_make_progress_are_not_a_hang():
     assert watcher.events == []
 
 
-def test_rank_that_uses_or_waits_for_a_cpu_gets_a_longer_but_bounded_deadline():
-    watcher = Watcher(ready())
+def watch_until_lost(watcher, run_share, wait_shares, first_sample=0):
+    """The loss of a rank that stays in a forward pass. Every tenth poll samples its CPU time."""
     beat = watcher.beat(Phase.FORWARD)
-    limit = 3.01
-    event = None
-    while event is None and watcher.now < watcher.start + 60:
+    for poll in range(round(60 / SUSPECT_POLL_INTERVAL_S)):
         passed = watcher.now - watcher.start
-        # waiting on a starved machine: 20 % of a CPU in all
-        cpu = (
-            {"rank0": CpuTime(passed * 0.05, passed * 0.15)}
-            if round(passed / SUSPECT_POLL_INTERVAL_S) % 10 == 0
-            else {}
-        )
-        event = next((e for e in watcher.look({"rank0": beat}, cpu=cpu) if isinstance(e, GroupLost)), None)
-    assert event is not None and event.kind == "hang"
-    assert 2.5 * limit < event.detect_s < 4 * limit + 1
+        sample = CpuTime(passed * run_share, {thread: passed * share for thread, share in enumerate(wait_shares)})
+        for event in watcher.look({"rank0": beat}, cpu={"rank0": sample} if poll % 10 == first_sample else {}):
+            if isinstance(event, GroupLost):
+                return event
+    raise AssertionError("the hang was not detected")
+
+
+@pytest.mark.parametrize("first_sample", [0, 6])
+@pytest.mark.parametrize(
+    ("run_share", "wait_shares"),
+    [(1.0, []), (0.06, [0.15]), (0.01, [0.99, 0.02]), (0.01, [0.33] * 3)],
+    ids=["running", "mostly blocked", "starved", "starved threads that take turns"],
+)
+def test_rank_that_uses_or_waits_for_a_cpu_gets_a_longer_but_bounded_deadline(run_share, wait_shares, first_sample):
+    watcher = Watcher(ready())
+    event = watch_until_lost(watcher, run_share, wait_shares, first_sample)
+    limit, unsampled = 3.01, first_sample * SUSPECT_POLL_INTERVAL_S
+    assert event.kind == "hang"
+    assert event.detect_s == pytest.approx(unsampled + 4 * (limit - unsampled), abs=0.15)
     (suspect,) = [e for e in watcher.events if isinstance(e, GroupSuspect)]
     assert "rank0 in FORWARD" in suspect.why
 
 
-def test_rank_that_sleeps_in_its_phase_gets_no_longer_deadline():
-    watcher = Watcher(ready())
-    beat = watcher.beat(Phase.FORWARD)
-    event = None
-    while event is None and watcher.now < watcher.start + 60:
-        passed = watcher.now - watcher.start
-        cpu = {"rank0": CpuTime(passed * 0.01, passed * 0.01)}
-        event = next((e for e in watcher.look({"rank0": beat}, cpu=cpu) if isinstance(e, GroupLost)), None)
-    assert event is not None and event.detect_s < 3.3
+@pytest.mark.parametrize("wait_share", [0.0, 0.015, 0.15], ids=["idle host", "loaded host", "overloaded host"])
+def test_rank_that_sleeps_in_its_phase_gets_no_longer_deadline(wait_share):
+    """A hung rank's nine Gloo threads keep polling. The shares on a loaded host are those of a real rank."""
+    assert watch_until_lost(Watcher(ready()), 0.015, [wait_share] * 9).detect_s < 3.3
 
 
 # Pauses of the monitor

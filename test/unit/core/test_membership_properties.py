@@ -24,7 +24,9 @@ observations = st.builds(
     Observation,
     st.dictionaries(names, beats, max_size=3),
     st.frozensets(names, max_size=2),
-    st.dictionaries(names, st.builds(CpuTime, st.floats(0, 10), st.floats(0, 10)), max_size=2),
+    st.dictionaries(
+        names, st.builds(CpuTime, st.floats(0, 10), st.dictionaries(st.integers(1, 3), st.floats(0, 10))), max_size=2
+    ),
     st.frozensets(names, max_size=1),
     st.dictionaries(names, st.integers(0, 1), max_size=1),
 )

@@ -79,7 +79,7 @@ def test_frontend_paused_by_a_debugger_gets_a_longer_deadline(frontend) -> None:
 def test_a_loop_that_uses_cpu_gets_more_time(frontend, monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop waits for a CPU half of the time and runs for a tenth, as with a huge request on a busy machine."""
     watched = frontend(10.0)
-    monkeypatch.setattr(ProcessWatch, "cpu_time", lambda _: CpuTime(0.1 * watched.now, 0.5 * watched.now))
+    monkeypatch.setattr(ProcessWatch, "cpu_time", lambda _: CpuTime(0.1 * watched.now, {1: 0.5 * watched.now}))
     watched.page.listen()
     found = watched.silent_for(3600)
     assert (

@@ -90,7 +90,7 @@ class ProcessWatch:
 
         On a kernel without schedstat the waiting time is 0.
         """
-        run, waited_ns = 0, 0
+        run, waits = 0, {}
         pids = [self.ref.pid]
         for pid in pids:  # this list grows in the loop by the children of each process
             fields = self._fields() if pid == self.ref.pid else _stat_fields(pid)
@@ -99,9 +99,9 @@ class ProcessWatch:
             # This includes reaped children, so the sum does not fall when a compiler has finished.
             run += sum(map(int, fields[11:15]))
             for task in _tasks(pid):
-                waited_ns += _schedstat_wait(task)
+                waits[int(os.path.basename(task))] = _schedstat_wait(task) / 1e9
                 pids += _children(task)[: _MAX_PROCESSES - len(pids)]
-        return CpuTime(run * _TICK_S, waited_ns / 1e9)
+        return CpuTime(run * _TICK_S, waits)
 
     def kill(self) -> None:
         """Send SIGKILL. Nothing happens if the process is dead."""
