@@ -45,12 +45,15 @@ def on_group(server: Server, group: int, adapters: tuple[str | None, ...]) -> li
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_adapters_survive_the_loss_of_their_files_or_only_their_requests_fail(models: Path, tmp_path: Path) -> None:
-    folders = {name: shutil.copytree(models / "lora", tmp_path / name) for name in NAMES}
+def test_adapters_survive_the_loss_of_their_files_or_only_their_requests_fail(
+    models: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    directory = tmp_path_factory.mktemp("adapters")
+    folders = {name: shutil.copytree(models / "lora", directory / name) for name in NAMES}
     tensors = load_file(models / "lora" / WEIGHTS)
-    copies = tmp_path / "r" / "adapters" / "copies"
+    copies = directory / "r" / "adapters" / "copies"
     flags = ("--lora-paths", f"at-start={folders['at-start']}", "--max-lora-rank", "16", "--keep-kv", "off")
-    with Server(models / "llama-f32", tmp_path / "log", *flags, "--run-dir", str(tmp_path / "r")) as server:
+    with Server(models / "llama-f32", directory / "log", *flags, "--run-dir", str(directory / "r")) as server:
         of_start = set(copies.iterdir())
         for name in ("overwritten", "deleted"):
             reply = post(server, "/load_lora_adapter", lora_name=name, lora_path=str(folders[name]))

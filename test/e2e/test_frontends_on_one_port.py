@@ -229,9 +229,9 @@ def test_first_frontend_crash_during_a_rolling_update_mixes_no_weight_versions(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_adapters_and_pauses_apply_to_both_frontends(models: Path, tmp_path: Path) -> None:
+def test_adapters_and_pauses_apply_to_both_frontends(models: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     lora = ("--enable-lora", "--max-lora-rank", "16", "--lora-target-modules", "all")
-    server = TwoFrontends(models / "llama-f32", tmp_path, *lora)
+    server = TwoFrontends(models / "llama-f32", tmp_path_factory.mktemp("port"), *lora)
     adapted = native("adapted", lora_path="late", sampling={"max_new_tokens": 300})
 
     def running(groups: int) -> None:

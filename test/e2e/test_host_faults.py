@@ -326,8 +326,8 @@ def test_a_partition_between_groups_interrupts_only_kv_replication(world: World,
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_multi_rank_groups_survive_host_faults(models: Path, tmp_path: Path) -> None:
-    with world_of(models, tmp_path, "--tp-size", "2") as world:
+def test_multi_rank_groups_survive_host_faults(models: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    with world_of(models, tmp_path_factory.mktemp("hosts"), "--tp-size", "2") as world:
         cut_off_and_take_back(world, baseline(world.server), pull_cable)
 
 

@@ -35,9 +35,12 @@ def post(server: Server, path: str) -> httpx.Response:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_probes_sleep_crashes_and_unknown_paths_leave_no_trace_in_the_metrics(models: Path, tmp_path: Path) -> None:
-    flags = ("--enable-metrics", "--run-dir", str(tmp_path / "r"))
-    with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1) as server:
+def test_probes_sleep_crashes_and_unknown_paths_leave_no_trace_in_the_metrics(
+    models: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    directory = tmp_path_factory.mktemp("metrics")
+    flags = ("--enable-metrics", "--run-dir", str(directory / "r"))
+    with Server(models / "llama-f32", directory / "log", *flags, groups=1) as server:
 
         def wait_for_standby() -> None:
             server.wait_ready()
@@ -57,7 +60,7 @@ def test_probes_sleep_crashes_and_unknown_paths_leave_no_trace_in_the_metrics(mo
             wait_for_standby()
             assert server.get("/health_generate", timeout=60).is_success
         assert traffic(server) == before
-        assert {re.sub(r"\d", "", file.name) for file in (tmp_path / "r" / "metrics").glob("[ch]*.db")} == {
+        assert {re.sub(r"\d", "", file.name) for file in (directory / "r" / "metrics").glob("[ch]*.db")} == {
             "counter_slot.db",
             "histogram_slot.db",
         }

@@ -84,9 +84,12 @@ def growth(values: list[float]) -> float:
 
 
 @pytest.mark.parametrize("kills", KILLS)
-def test_server_loses_no_request_and_does_not_grow(models: Path, tmp_path: Path, kills: int) -> None:
-    run_dir, chance = tmp_path / "run", random.Random(2)
-    with Server(models / "llama-f32", tmp_path / "log", "--run-dir", str(run_dir), "--enable-metrics") as server:
+def test_server_loses_no_request_and_does_not_grow(
+    models: Path, tmp_path_factory: pytest.TempPathFactory, kills: int
+) -> None:
+    directory = tmp_path_factory.mktemp("soak")
+    run_dir, chance = directory / "run", random.Random(2)
+    with Server(models / "llama-f32", directory / "log", "--run-dir", str(run_dir), "--enable-metrics") as server:
         processes = {"launcher": server.process.pid, "frontend": server.frontend_pid()}
         processes |= {f"supervisor {group}": server.pid(group, "supervisor") for group in range(server.groups)}
 
