@@ -45,12 +45,15 @@ def leftovers() -> set[str]:
 
 def remove_unused_upstream_files(older: set[str]) -> None:
     """Remove upstream's leftovers, except for the ``older`` names and for files that a process has mapped."""
-    # By inode, because glibc renames a semaphore after mapping it.
+    # By inode, because glibc renames a semaphore after mapping it. Each private /dev/shm numbers its inodes anew, so
+    # the device is compared too.
     mapped = set()
     for maps in Path("/proc").glob("[0-9]*/maps"):
         with contextlib.suppress(OSError):
-            mapped |= {int(line.split()[4]) for line in maps.read_text().splitlines() if str(DIRECTORY) in line}
+            mapped |= {tuple(line.split()[3:5]) for line in maps.read_text().splitlines() if str(DIRECTORY) in line}
     for name in filter(_LEFT_BY_UPSTREAM.match, set(os.listdir(DIRECTORY)) - older):
         with contextlib.suppress(OSError):  # the file of another user, or just removed
-            if (DIRECTORY / name).stat().st_ino not in mapped:
+            stat = (DIRECTORY / name).stat()
+            device = f"{os.major(stat.st_dev):02x}:{os.minor(stat.st_dev):02x}"
+            if (device, str(stat.st_ino)) not in mapped:
                 (DIRECTORY / name).unlink()
