@@ -88,9 +88,9 @@ class PhaseWatch:
         self._began = beat.phase, beat.since_ns, beat.steps
         #: seconds that we watched
         self.watched = 0.0
-        #: seconds in which its epoch was held up, and which count as neither
+        #: seconds in which its epoch was held up, and which do not count as watched
         self.held_up = 0.0
-        #: seconds in which a compiler ran, and which count as neither
+        #: seconds in which a compiler ran, and which do not count as watched
         self.compiled = 0.0
         #: watched seconds since the ranks began to do nothing but wait for their GPUs
         self.on_device = 0.0
