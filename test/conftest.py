@@ -36,7 +36,7 @@ os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
 httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache(httpx.create_ssl_context)
 
 PLUGINS = ("tiers", "async_tests", "alone", "lockstep", "shared_servers", "leftovers", "disturbances", "durations")
-PLUGINS += ("resumable_run",)
+PLUGINS += ("selection", "resumable_run", "totals")
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
@@ -69,7 +69,7 @@ def pytest_unconfigure() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
-    """For the default and the full tier, which run on two workers. Other runs do not need pytest-xdist."""
+    """For whole tiers, which run on two workers. Other runs do not need pytest-xdist."""
     from kevlar_testing.plugins.two_ends import FromBothEnds
 
     return FromBothEnds(config, log)

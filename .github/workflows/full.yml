@@ -12,32 +12,14 @@ concurrency:
   group: full-${{ github.ref }}
 
 jobs:
-  list:
-    name: List the parts
+  slow:
+    name: Slow tier (${{ matrix.shard }})
     runs-on: ubuntu-24.04
-    timeout-minutes: 5
-    outputs:
-      parts: ${{ steps.list.outputs.parts }}
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - id: list
-        shell: bash
-        run: |
-          names=$(./scripts/test --full --list)
-          parts=$(jq --raw-input --null-input --compact-output '[inputs]' <<<"$names")
-          echo "parts=$parts" >>"$GITHUB_OUTPUT"
-
-  part:
-    name: ${{ matrix.part }}
-    needs: list
-    runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(needs.list.outputs.parts) }}
+        shard: [1, 2, 3, 4, 5, 6, 7, 8]
     container:
       image: buildpack-deps:bookworm
       # As in test.yml. The volume is for the test cluster: containerd cannot mount overlays on an overlay.
@@ -48,12 +30,15 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: ./scripts/setup --full --system
-      - run: ./scripts/test --full "$PART"
-        env:
-          PART: ${{ matrix.part }}
+      - run: ./scripts/test --slow --shard ${{ matrix.shard }}/${{ strategy.job-total }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: durations-${{ matrix.shard }}
+          path: build/test-durations.json
 
   disturbed:
-    name: Default tier with pauses and a busy loop
+    name: Default and gate tiers with a fresh seed, pauses and a busy loop
     runs-on: ubuntu-24.04
     timeout-minutes: 160
     container:
@@ -66,3 +51,5 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: .ci/run --disturbed
+        env:
+          KEVLAR_SEED: ${{ github.run_number }}

@@ -14,7 +14,7 @@ concurrency:
 
 jobs:
   default:
-    name: Default tier (${{ matrix.shard }})
+    name: Default and gate tiers (${{ matrix.shard }})
     runs-on: ubuntu-24.04
     # Above the timeout in .ci/run, which lets pytest report what hung.
     timeout-minutes: 100

@@ -19,6 +19,8 @@ from kevlar_testing.e2e.cases import native
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Repeated
 
+pytestmark = pytest.mark.gate
+
 STREAMS = 6
 TIMEOUT_S = 60.0
 

@@ -9,6 +9,8 @@ from kevlar_testing.browser.chromium import Page
 from kevlar_testing.browser.fake_server import FakeGroups, FakeServer
 from kevlar_testing.ports import free_port
 
+pytestmark = pytest.mark.gate
+
 LIVE = "document.querySelector('#connection').innerText === 'live'"
 HOSTILE = "<img src=x onerror='window.taken=1'><script>window.taken=1</script>\"'&"
 

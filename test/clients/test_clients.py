@@ -21,6 +21,8 @@ from kevlar_testing.clients import anthropic_programs, language_programs, openai
 from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
 from kevlar_testing.e2e.server import Server
 
+pytestmark = pytest.mark.gate
+
 SERVER_FLAGS = server_flags.SERVER_FLAGS
 
 
@@ -57,6 +59,7 @@ def test_anthropic_sdk_survives_a_kill(server: Server, watched: Watched, name: s
 
 
 @pytest.mark.parametrize("name", names(language_programs.PROGRAMS))
+@pytest.mark.feature_kill("clients")
 def test_frontend_language_survives_a_kill(server: Server, watched: Watched, name: str) -> None:
     language_programs.sgl.set_default_backend(language_programs.sgl.RuntimeEndpoint(server.url))
     try:

@@ -35,6 +35,8 @@ from kevlar_testing.clients.trainers import (
 )
 from kevlar_testing.e2e.server import Server
 
+pytestmark = pytest.mark.gate
+
 STEPS = int(os.environ.get("KEVLAR_TRAINER_STEPS", "4"))
 FLAGS = ("--restart-backoff", "0.1", "--restart-backoff-max", "0.5", "--poison-deaths", "5", "--max-redirects", "50")
 ENGINE_TRAINER = Path(__file__).with_name("programs") / "engine_trainer.py"

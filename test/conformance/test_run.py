@@ -19,6 +19,8 @@ from kevlar_testing.conformance.features import Feature
 from kevlar_testing.conformance.verdict import Verdict
 from kevlar_testing.waiting import eventually
 
+pytestmark = pytest.mark.gate
+
 TOKENS = 40
 #: A response with a fault ahead waits for it at this token, which is after the `at` of every test.
 WAITS_AT = 15

@@ -19,6 +19,8 @@ from kevlar_testing import warm
 from kevlar_testing.plugins.tiers import NOT_APPLICABLE
 from sglang_cpu import activate, threads, torchvision_shim
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).with_name("programs")
 
 torchvision_shim.install()

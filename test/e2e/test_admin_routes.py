@@ -5,12 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 
 import httpx
+import pytest
 
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.release_lines import only_on
 from sglang_kevlar.upstream import state
 
-pytestmark = only_on("v1_0", "SGLang 0.5 has no rule for admin keys, and none of the refused routes")
+pytestmark = [
+    pytest.mark.gate,
+    only_on("v1_0", "SGLang 0.5 has no rule for admin keys, and none of the refused routes"),
+]
 
 REFUSED = {path: listed.reason for path, listed in state.table("1.0.1")["routes"].items() if listed.reason}
 

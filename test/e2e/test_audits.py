@@ -33,6 +33,8 @@ from kevlar_testing.plugins import lockstep
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
 
+pytestmark = pytest.mark.gate
+
 PREFIX = tokens(400, 1)
 PROMPTS = [PREFIX + tokens(40, seed) for seed in range(2, 6)]
 NEW_TOKENS = 24

@@ -16,6 +16,8 @@ from kevlar_testing.e2e.streams import through_a_kill
 from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens
 from kevlar_testing.packages import FEATURES
 
+pytestmark = pytest.mark.gate
+
 PROMPT_TOKENS = (40, 300, 100, 200)
 
 

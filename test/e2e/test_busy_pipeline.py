@@ -9,6 +9,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import RECOMPUTED, assert_same, flush, request, run_all, tokens, wait_linked
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize(
     "flags",

@@ -17,6 +17,8 @@ from kevlar_testing.e2e.chaos import run_chaos
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import wait_linked
 
+pytestmark = pytest.mark.gate
+
 SCENARIO = """
 description: one fault of each kind that is quick
 duration: 20

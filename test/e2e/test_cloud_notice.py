@@ -15,6 +15,8 @@ from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import request, tokens
 from kevlar_testing.fakes.cloud_stand_in import Cloud
 
+pytestmark = pytest.mark.gate
+
 ITEM = "GET /computeMetadata/v1/instance/preempted"
 HEADER = ("Metadata-Flavor", "Google")
 #: half of the streams go to each group

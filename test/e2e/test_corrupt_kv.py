@@ -22,6 +22,8 @@ from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import tokens, wait_linked
 from sglang_kevlar.chaos.protocol import CorruptKVCommand
 
+pytestmark = pytest.mark.gate
+
 PREFIX = "def main():\n    return the value of a list\n" * 40
 SCHEMA = {"type": "object", "properties": {"a": {"type": "string", "minLength": 400}}, "required": ["a"]}
 TOOL_CALL = REQUIRED_CALL | {"temperature": 0, "max_tokens": 120, "stream": True}
@@ -90,6 +92,7 @@ def survives_corruption(server: Server, count: int, frontends: int = 1) -> None:
     assert 1 <= discards(server) <= frontends, "each frontend whose requests failed discards once"
 
 
+@pytest.mark.feature_kill("corruption")
 def test_sixteen_streams_survive_nan_in_one_of_two_groups(models: Path, tmp_path: Path) -> None:
     with serving(models, tmp_path) as server:
         wait_linked(server)

@@ -6,10 +6,13 @@ import json
 from pathlib import Path
 
 import httpx
+import pytest
 
 from kevlar_testing.clients.kills import Watched
 from kevlar_testing.e2e.server import Server
 from sglang_kevlar import demo
+
+pytestmark = pytest.mark.gate
 
 QUESTION = {
     "model": "demo",

@@ -23,7 +23,7 @@ from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tok
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.devices import faults
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
 
 class Host(Server):
@@ -63,6 +63,7 @@ def started(server: Host) -> Iterator[Host]:
         server.stop()
 
 
+@pytest.mark.feature_kill("devices")
 def test_streams_of_a_lone_tp4_replica_finish_on_tp2_and_it_grows_back_on_an_order(models: Path, tmp_path: Path):
     with Host(models / "mla-f32", tmp_path, "--tp-size", "4", "--enable-metrics", groups=1) as server:
         baseline = run_all(server, CASES)

@@ -13,6 +13,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import run_through_a_kill
 from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(scope="module")
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:

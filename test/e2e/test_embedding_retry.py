@@ -11,6 +11,8 @@ import pytest
 from kevlar_testing.e2e.cases import LONG_PROMPT, PROMPT
 from kevlar_testing.e2e.server import Server
 
+pytestmark = pytest.mark.gate
+
 #: the maximum number of kills. One must hit while requests run, and they take less than a second.
 HITS = 5
 

@@ -10,6 +10,8 @@ import pytest
 
 from kevlar_testing import warm
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).with_name("programs")
 PROGRAM = PROGRAMS / "engine_failover.py"
 

@@ -10,6 +10,8 @@ from kevlar_testing.e2e.cases import LONG_PROMPT, answered, check, native
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import through_a_kill
 
+pytestmark = pytest.mark.gate
+
 GREEDY = [
     native("greedy", sampling={"max_new_tokens": 100}),
     native("long", prompt=LONG_PROMPT, sampling={"max_new_tokens": 60}),

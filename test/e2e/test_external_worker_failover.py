@@ -17,6 +17,8 @@ from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.ports import free_port
 from kevlar_testing.release_lines import IS_0_5
 
+pytestmark = pytest.mark.gate
+
 FLAGS = ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen", "--enable-lora", "--max-lora-rank", "16")
 ADMIN = {"Authorization": "Bearer k"}
 

@@ -31,6 +31,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams, through_a_kill
 from kevlar_testing.waiting import eventually
 
+pytestmark = pytest.mark.gate
+
 #: the fault of each run over the catalogue: the target process and the signal
 FAULTS = [
     ("rank", signal.SIGKILL),
@@ -64,7 +66,12 @@ def baseline(server: Server) -> list[tuple[Case, Answer]]:
 
 @pytest.mark.parametrize(
     "round_number",
-    [0, 1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, len(FAULTS)))],
+    [
+        pytest.param(0, marks=pytest.mark.feature_kill("failover")),
+        1,
+        2,
+        *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, len(FAULTS))),
+    ],
 )
 @pytest.mark.timeout(600)
 def test_every_feature_survives_the_loss_of_its_group(server, baseline, round_number) -> None:

@@ -15,7 +15,7 @@ from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tok
 from kevlar_testing.gpu_simulated import compiled
 from sglang_kevlar.core.feature_switches import SAFE_MODE_CRASHES, SWITCHABLE
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
 ON_GPU = ("--device", "cuda", "--attention-backend", "torch_native", "--sampling-backend", "pytorch")
 ON_GPU += ("--disable-cuda-graph", "--mem-fraction-static", "0.5")
@@ -131,7 +131,7 @@ def test_a_feature_that_raises_under_load_crashes_each_replica_once_at_most(serv
         assert server.log.read_text().count("Self-check in") == 2
 
 
-@pytest.mark.parametrize("device", DEVICES)
+@pytest.mark.parametrize("device", [pytest.param("cpu", marks=pytest.mark.feature_kill("switches")), "simulated GPU"])
 def test_features_that_raise_at_a_failover_lose_no_request_and_an_operator_enables_them(serve, tmp_path, device):
     with serve(device, "--keep-kv", "off", "--disable-features", "KV_audit") as server:
         assert causes(server, 0) == {"kv-audit": "flag"}

@@ -28,8 +28,10 @@ from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from kevlar_testing.e2e.control_calls import epochs  # noqa: E402
 
+pytestmark = pytest.mark.gate
+
 VOCABULARY, CONTEXT = 2048, 32768
-#: The share of some 17,000 requests that the default tier sends.
+#: The share of some 17,000 requests that the gate tier sends.
 SHARE = 0.015
 #: seconds after which the client disconnects: many values ask for a very long response
 TIMEOUT_S = 1.0

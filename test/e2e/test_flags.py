@@ -26,6 +26,8 @@ from kevlar_testing.e2e.streams import Streams, through_a_kill
 from kevlar_testing.e2e.token_requests import assert_same, request, run_all
 from kevlar_testing.ports import free_pair, free_port
 
+pytestmark = pytest.mark.gate
+
 LENGTH = 150
 CASES = [
     native("greedy", sampling={"max_new_tokens": LENGTH}),

@@ -26,6 +26,8 @@ from kevlar_testing.plugins.tiers import short_and_soak
 from kevlar_testing.ports import free_port
 from sglang_kevlar.client import ResumingTransport
 
+pytestmark = pytest.mark.gate
+
 OWN_FLAGS = ("--max-total-tokens", "20000", "--restart-backoff", "0.1", "--restart-backoff-max", "1")
 OWN_FLAGS += ("--poison-deaths", "5", "--drain-timeout", "0.5")
 NAMES = ("a", "b")
@@ -115,6 +117,7 @@ def resuming(**options: Any) -> httpx.Client:
     return httpx.Client(transport=ResumingTransport(attempts=60, patience=90.0, **options), timeout=120)
 
 
+@pytest.mark.feature_kill("frontends")
 def test_a_stream_resumes_on_the_other_frontend(whole: Cluster) -> None:
     """Sampled without a seed, so a token that was generated twice would differ."""
     body = greedy(0, 200)

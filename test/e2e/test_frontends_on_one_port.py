@@ -18,6 +18,8 @@ from kevlar_testing.e2e.cases import Answer, Case, native
 from kevlar_testing.e2e.server import Server
 from sglang_kevlar.client import ResumingTransport
 
+pytestmark = pytest.mark.gate
+
 FLAGS = ("--tokenizer-worker-num", "2", "--enable-metrics", "--hang-timeout", "10")
 CASES = [
     native(f"stream {number}", prompt=f"def f{number}(x):", sampling={"max_new_tokens": 300}) for number in range(3)

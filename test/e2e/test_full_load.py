@@ -21,7 +21,7 @@ from kevlar_testing.waiting import eventually
 from sglang_cpu import pacing
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(1200)]
 
 PLACES = 4
 #: With priority scheduling SGLang sorts its queue by arrival before each prefill, which would put resumed streams last.
@@ -142,6 +142,7 @@ def wait_for_tokens(streams: list[Stream], at_least: int | None = None) -> None:
 @pytest.mark.parametrize(
     "mode", ["server", *(pytest.param(each, marks=pytest.mark.slow) for each in ("relay", "token"))]
 )
+@pytest.mark.feature_kill("load")
 def test_streams_that_have_begun_get_the_next_free_place_and_the_restarted_replica(models, tmp_path, mode) -> None:
     with deployed(mode, models, tmp_path, PACE) as ours:
         groups = dict(ours.start() for _ in range(2 * PLACES))

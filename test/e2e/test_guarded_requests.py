@@ -18,6 +18,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.release_lines import only_on
 from sglang_cpu import torchvision_shim
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).with_name("programs")
 
 torchvision_shim.install()  # `PROCESSOR` imports SGLang

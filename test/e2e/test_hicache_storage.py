@@ -11,6 +11,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import HOST_TIER
 from kevlar_testing.e2e.token_requests import flush, request, tokens
 
+pytestmark = pytest.mark.gate
+
 STORAGE = (*HOST_TIER, "--hicache-storage-backend", "file", "--hicache-storage-prefetch-policy", "wait_complete")
 PROMPT = 640
 LORA = ("--enable-lora", "--max-lora-rank", "16", "--lora-paths", "adapter={models}/lora")

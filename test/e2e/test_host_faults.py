@@ -28,9 +28,7 @@ from kevlar_testing.waiting import eventually, gone
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
 
-pytestmark = [
-    pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason)),
-]
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))]
 
 FRONT, WORKERS = "front", ("w1", "w2")
 #: seconds of silence that a session survives; this is the default

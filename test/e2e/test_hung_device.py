@@ -14,6 +14,8 @@ from kevlar_testing.waiting import eventually
 from sglang_cpu import pacing
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize("spin_s", [0, pytest.param(60, marks=pytest.mark.slow)])
 @pytest.mark.timeout(600)

@@ -16,6 +16,8 @@ from kevlar_testing.e2e.single_group import run_through_a_kill
 from kevlar_testing.e2e.token_requests import CHECKS, assert_same, flush, request, run_all, tokens
 from sglang_kevlar.kv.persistent.recurrent_states import SNAPSHOT_INTERVAL_TOKENS
 
+pytestmark = pytest.mark.gate
+
 PORT = 33970
 NO_BUFFER = {"mamba_radix_cache_strategy": "no_buffer", "disable_overlap_schedule": True}
 NO_OVERLAP = "--disable-overlap-schedule"
@@ -67,6 +69,7 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
         *(pytest.param(f, marks=pytest.mark.slow) for f in OTHERS),
     ],
 )
+@pytest.mark.feature_kill("models")
 def test_migrated_requests_reuse_their_recurrent_state(models: Path, tmp_path: Path, family: str) -> None:
     """The server is started with no model-specific flag."""
     with Server(models / f"{family}-f32", tmp_path / "log") as server:

@@ -29,6 +29,8 @@ from kevlar_testing.e2e.streams import BEFORE, start_on, through_a_kill
 from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import gone
 
+pytestmark = pytest.mark.gate
+
 PYTHONPATH = os.environ.get("PYTHONPATH", "")
 #: Its features take 21.5 MiB, and its prefill takes long enough for a kill to land in it.
 LARGE = (1120, 840)

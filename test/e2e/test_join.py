@@ -30,6 +30,8 @@ from kevlar_testing.e2e.joined import Cluster, Joined
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 
+pytestmark = pytest.mark.gate
+
 
 class World:
     """A server with one group of its own, and one that joined."""

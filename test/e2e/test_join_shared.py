@@ -16,6 +16,8 @@ from kevlar_testing.e2e.joined import Cluster, Joined
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 
+pytestmark = pytest.mark.gate
+
 CASES = [
     native(f"count {count}", prompt=f"for i in range({count}):", sampling={"max_new_tokens": 300}) for count in range(6)
 ]
@@ -77,6 +79,7 @@ def test_each_server_receives_only_its_own_responses(world, baseline) -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.feature_kill("hosts")
 def test_requests_of_both_servers_survive_a_rank_crash(world, baseline) -> None:
     pid = world.group.pid(world.servers[1], "rank")
     clients = [Streams(server, CASES) for server in world.servers]

@@ -17,6 +17,8 @@ from kevlar_testing.e2e.streams import through_a_kill
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.releases import tested_version
 
+pytestmark = pytest.mark.gate
+
 RENAMED = "_apply_prefill_grammar"
 NEW_STATE = "tokens_in_a_new_window"
 

@@ -20,6 +20,8 @@ from kevlar_testing.e2e.live_weights import (
 from kevlar_testing.e2e.measured_load import MeasuredLoad
 from kevlar_testing.e2e.server import Server
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(scope="module", params=[1, pytest.param(2, marks=pytest.mark.slow)], ids=["tp1", "tp2"])
 def server(request: pytest.FixtureRequest, models: Path, tmp_path_factory: pytest.TempPathFactory):
@@ -33,6 +35,7 @@ def server(request: pytest.FixtureRequest, models: Path, tmp_path_factory: pytes
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.feature_kill("weights")
 def test_a_restarted_group_serves_weights_that_were_updated_only_in_memory(server: Server) -> None:
     check_restarted_groups_keep_live_weights(server)
 

@@ -27,7 +27,11 @@ from kevlar_testing.scripted.servers import ScriptedServer, ScriptedServers
 from sglang_kevlar.router.relay import prompt_estimate
 from sglang_kevlar.router.relay.resume.coverage import coverage
 
-pytestmark = [only_on("v1_0", "the scripted server replaces parts of SGLang 1.0"), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.gate,
+    only_on("v1_0", "the scripted server replaces parts of SGLang 1.0"),
+    pytest.mark.timeout(900),
+]
 
 #: the markers of one are plain, and those of the other are channels that no template shows
 DEFAULT_TIER = ("qwen3", "gpt-oss")

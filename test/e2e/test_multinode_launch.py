@@ -23,7 +23,7 @@ from kevlar_testing.ports import free_port
 from kevlar_testing.waiting import gone
 from sglang_kevlar.config import keys
 
-pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))]
 
 CASES = [native(f"count {n}", prompt=f"for i in range({n}):", sampling={"max_new_tokens": 120}) for n in range(3)]
 

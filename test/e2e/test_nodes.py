@@ -24,7 +24,7 @@ from kevlar_testing.net.hosts import Hosts, unavailable
 from kevlar_testing.ports import free_port
 from kevlar_testing.waiting import eventually, gone
 
-pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))]
 
 FRONT, NODES = "front", ("n0", "n1")
 TIMEOUT_S = 90.0

@@ -30,6 +30,8 @@ from kevlar_testing.ports import free_port
 from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.ctl.__main__ import main as run_ctl
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(scope="module")
 def leftovers(tmp_path_factory: pytest.TempPathFactory) -> Leftovers:

@@ -9,6 +9,8 @@ import pytest
 
 from kevlar_testing import warm
 
+pytestmark = pytest.mark.gate
+
 PROGRAM = Path(__file__).with_name("programs") / "engine_with_failing_steps.py"
 
 

@@ -22,6 +22,8 @@ from kevlar_testing.ports import free_port
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.kv import transport
 
+pytestmark = pytest.mark.gate
+
 #: seconds within which a response must resume or end after a server has crashed
 TIMEOUT_S = 10.0
 FLAGS = ("--host", "127.0.0.1", "--disaggregation-transfer-backend", "mooncake_tcp", "--max-total-tokens", "50000")

@@ -12,6 +12,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import HOST_TIER
 from kevlar_testing.e2e.token_requests import CHECKS, flush, request, tokens, update
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(scope="module")
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:

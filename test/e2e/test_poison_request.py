@@ -12,11 +12,13 @@ from kevlar_testing.e2e.cases import native
 from kevlar_testing.e2e.images import IMAGE, png, url_of
 from kevlar_testing.e2e.server import Server
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize(
     ("model", "ranks"),
     [
-        ("llama-f32", 1),
+        pytest.param("llama-f32", 1, marks=pytest.mark.feature_kill("operation")),
         pytest.param("llama-f32", 2, marks=pytest.mark.slow),
         pytest.param("vision-f32", 1, marks=pytest.mark.slow),
     ],

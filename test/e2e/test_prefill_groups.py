@@ -13,6 +13,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens
 from sglang_kevlar.kv import transport
 
+pytestmark = pytest.mark.gate
+
 PREFILL, DECODE = 0, 1
 
 EAGLE = (
@@ -40,6 +42,7 @@ def check_killed(server: Server, cases: list[Case], expected: list[Answer], vict
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.feature_kill("pd")
 def test_responses_are_handed_off_and_survive_a_crash_of_either_group(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", *FLAGS, env=CHECKS) as server:
         cases = [*LONG, native("whole", stream=False), native("log-probs", return_logprob=True, top_logprobs_num=2)]

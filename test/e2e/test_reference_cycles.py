@@ -19,6 +19,8 @@ import pytest
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.waiting import eventually
 
+pytestmark = pytest.mark.gate
+
 PROBE = Path(__file__).with_name("programs") / "garbage_probe"
 #: requests of each kind; a cycle in a request leaves at least as many objects of one type
 REQUESTS = 8

@@ -18,6 +18,8 @@ from kevlar_testing.conformance.verdict import Verdict, judge
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.worker_pool import PARSERS, TIMEOUT_S, Hit, WorkerPool, redirected
 
+pytestmark = pytest.mark.gate
+
 TOKENS = 120
 #: Each stream has this many events when its worker is killed.
 EVENTS = 8
@@ -92,7 +94,11 @@ def check(features: Sequence[Feature], expected: Sequence[Answer], hits: Sequenc
     assert [hit.at_kill for hit in hits if not hit.was_mid_stream] == []
 
 
-@pytest.mark.parametrize("only_scheduler", [False, True], ids=["whole server", "scheduler"])
+@pytest.mark.parametrize(
+    "only_scheduler",
+    [pytest.param(False, marks=pytest.mark.feature_kill("router")), True],
+    ids=["whole server", "scheduler"],
+)
 def test_streams_of_every_api_survive_a_kill(pool: WorkerPool, router: Server, only_scheduler: bool) -> None:
     features = [GENERATE, COMPLETION, TOOL_CALL, *FROM_TEXT]
     expected = baselines(pool, features)

@@ -18,6 +18,8 @@ from kevlar_testing.fakes.typed_events import normalized, parse
 from sglang_kevlar.router.relay.resume import probe, worker_text
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 
+pytestmark = pytest.mark.gate
+
 worker = cut_streams.worker
 
 TOKENS = 12

@@ -19,6 +19,8 @@ from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_se
 from sglang_kevlar.router.relay.resume import probe, sse
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings
 
+pytestmark = pytest.mark.gate
+
 PATH = "/v1/chat/completions"
 #: token ids of the tiny Llama, which writes these markers only with a bias
 END_OF_REASONING, TOOL_CALL, END_OF_CALL = "4", "5", 6

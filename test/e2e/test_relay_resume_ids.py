@@ -20,6 +20,8 @@ from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.ports import free_port
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
 
+pytestmark = pytest.mark.gate
+
 worker = cut_streams.worker
 
 GENERATE, COMPLETIONS = "/generate", "/v1/completions"

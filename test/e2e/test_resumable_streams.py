@@ -18,6 +18,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from sglang_kevlar.client import ResumingTransport
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(scope="module")
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:

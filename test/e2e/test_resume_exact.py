@@ -24,6 +24,8 @@ from kevlar_testing.e2e.resume_cases import (
 from kevlar_testing.e2e.resume_engine import Request, ResumeEngine
 from sglang_kevlar.core.resume_state import ResumeState
 
+pytestmark = pytest.mark.gate
+
 PORT = 33900
 
 #: (id, engine arguments). Between them: both schedules, chunked prefill, pages, sampling seeds, tp, pp.

@@ -22,6 +22,8 @@ from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.releases import tested_version
 
+pytestmark = pytest.mark.gate
+
 #: where a stream with ``stream_interval=4`` has sent all its tokens
 DELIVERED = 13
 #: the environment variable with the file to which the scheduler appends the state of each request

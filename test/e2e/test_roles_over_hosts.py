@@ -16,7 +16,7 @@ from kevlar_testing.e2e.token_requests import flush, run_all
 from kevlar_testing.net.hosts import Hosts, unavailable
 from sglang_kevlar.kv import transport
 
-pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))]
 
 
 def check(models: Path, directory: Path, prompts: str, *flags: str, recomputed: int) -> None:

@@ -18,6 +18,8 @@ from kevlar_testing.ports import free_port
 from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
 
+pytestmark = pytest.mark.gate
+
 ADMIN = {"Authorization": "Bearer k"}
 MODE = "x-kevlar-mode"
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 8, "temperature": 0}

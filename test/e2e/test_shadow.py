@@ -36,6 +36,8 @@ from kevlar_testing.e2e.token_requests import (
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport
 
+pytestmark = pytest.mark.gate
+
 #: without this, groups of one launch would read each other's pools, and need no shadow
 COPIES = ("--keep-kv", "off")
 BLANK = {"KEVLAR_TEST_BROKEN": "blank_shadow"}
@@ -69,7 +71,9 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
         yield server
 
 
-@pytest.mark.parametrize("each", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "each", [pytest.param(1, marks=pytest.mark.feature_kill("replication")), pytest.param(3, marks=pytest.mark.slow)]
+)
 @pytest.mark.timeout(900)
 def test_little_is_recomputed_at_any_context_length(server: Server, each: int) -> None:
     """Uses requests of three context lengths, and ``each`` kills."""

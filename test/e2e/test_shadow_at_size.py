@@ -11,7 +11,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import RECOMPUTED, assert_same, flush, request, run_all, tokens, wait_linked
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(600)]
 
 DRAFTS = "--speculative-num-draft-tokens 4 --speculative-algorithm"
 EAGLE = (

@@ -17,6 +17,8 @@ from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 
+pytestmark = pytest.mark.gate
+
 PROMPT = 600
 
 
@@ -28,6 +30,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.feature_kill("persistence")
 def test_running_requests_recompute_one_token_after_a_rank_crash(server: Server) -> None:
     check(server, 1, 1)
 

@@ -15,6 +15,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import check as check_alone
 from kevlar_testing.e2e.token_requests import CHECKS
 
+pytestmark = pytest.mark.gate
+
 PORT = 33960
 
 CONFIGURATIONS: list[Any] = [

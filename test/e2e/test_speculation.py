@@ -22,6 +22,8 @@ from kevlar_testing.e2e.speculation import ALGORITHMS, command_line, flags_of
 from kevlar_testing.e2e.streams import Streams, through_a_kill
 from kevlar_testing.release_lines import IS_0_5
 
+pytestmark = pytest.mark.gate
+
 #: One algorithm with a draft model, and one without.
 DEFAULT_TIER = ("EAGLE", "NGRAM")
 #: algorithms that the engine test runs with the overlap schedule; the server test runs without it

@@ -17,13 +17,17 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.trace_collector import Collector, Span
 
-pytestmark = pytest.mark.skipif(
-    any(
-        importlib.util.find_spec("opentelemetry") is None or importlib.util.find_spec(f"opentelemetry.{name}") is None
-        for name in ("sdk", "exporter", "proto")
+pytestmark = [
+    pytest.mark.gate,
+    pytest.mark.skipif(
+        any(
+            importlib.util.find_spec("opentelemetry") is None
+            or importlib.util.find_spec(f"opentelemetry.{name}") is None
+            for name in ("sdk", "exporter", "proto")
+        ),
+        reason="no OpenTelemetry (pip install 'sglang-kevlar[tracing]')",
     ),
-    reason="no OpenTelemetry (pip install 'sglang-kevlar[tracing]')",
-)
+]
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,8 @@ from kevlar_testing.e2e import weight_cache
 from kevlar_testing.e2e.losing_ranks import MANY, World
 from kevlar_testing.e2e.server import Server
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).with_name("programs")
 DAEMON = PROGRAMS / "weight_cache_daemon.py"
 

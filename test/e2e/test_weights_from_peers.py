@@ -14,6 +14,8 @@ from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.losing_ranks import World
 from kevlar_testing.e2e.server import Server
 
+pytestmark = pytest.mark.gate
+
 
 def lose_all(group: dict[str, Any]) -> int:
     """Kill the ranks and the supervisor of a group. Returns its epoch."""

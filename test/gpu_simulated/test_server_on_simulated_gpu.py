@@ -24,6 +24,8 @@ from kevlar_testing.e2e.single_group import kill, run_through_a_kill
 from kevlar_testing.e2e.token_requests import flush, request, run_all, tokens, update
 from kevlar_testing.gpu_simulated import compiled
 
+pytestmark = pytest.mark.gate
+
 FLAGS = ["--device", "cuda", "--attention-backend", "torch_native", "--sampling-backend", "pytorch"]
 FLAGS += ["--dtype", "bfloat16", "--disable-cuda-graph", "--max-total-tokens", "4000", "--mem-fraction-static", "0.5"]
 
@@ -61,6 +63,7 @@ def run_with_new_weights(server: Server, cases: list[Case], updates: int) -> lis
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.feature_kill("gpu")
 def test_a_group_copies_kv_from_the_gpu_of_another_one(models: Path, tmp_path: Path) -> None:
     pytest.importorskip("cuda.bindings")
     if reason := compiled.why_not():

@@ -12,6 +12,8 @@ import pytest
 from kevlar_testing import warm
 from kevlar_testing.gpu_simulated import compiled
 
+pytestmark = pytest.mark.gate
+
 HERE = Path(__file__).parent
 PROGRAM = HERE / "programs" / "run_on_simulated_gpu.py"
 

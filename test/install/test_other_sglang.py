@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from kevlar_testing.install.environments import (
     Environment,
@@ -19,13 +20,18 @@ from kevlar_testing.paths import REPOSITORY
 from sglang_kevlar.install_engine import pins
 from sglang_kevlar.upstream.releases import tested_version
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).with_name("programs")
 INSTALLED = tested_version()
+*OLDER_OTHERS, NEWEST_OTHER = sorted(set(pins.versions()) - {INSTALLED}, key=Version)
 VERSION = PROGRAMS / "print_tested_version.py"
 TEST = "test/e2e/test_failover.py::test_failover_is_exact_in_every_phase_of_a_request[in decode]"
 
 
-@pytest.fixture(scope="module", params=[version for version in pins.versions() if version != INSTALLED])
+@pytest.fixture(
+    scope="module", params=[pytest.param(NEWEST_OTHER, marks=pytest.mark.feature_kill("releases")), *OLDER_OTHERS]
+)
 def environment(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Environment:
     version = request.param
     environment = Environment(tmp_path_factory.mktemp("other") / "venv", "--without-pip")

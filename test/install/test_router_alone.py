@@ -18,6 +18,8 @@ from kevlar_testing.install.environments import Environment, install_with_depend
 from kevlar_testing.paths import REPOSITORY
 from kevlar_testing.ports import free_port
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).with_name("programs")
 MAX_ENVIRONMENT_BYTES = 100_000_000
 MAX_RESIDENT_BYTES = 100 << 20

@@ -12,6 +12,8 @@ import pytest
 from kevlar_testing.fakes.fake_gpu import install_fake_gpu
 from kevlar_testing.paths import REPOSITORY
 
+pytestmark = pytest.mark.gate
+
 
 def serve(folder: Path, *flags: str, **variables: str) -> subprocess.CompletedProcess[str]:
     environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "SGLANG_VERSION")}

@@ -12,6 +12,8 @@ from kevlar_testing.install.environments import Environment, install_wheel, shar
 from kevlar_testing.install.served import answer_of, generate_from_process
 from kevlar_testing.paths import REPOSITORY
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).with_name("programs")
 FLAGS = ["--dtype", "float32", "--worker-groups", "1", "--port", "PORT"]
 PROGRAM = PROGRAMS / "serve_from_python.py"

@@ -10,6 +10,8 @@ import pytest
 from kevlar_testing.install.environments import Environment, install_wheel, link_declared_dependencies
 from sglang_kevlar import __version__
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).with_name("programs")
 INSTALL = "-m sglang_kevlar install-engine"
 

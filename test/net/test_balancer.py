@@ -23,9 +23,7 @@ from kevlar_testing.net.hosts import Hosts
 from kevlar_testing.waiting import eventually
 
 SERVER = str(Path(__file__).with_name("programs") / "http_server.py")
-pytestmark = [
-    pytest.mark.skipif(bool(reason := balancer_module.unavailable()), reason=str(reason)),
-]
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := balancer_module.unavailable()), reason=str(reason))]
 NGINX = pytest.param(
     "nginx", marks=pytest.mark.skipif(bool(no := balancer_module.unavailable("nginx")), reason=str(no))
 )

@@ -14,7 +14,7 @@ import pytest
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.net.balancer import Balancer, unavailable
 
-pytestmark = pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))]
 
 
 @pytest.fixture(scope="module")

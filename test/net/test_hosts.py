@@ -21,7 +21,7 @@ from kevlar_testing.waiting import eventually
 
 PROGRAMS = Path(__file__).with_name("programs")
 
-pytestmark = pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))
+pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := unavailable(wire=True)), reason=str(reason))]
 
 ECHO = str(PROGRAMS / "echo.py")
 #: Timeout in seconds for events that must happen eventually.

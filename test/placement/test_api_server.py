@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+pytestmark = pytest.mark.gate
+
 ROOT = Path(__file__).parents[2]
 MANIFESTS = ROOT / "docker/kubernetes"
 TOOLS = Path(os.environ.get("KEVLAR_CLUSTER", "/var/tmp/kevlar-cluster")) / "tools/bin"

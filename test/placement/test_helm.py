@@ -30,10 +30,13 @@ from render_manifests import (
 from sglang_kevlar import launch_router
 from sglang_kevlar.config import keys
 
-pytestmark = pytest.mark.skipif(
-    HELM is None or not (TOOLS / "kube-apiserver").exists(),
-    reason="no Helm or Kubernetes: tools/cluster/install.sh api",
-)
+pytestmark = [
+    pytest.mark.gate,
+    pytest.mark.skipif(
+        HELM is None or not (TOOLS / "kube-apiserver").exists(),
+        reason="no Helm or Kubernetes: tools/cluster/install.sh api",
+    ),
+]
 
 Manifest = dict[str, Any]
 #: Runs helm or kubectl against the API server, and returns all its output.

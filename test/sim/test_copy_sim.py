@@ -14,6 +14,8 @@ from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_s
 from sglang_kevlar.kv.persistent import reader
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable
 
+pytestmark = pytest.mark.gate
+
 SEEDS = 10
 
 

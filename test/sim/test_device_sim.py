@@ -16,6 +16,8 @@ from sglang_kevlar.devices.device_check import Result
 from sglang_kevlar.devices.planner import devices_of
 from sglang_kevlar.devices.protocol import HostReport, Orders
 
+pytestmark = pytest.mark.gate
+
 TP2, TP4, PP4 = Layout(2, 1), Layout(4, 1), Layout(1, 4)
 
 

@@ -16,6 +16,8 @@ from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_s
 from sglang_kevlar.streams.peers.directory import Directory
 from sglang_kevlar.streams.resumable.lineage import Lineage
 
+pytestmark = pytest.mark.gate
+
 SEEDS = 5
 
 

@@ -14,6 +14,8 @@ from sglang_kevlar.core.rebalance import Rebalancer
 from sglang_kevlar.core.reservations import Reservations
 from sglang_kevlar.core.routing import GroupLoad
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize("is_external", [False, True], ids=["server", "router"])
 def test_no_request_waits_beside_a_free_place_and_streams_go_first(is_external):

@@ -14,6 +14,8 @@ from kevlar_testing.sim.pool_world import Rank, agree, simulate
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable, Written, hashes_behind, words_of
 
+pytestmark = pytest.mark.gate
+
 SEEDS = 12
 
 

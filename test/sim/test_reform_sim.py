@@ -20,6 +20,8 @@ from sglang_kevlar.reform.controller import BlamedEnd
 from sglang_kevlar.reform.policy import LEAVE_RETRY_INTERVAL_S, Reforming
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
+pytestmark = pytest.mark.gate
+
 SEEDS = 26
 
 

@@ -21,6 +21,8 @@ from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.server import ShadowServer
 from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore
 
+pytestmark = pytest.mark.gate
+
 SEEDS = 12
 
 

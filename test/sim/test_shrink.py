@@ -12,6 +12,8 @@ from kevlar_testing.sim.shrink import Failure, attempt, shrink
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.kv.replication.link_state import ShadowLink
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(autouse=True)
 def quiet_log():

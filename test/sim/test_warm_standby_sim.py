@@ -10,6 +10,8 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
+import pytest
+
 from kevlar_testing.sim.faults import Faults, known
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from kevlar_testing.sim.warm_standby_world import Group, World, simulate
@@ -17,6 +19,8 @@ from sglang_kevlar.core import failure_detection
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+
+pytestmark = pytest.mark.gate
 
 SEEDS = 15
 

@@ -8,6 +8,10 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.gate
+
 ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "python"
 PATH = re.compile(r"sglang_(?:kevlar|cpu)(?:\.\w+)+")

@@ -5,6 +5,10 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.gate
+
 ROOT = Path(__file__).parents[2] / "python"
 READERS = {
     "sglang_kevlar/weights/update_log.py",  # changes.pickle and changes.pickle.corpora, from the previous frontend

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.gate
+
 ROOT = Path(__file__).parents[2]
 #: The published path of a program -> a word that identifies the program in its help.
 PUBLISHED = {

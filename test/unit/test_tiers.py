@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import mmap
 import os
 import re
@@ -16,12 +15,14 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing import shared_memory
-from kevlar_testing.plugins import durations
+from kevlar_testing.tiers import durations
+
+pytestmark = pytest.mark.gate
 
 ROOT = Path(__file__).parents[2]
 SAMPLES = Path(__file__).with_name("tier_samples")
 OURS = ("tiers", "async_tests", "alone", "lockstep", "shared_servers", "leftovers", "disturbances", "durations")
-OURS += ("resumable_run",)
+OURS += ("selection", "resumable_run", "totals")
 PLUGINS = (*(f"kevlar_testing.plugins.{name}" for name in OURS), "_hypothesis_pytestplugin", "xdist.plugin")
 
 
@@ -171,18 +172,63 @@ def test_files_with_equal_flags_share_a_server_that_stops_after_the_last_of_them
     assert re.findall("event: (.*)", done.stdout) == ["start red", "flush red", "stop red", "start blue", "stop blue"]
 
 
-def test_shards_cover_each_file_once_and_a_run_writes_its_durations(run, tmp_path):
+def passed(done):
+    """The node ids of the tests that passed in a run with ``-rp``."""
+    assert done.returncode == 0, done.stdout + done.stderr
+    return re.findall(r"^PASSED (.*)", done.stdout, re.MULTILINE)
+
+
+def test_shards_cover_each_file_once_and_each_run_adds_its_durations(run, tmp_path):
     (tmp_path / "test").mkdir()
     for name in ("long", "medium", "short", "new"):
-        shutil.copy(SAMPLES / "random_inputs.py", tmp_path / f"test/test_{name}.py")
-    recorded = {"test/test_long.py": 10, "test/test_medium.py": 6, "test/test_short.py": 2, "test/test_deleted.py": 99}
-    (tmp_path / durations.COMMITTED).write_text(json.dumps(recorded))
-    shards = []
-    for shard in ("1/2", "2/2"):
-        done = run("test", "--rootdir", ".", "--shard", shard)
-        assert done.returncode == 0, done.stdout
-        shards.append(list(json.loads((tmp_path / durations.WRITTEN).read_text())))
-    assert shards == [["test/test_long.py"], ["test/test_medium.py", "test/test_new.py", "test/test_short.py"]]
+        (tmp_path / f"test/test_{name}.py").write_text("def test_it(): ...")
+    recorded = {"long": 10, "medium": 6, "short": 1, "deleted": 99}
+    durations.save(tmp_path / durations.COMMITTED, {f"test/test_{k}.py::test_it": v for k, v in recorded.items()})
+    shards = [passed(run("test", "-rp", "--rootdir", ".", "--shard", shard)) for shard in ("1/2", "2/2")]
+    names = [[re.search(r"test_(\w+)\.py", node_id)[1] for node_id in shard] for shard in shards]
+    assert names == [["long", "short"], ["medium", "new"]], "the new test counts with the mean of its folder"
+    assert set(durations.load(tmp_path / durations.MEASURED)) == {*shards[0], *shards[1]}
+
+
+@pytest.mark.parametrize(
+    ("tier", "expected"),
+    [("default", ["test_kill[cheap]"]), ("gate", ["test_other"]), ("slow", ["test_kill[long]", "test_variant"])],
+)
+def test_each_test_is_in_the_one_tier_that_its_markers_name(run, tier, expected):
+    node_ids = passed(run("test_markers.py", "-rp", "--tier", tier))
+    assert [node_id.partition("::")[2] for node_id in node_ids] == expected
+
+
+def test_changed_adds_the_gate_tests_of_a_modified_package_but_no_slow_ones(run, tmp_path):
+    for folder in ("test/unit/kv", "test/unit/router", "python/sglang_kevlar/kv"):
+        (tmp_path / folder).mkdir(parents=True)
+    shutil.copy(SAMPLES / "markers.py", tmp_path / "test/unit/kv/test_kv.py")
+    shutil.copy(SAMPLES / "markers.py", tmp_path / "test/unit/router/test_router.py")
+    shutil.copy(ROOT / "test/README.md", tmp_path / "test")
+    (source := tmp_path / "python/sglang_kevlar/kv/store.py").touch()
+    git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    for command in (["init"], ["add", "."], ["commit", "-m", "Base"]):
+        subprocess.run([*git, *command], check=True, capture_output=True)
+
+    def added(*base):
+        node_ids = passed(run("test", "-rp", "--rootdir", ".", "--tier", "default", "--changed", *base))
+        return [node_id for node_id in node_ids if not node_id.endswith("::test_kill[cheap]")]
+
+    assert added() == []
+    source.write_text("changed = True")
+    assert added() == ["test/unit/kv/test_kv.py::test_other"]
+    subprocess.run([*git, "commit", "-m", "Change", source], check=True, capture_output=True)
+    assert added("HEAD~1") == ["test/unit/kv/test_kv.py::test_other"]
+    done = run("test", "--changed", "no-such-branch")
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR and "no-such-branch" in done.stderr
+
+
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_the_closing_line_of_a_second_run_counts_both_runs(run, workers):
+    options = ("--totals", "totals.json", "--numprocesses", workers)
+    assert counts(run("test_fixable.py", *options)) == {"passed": 2, "failed": 1, "error": 1}
+    done = run("test_markers.py", "--tier", "slow", *options)
+    assert re.fullmatch(r"=+ 1 failed, 4 passed, 1 error in [\d.]+s =+", done.stdout.splitlines()[-1]), done.stdout
 
 
 @pytest.mark.parametrize("shard", ["0/2", "3/2", "2"])

@@ -14,6 +14,8 @@ import pytest
 
 from sglang_kevlar.upstream import releases
 
+pytestmark = pytest.mark.gate
+
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 BASE = releases.tested_version()
 #: the SGLang packages that contain seams

@@ -1,8 +1,7 @@
 """A pytest plugin that makes a green run mean the same on every commit and every machine.
 
-Markers alone decide the tier of a test: no marker is the default tier, ``slow`` adds a test to ``--full``, and ``soak``
-and ``gpu`` tests run only on request. This module removes the other inputs that could change a result: random seeds,
-missing tools, and the signal dispositions of the calling shell.
+Markers alone decide the tier of a test (`kevlar_testing.tiers`). This module removes the other inputs that could change
+a result: random seeds, missing tools, and the signal dispositions of the calling shell.
 """
 
 from __future__ import annotations

@@ -52,6 +52,8 @@ from sglang_kevlar.cluster.sockets import split_address
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.keys import ClusterKey
 
+pytestmark = pytest.mark.gate
+
 
 class World:
     """A frontend with one healthy peer. Tests connect further peers to the frontend."""

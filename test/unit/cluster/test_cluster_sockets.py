@@ -41,6 +41,8 @@ from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
 from sglang_kevlar.cluster.sockets import UNIX, split_address
 from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 PEER = PROGRAMS / "cluster_dialler.py"
 

@@ -18,6 +18,8 @@ from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.processes.process import identify
 
+pytestmark = pytest.mark.gate
+
 ARGS = KevlarArgs(hang_timeout=3.0, hang_per_ktoken=0.0, stop_grace=0.25)
 
 

@@ -24,6 +24,8 @@ from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, GroupReportMess
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 LEASE = 0.6
 HANG_TIMEOUT = 1.0

@@ -43,6 +43,8 @@ from sglang.srt.managers.io_struct import (
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.ports import free_port
 
+pytestmark = pytest.mark.gate
+
 LENGTH = {"type": "length", "length": 1}
 
 

@@ -17,6 +17,8 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_matrix import fields_of
 from sglang_kevlar.upstream.releases import SUPPORTED
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 

@@ -17,6 +17,8 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs
 from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.upstream import saved_args
 
+pytestmark = pytest.mark.gate
+
 LOAD = UNIT_PROGRAMS / "load_saved_args.py"
 
 

@@ -15,6 +15,8 @@ from sglang_kevlar import demo, serve_command
 from sglang_kevlar.config import flag_errors, given_flags
 from sglang_kevlar.runtime.launcher import engine_environment
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 

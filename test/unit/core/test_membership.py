@@ -17,6 +17,8 @@ from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessa
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTable, GroupTrusted
 
+pytestmark = pytest.mark.gate
+
 ARGS = KevlarArgs(worker_groups=2, hang_timeout=3.0, hang_per_ktoken=10.0, control_timeout=5.0)
 SUPERVISOR = ProcessRef("supervisor", 10, 1)
 MEMBERS = [ProcessRef("rank0", 11, 2), ProcessRef("detokenizer", 12, 3)]

@@ -14,6 +14,8 @@ from sglang_kevlar.core.slow_groups import FORGET_AFTER_S, SLOW_FACTOR
 from sglang_kevlar.core.step_times import MAX_REFERENCES, ReferenceSteps, Sample, StepCounters, hardware_name
 from sglang_kevlar.server.routing_hints import chosen_group
 
+pytestmark = pytest.mark.gate
+
 ENDLESS = 10_000
 
 

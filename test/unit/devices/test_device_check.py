@@ -14,6 +14,8 @@ from sglang_kevlar.devices.device_check import DeviceCheck, Result
 from sglang_kevlar.devices.device_health import DeviceHealth
 from sglang_kevlar.devices.protocol import DeviceReport, GroupHealth
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize(
     ("fault", "verdict", "reason"),

@@ -13,6 +13,8 @@ from sglang_kevlar.devices.layouts import ModelLimits, flags_for, smaller_layout
 from sglang_kevlar.devices.planner import Need, devices_of, plan
 from sglang_kevlar.devices.protocol import Part, Placement
 
+pytestmark = pytest.mark.gate
+
 
 def homes_of(layout: Layout, replicas: int, nodes: int = 1) -> list[Placement]:
     share = layout.ranks // nodes

@@ -13,6 +13,8 @@ from sglang_kevlar.integrity.report import MAX_FINDINGS, IntegrityReport
 from sglang_kevlar.integrity.scores import Scores
 from sglang_kevlar.observability.metrics import NoMetrics
 
+pytestmark = pytest.mark.gate
+
 
 class Fleet:
     def __init__(self, *workers: tuple[float | None, str]) -> None:

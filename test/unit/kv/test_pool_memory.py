@@ -17,6 +17,8 @@ from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, 
 from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable, Written
 from sglang_kevlar.runtime.processes import persistent_memory
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 WORDS = 1000
 KEPT = np.arange(WORDS, dtype=np.uint64)

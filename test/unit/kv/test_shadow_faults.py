@@ -16,6 +16,8 @@ from sglang_kevlar.kv.replication.protocol import AcceptMessage, AckMessage, Par
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport import mooncake as mooncake_module
 
+pytestmark = pytest.mark.gate
+
 encode = msgspec.msgpack.encode
 
 

@@ -27,6 +27,8 @@ from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport.shared_memory import SharedMemory
 
+pytestmark = pytest.mark.gate
+
 
 def new_key() -> keys.ClusterKey:
     secret = keys.generate().encode()

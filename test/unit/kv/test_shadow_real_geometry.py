@@ -8,6 +8,8 @@ from kevlar_testing.real_geometry import BLOCK, LLAMA_70B, QWEN3_8B, QWEN3_235B,
 from sglang_kevlar.kv.replication.budget import StoreBudget
 from sglang_kevlar.kv.replication.payoff import SAMPLE_LIFETIME_S, SAMPLES, Payoff, Speeds, prefill_cost
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize(("model", "streams"), [(QWEN3_8B, 64), (QWEN3_8B, 128), (QWEN3_235B, 64)])
 def test_nine_tenths_of_the_running_kv_are_covered_and_the_status_says_so(model, streams):

@@ -27,6 +27,8 @@ from sglang_kevlar.kv.replication.protocol import (
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport import shared_memory as shm_module
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(params=TRANSPORTS)
 def world(request, tmp_path, monkeypatch):

@@ -25,6 +25,8 @@ from sglang_kevlar.kv import transport
 from sglang_kevlar.kv.transport import Transport, TransportError, mooncake
 from sglang_kevlar.runtime.launcher import prepare
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 SIZE = 1 << 20
 NUMBERS = itertools.count()

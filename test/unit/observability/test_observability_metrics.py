@@ -12,6 +12,8 @@ from kevlar_testing.fakes.metrics_steps import run, values
 from kevlar_testing.small_disk import with_small_disk
 from sglang_kevlar.observability.metrics import forget_dead_processes
 
+pytestmark = pytest.mark.gate
+
 pytest.importorskip("prometheus_client")
 
 

@@ -28,6 +28,8 @@ from sglang_kevlar.reform.device_aborts import (  # noqa: E402
     Rescue,
 )
 
+pytestmark = pytest.mark.gate
+
 LEAVE = signal.SIGUSR2
 
 

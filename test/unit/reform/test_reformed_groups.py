@@ -18,6 +18,8 @@ from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.reform.controller import _SPARE_RETRY_S
 
+pytestmark = pytest.mark.gate
+
 RANKS = ("rank0", "rank1")
 
 

@@ -26,6 +26,8 @@ from sglang_kevlar.router.workers.client_request import ClientRequest
 from sglang_kevlar.router.workers.http import ServerConnection
 from sglang_kevlar.router.workers.prefill_throttle import MAX_PREFILL_TOKENS, PrefillThrottle
 
+pytestmark = pytest.mark.gate
+
 #: A prompt that starts with this token crashes a worker.
 POISON = 199
 

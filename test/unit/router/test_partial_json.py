@@ -14,6 +14,8 @@ from sglang_kevlar.router.relay.resume.partial_json import JsonPrefix, JsonRepla
 from sglang_kevlar.router.relay.resume.pinned_schema import is_pinnable, pin
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
 
+pytestmark = pytest.mark.gate
+
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()
 VALUES = st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=6)
 OBJECTS = st.dictionaries(st.text(max_size=3), VALUES, max_size=3)

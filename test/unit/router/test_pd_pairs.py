@@ -19,6 +19,8 @@ from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.relay.standalone.sglang_routes import find_endpoint
 
+pytestmark = pytest.mark.gate
+
 PREFILL, DECODE = {"worker_type": "prefill"}, {"worker_type": "decode"}
 PAIR = [PREFILL, DECODE]
 PROMPT = list(range(1, 70))

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+import pytest
 
 from kevlar_testing.fakes.cluster_stand_in import ClusterStandIn
 from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play
@@ -19,6 +20,8 @@ from sglang_kevlar.router.workers.discovery.kubernetes_api import Cluster
 from sglang_kevlar.router.workers.discovery.pod_types import Pod, PodList
 from sglang_kevlar.router.workers.discovery.pod_watch import PodWatch
 from sglang_kevlar.router.workers.table import WorkerAddress
+
+pytestmark = pytest.mark.gate
 
 HERE = "127.0.0.1"
 Script = Callable[[ExternalWorkerWorld, ClusterStandIn, list[StandIn]], Coroutine[Any, Any, None]]

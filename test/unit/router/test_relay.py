@@ -40,6 +40,8 @@ from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.workers import worker_channel
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
+pytestmark = pytest.mark.gate
+
 #: events in a form that our frontend never writes
 EVENTS = [b'data: {"new":   "shape"}\n\n', b"data: \xc3", b"\xa9\n\n", b"data: [DONE]\n\n"]
 MESSAGES = [{"role": "user", "content": "hi"}]

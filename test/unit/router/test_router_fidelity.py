@@ -13,6 +13,8 @@ from sglang_kevlar.router.shared.worker_meta import WorkerMeta
 from sglang_kevlar.router.token_mode.resume.wire_ids import HOLD_S, WireIds
 from sglang_kevlar.router.workers import source
 
+pytestmark = pytest.mark.gate
+
 
 def test_defaults_are_sent_explicitly_to_override_preferred_sampling_params(tmp_path) -> None:
     async def script(world: ExternalWorkerWorld, servers) -> None:

@@ -32,6 +32,8 @@ from sglang_kevlar.router.workers.probe import (
     server_info,
 )
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 INFO: ServerInfo = {

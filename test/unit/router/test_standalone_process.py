@@ -39,6 +39,8 @@ from sglang_kevlar.router.relay.standalone import flags
 from sglang_kevlar.router.relay.standalone.ports import open_ports
 from sglang_kevlar.runtime.launcher import signals
 
+pytestmark = pytest.mark.gate
+
 RELAY = ("--router-mode", "relay", "--port", "0")
 ROUTER = (sys.executable, "-m", "sglang_kevlar", "router", *RELAY)
 TESTS = Path(__file__).parents[2]

@@ -45,6 +45,8 @@ from sglang_kevlar.server import error_formats
 from sglang_kevlar.server.calls import ActiveCalls
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
+pytestmark = pytest.mark.gate
+
 TOOLS = [{"type": "function", "function": {"name": "f", "parameters": {}}}]
 ALL = Unparsed(all="no files")
 

@@ -23,7 +23,7 @@ from sglang_kevlar.router.relay import attempt
 from sglang_kevlar.router.workers import source, worker_channel
 from sglang_kevlar.router.workers.faults import QUEUE_MESSAGES
 
-pytestmark = pytest.mark.io
+pytestmark = [pytest.mark.gate, pytest.mark.io]
 
 FLAGS = {"policy": "round_robin", "hang_timeout": 60.0, "hang_per_ktoken": 0.0, "lease": 60.0, "restart_backoff": 30.0}
 #: Only for tests of silence. On a busy machine, a poll of a healthy worker can take a few tenths of a second.

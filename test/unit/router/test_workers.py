@@ -22,6 +22,8 @@ from sglang_kevlar.router.workers import table
 from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.table import WorkerAddress
 
+pytestmark = pytest.mark.gate
+
 
 def test_removed_worker_is_drained_immediately(tmp_path) -> None:
     async def script(world: ExternalWorkerWorld, servers) -> None:

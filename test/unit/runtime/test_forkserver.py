@@ -23,6 +23,8 @@ from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.runtime.processes.process import children
 from sglang_kevlar.runtime.supervisor.forkserver import why_not_forkable
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 

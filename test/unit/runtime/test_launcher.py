@@ -25,6 +25,8 @@ from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:

@@ -30,6 +30,8 @@ from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, G
 from sglang_kevlar.runtime.monitor.group_monitor import GroupMonitor
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 #: starts far faster than an interpreter
 SLEEP = ["sleep", "600"]

@@ -17,6 +17,8 @@ from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, instance_id
 from sglang_kevlar.runtime.processes.process import identify
 
+pytestmark = pytest.mark.gate
+
 #: for tests in which it matters how members are started
 each_start = pytest.mark.parametrize("group", [False, True], ids=["cold", "warm"], indirect=True)
 

@@ -18,6 +18,8 @@ from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.kv.persistent.memory import disown
 from sglang_kevlar.runtime.supervisor import controller
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture
 def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:

@@ -11,6 +11,8 @@ from kevlar_testing.fakes.served_app import serving
 from sglang_kevlar.server import http_protocol
 from sglang_kevlar.server.http_protocol import MAX_HEAD_BYTES
 
+pytestmark = pytest.mark.gate
+
 #: what Java's HTTP client and `curl --http2` add to every request
 H2C = b"connection: Upgrade, HTTP2-Settings\r\nupgrade: h2c\r\nhttp2-settings: AAEAAEAAAAIAAAAB\r\n"
 CLOSE = b"connection: close\r\n"

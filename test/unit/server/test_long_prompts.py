@@ -16,6 +16,8 @@ from sglang_kevlar.server import tokenizer_threads
 from sglang_kevlar.server.large_batches import MAX_SUB_REQUESTS
 from sglang_kevlar.server.long_prompts import MAX_CHARS_PER_TOKEN
 
+pytestmark = pytest.mark.gate
+
 WORDS = ["a", "text", "of", "ordinary", "words,", "with", "numbers", "like", "1984", "and", "some", "ünicode."]
 
 

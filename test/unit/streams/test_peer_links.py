@@ -22,6 +22,8 @@ from sglang_kevlar.cluster.sessions.link import Ended
 from sglang_kevlar.streams.peers import links as links_module
 from sglang_kevlar.streams.peers.protocol import CompleteMessage, decoder
 
+pytestmark = pytest.mark.gate
+
 KEY = made_key()
 A, B, C = (functools.partial(Frontend, name, KEY) for name in "abc")
 

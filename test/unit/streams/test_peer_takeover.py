@@ -25,6 +25,8 @@ from sglang_kevlar.streams.peers.forward import FORWARDED
 from sglang_kevlar.streams.peers.startup import identity_of
 from sglang_kevlar.streams.resumable.lineage import EventId
 
+pytestmark = pytest.mark.gate
+
 WORDS = ["one", "two", "three", "four"]
 
 

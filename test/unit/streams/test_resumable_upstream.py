@@ -23,6 +23,8 @@ from sglang_kevlar.streams.resumable import registry
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
+pytestmark = pytest.mark.gate
+
 KEY = {"Idempotency-Key": "k"}
 SSE = [path for path in REQUESTS if not path.startswith("/api")]
 TOOLS = [

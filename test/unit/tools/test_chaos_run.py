@@ -24,6 +24,8 @@ from sglang_kevlar.chaos.load import make_prompts
 from sglang_kevlar.chaos.scenario import Load
 from sglang_kevlar.runtime.processes.process import children
 
+pytestmark = pytest.mark.gate
+
 # each kind of damaged response, by its name in the verdict
 RESPONSE_FAULTS = {
     "changed": "changed",

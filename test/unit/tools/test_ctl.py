@@ -20,6 +20,8 @@ from sglang_kevlar.ctl import tables
 from sglang_kevlar.ctl.maintenance import Maintenance
 from sglang_kevlar.ctl.server import AuthenticationError, CommandError, Server, UnreachableError
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 

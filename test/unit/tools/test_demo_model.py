@@ -14,6 +14,8 @@ import pytest
 from kevlar_testing.fakes import model_hub
 from sglang_kevlar import demo
 
+pytestmark = pytest.mark.gate
+
 BUILT_IN = str(Path(demo.__file__).with_name("model"))
 
 

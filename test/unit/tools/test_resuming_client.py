@@ -30,6 +30,8 @@ from sglang_kevlar.client import AsyncResumingTransport, ResumeError, ResumingTr
 from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
+pytestmark = pytest.mark.gate
+
 URL = "http://127.0.0.1:{}/v1/chat/completions"
 UNAVAILABLE = b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 0\r\ncontent-length: 2\r\n\r\nno"
 FAST = {"backoff": 0.001, "backoff_max": 0.01}

@@ -16,6 +16,8 @@ from kevlar_testing.release_lines import only_on
 from sglang_kevlar import serve_command
 from sglang_kevlar.upstream.adapter import flags_api
 
+pytestmark = pytest.mark.gate
+
 on_1_0 = only_on("v1_0", "SGLang 0.5 has no cookbook and no serve backends")
 
 

@@ -20,6 +20,8 @@ from sglang_kevlar.upstream.contract import InstalledSource, Seam, judge
 from sglang_kevlar.upstream.releases import SUPPORTED, UpstreamMismatchError
 from source_tree import SourceTree
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 torchvision_shim.install()

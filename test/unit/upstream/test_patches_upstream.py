@@ -14,7 +14,10 @@ from kevlar_testing.release_lines import only_on
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
-pytestmark = pytest.mark.skipif(importlib.util.find_spec("sglang") is None, reason="SGLang is not installed")
+pytestmark = [
+    pytest.mark.gate,
+    pytest.mark.skipif(importlib.util.find_spec("sglang") is None, reason="SGLang is not installed"),
+]
 
 
 def run(*steps: str) -> str:

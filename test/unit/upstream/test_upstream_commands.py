@@ -11,6 +11,8 @@ from kevlar_testing.fakes.preparation import CONFIG, Done, outcomes
 from sglang_kevlar.config import cli, removed_flags, support_matrix
 from sglang_kevlar.config.plan import EXIT_CONFIG
 
+pytestmark = pytest.mark.gate
+
 #: the host's GPU count, and the flags after the model path
 CASES: dict[str, tuple[int, str]] = {
     "one": (1, ""),

@@ -20,7 +20,7 @@ from sglang_kevlar.verify.workers.proxy import Traffic, WorkerProxy
 from sglang_kevlar.verify.workers.report import CannotRunError
 from sglang_kevlar.verify.workers.run import run
 
-pytestmark = pytest.mark.io
+pytestmark = [pytest.mark.gate, pytest.mark.io]
 
 TIMEOUT_S = 120
 #: The lease is long, because the mocks stall whenever pytest does.

@@ -15,6 +15,8 @@ import torch
 from sglang_kevlar.weights.rank import persistent_host
 from sglang_kevlar.weights.rank.persistent_host import SharedWeights
 
+pytestmark = pytest.mark.gate
+
 
 class Model(torch.nn.Module):
     def __init__(self, value: float, layers: int = 2) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import torch
 
 from kevlar_testing.ports import free_port
@@ -29,6 +30,8 @@ from sglang_kevlar.weights import trainer_groups  # noqa: E402
 from sglang_kevlar.weights.rank.trainer_tensors import TensorPlaces  # noqa: E402
 from sglang_kevlar.weights.trainer_groups import ProcessGroups  # noqa: E402
 from sglang_kevlar.weights.trainer_protocol import Broadcast  # noqa: E402
+
+pytestmark = pytest.mark.gate
 
 NAME = "slime-pp_0/odd name"
 TENSORS = [torch.rand(4, 5), torch.arange(7), torch.rand(3).bfloat16(), torch.rand(0, 2), torch.rand(())]

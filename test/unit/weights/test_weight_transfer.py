@@ -33,6 +33,8 @@ from sglang_kevlar.weights.rank.source import WeightSource  # noqa: E402
 from sglang_kevlar.weights.rank.target import WeightTarget  # noqa: E402
 from sglang_kevlar.weights.rank.transfer import RankWeights  # noqa: E402
 
+pytestmark = pytest.mark.gate
+
 
 class Model(torch.nn.Module):
     """Has tied, transposed and packed tensors, a list of tensors, several dtypes, and a scale that is a float."""

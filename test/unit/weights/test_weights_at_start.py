@@ -31,6 +31,8 @@ from sglang_kevlar.weights.rank.memory import LoadedWeights, NotCopyableError, W
 from sglang_kevlar.weights.rank.sockets import listen  # noqa: E402
 from sglang_kevlar.weights.rank.source import WeightSource  # noqa: E402
 
+pytestmark = pytest.mark.gate
+
 PLAN = SimpleNamespace(
     kevlar=KevlarArgs(worker_groups=3),
     launch_id="launch",

@@ -16,6 +16,8 @@ from sglang_kevlar.core.heartbeat import Heartbeat, Phase
 from sglang_kevlar.runtime.monitor.heartbeat import IDLE_INTERVAL_S, HeartbeatReader, HeartbeatWriter
 from sglang_kevlar.worker.detokenizer import _manager_class
 
+pytestmark = pytest.mark.gate
+
 
 def test_the_heartbeat_advances_while_idle_and_stalls_while_a_handler_hangs(tmp_path: Path) -> None:
     context = zmq.Context()

@@ -14,6 +14,8 @@ from sglang.srt.disaggregation import kv_events
 from kevlar_testing import warm
 from sglang_kevlar.worker import replicas
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 AHEAD = PROGRAMS / "print_standby_oom_scores.py"
 

@@ -12,7 +12,10 @@ from kevlar_testing import warm
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
-pytestmark = pytest.mark.skipif(importlib.util.find_spec("sglang") is None, reason="SGLang is not installed")
+pytestmark = [
+    pytest.mark.gate,
+    pytest.mark.skipif(importlib.util.find_spec("sglang") is None, reason="SGLang is not installed"),
+]
 
 
 def run(*steps: str, enabled: bool = True) -> str:

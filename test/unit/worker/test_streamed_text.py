@@ -25,6 +25,8 @@ from kevlar_testing.fakes.detokenized import GroupRequest, client_text, stock  #
 from sglang_kevlar.upstream.stop_prefix import should_hold_back_text  # noqa: E402
 from sglang_kevlar.worker.streamed_text import TextDetokenizer  # noqa: E402
 
+pytestmark = pytest.mark.gate
+
 WORDS = [*"🥹。!\né\ufffd", "你好", "👩\u200d🚀", "今天天气", "日本語", " the", " Say", " isn't", "    ", "u\u0308"]
 KINDS = ("byte-level", "Llama 2", "Gemma", "T5")
 #: Random responses for each test. Without our classes, this many expose a wrong one in each test but those of T5.
