@@ -14,7 +14,6 @@ import argparse
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -66,13 +65,12 @@ def write(
 def distance(
     tokens: list[int], logits: list[torch.Tensor], given: Mapping[str, Any], moved_at: int, helped: bool, caches: bool
 ) -> float:
-    params = SimpleNamespace(**{"presence_penalty": 0.0, "repetition_penalty": 1.0, **given})
     total, begin, length = 0.0, moved_at, len(tokens)
     while begin < length:
         sent, renewed = dict(given), None
         if helped:
             counts = penalties.counted([], tokens[:begin], late=False)
-            renewed = penalties.near(sent, params, counts, caches)
+            renewed = penalties.near(sent, counts, caches)
         end = min(length, begin + (renewed or length))
         for at in range(begin, end):
             right = chances(logits[at], given, tokens[:at])

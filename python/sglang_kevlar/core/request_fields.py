@@ -9,7 +9,7 @@ A field has one row for all APIs that know its name. A field without a row is ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -34,6 +34,19 @@ class Effect(Enum):
     LOST_STATE = auto()
 
 
+class Counts(Enum):
+    """What a worker counts for a field. It counts no prompt tokens, so `router.shared.carry_over` makes up for them."""
+
+    #: The field is a limit on the length of the response.
+    OUTPUT_TOKENS = auto()
+    #: The field is a penalty for each time that a token has occurred.
+    OCCURRENCES = auto()
+
+
+#: The key in ``custom_params`` for a limit on the length of the reasoning.
+THINKING_BUDGET = "thinking_budget"
+
+
 def _is_true(value: Any) -> bool:
     """A batch has one value for each prompt."""
     return any(value) if isinstance(value, list) else bool(value)
@@ -43,6 +56,8 @@ class Field(NamedTuple):
     effect: Effect
     #: whether a request with this value uses the field; tolerates invalid values
     is_used: Callable[[Any], bool] = _is_true
+    #: what the router subtracts from the field, or sends in its place; None if the field counts nothing
+    counts: Counts | None = None
     #: whether token mode resumes the field exactly all the same, because SGLang's own code runs in the router
     token_mode_adjusts: bool = False
     #: why the server's own scheduler cannot resume such a request, as a clause; empty if it can
@@ -61,6 +76,10 @@ def _is_given(value: Any) -> bool:
 
 def _is_not_one(value: Any) -> bool:
     return value not in (None, 1)
+
+
+def _has_more_than_a_budget(value: Any) -> bool:
+    return isinstance(value, dict) and any(key != THINKING_BUDGET for key in value)
 
 
 def _asks_for_watermark(value: Any) -> bool:
@@ -112,14 +131,16 @@ FIELDS: Mapping[str, Field] = {
     ),
     # ---- sampling
     **_rows("temperature top_p top_k min_p logit_bias seed sampling_seed ignore_eos best_of", Effect.STATELESS),
-    **_rows("n frequency_penalty require_reasoning", Effect.ADJUSTED),
+    **_rows("n require_reasoning", Effect.ADJUSTED),
+    "frequency_penalty": Field(Effect.ADJUSTED, counts=Counts.OCCURRENCES),
     "presence_penalty": Field(Effect.NEEDS_HISTORY),
     "repetition_penalty": Field(Effect.NEEDS_HISTORY, _is_not_one),
     "custom_logit_processor": Field(Effect.NEEDS_HISTORY),
     # A worker does not watermark a context again that has occurred in the output.
     "watermark": Field(Effect.NEEDS_HISTORY, _asks_for_watermark),
-    # Both can hold a budget of reasoning tokens.
-    **_rows("custom_params max_thinking_tokens", Effect.NEEDS_HISTORY, token_mode_adjusts=True),
+    # Its `THINKING_BUDGET` is adjusted. SGLang's other keys describe the reasoning, which only token mode follows.
+    "custom_params": Field(Effect.NEEDS_HISTORY, _has_more_than_a_budget, token_mode_adjusts=True),
+    "max_thinking_tokens": Field(Effect.ADJUSTED),  # another spelling of that budget
     "beam_width": Field(
         Effect.LOST_STATE, _is_not_one, server_error="beam search keeps unsent hypotheses in the scheduler"
     ),
@@ -127,9 +148,14 @@ FIELDS: Mapping[str, Field] = {
     **_rows("response_format ebnf_full_assistant", Effect.ADJUSTED),  # another spelling of a grammar, and its option
     # ---- the end of a response
     **_rows(
+        "max_new_tokens max_tokens max_completion_tokens min_new_tokens min_tokens",
+        Effect.ADJUSTED,
+        counts=Counts.OUTPUT_TOKENS,
+    ),
+    **_rows(
         """
-        max_new_tokens max_tokens max_completion_tokens min_new_tokens min_tokens use_remaining_context
         stop stop_strs stop_str_max_len stop_regex stop_regex_strs stop_regex_max_len stop_token_ids no_stop_trim
+        use_remaining_context
         """,
         Effect.ADJUSTED,
     ),
@@ -177,6 +203,7 @@ FIELDS: Mapping[str, Field] = {
 }
 
 _NAMES = {effect: tuple(name for name, row in FIELDS.items() if row.effect is effect) for effect in Effect}
+_COUNTING = {counts: tuple(name for name, row in FIELDS.items() if row.counts is counts) for counts in Counts}
 _SERVER_ERRORS = {name: row for name, row in FIELDS.items() if row.server_error}
 
 GRAMMARS = _NAMES[Effect.GRAMMAR]
@@ -194,19 +221,27 @@ def lookup_in(message: Any) -> Lookup:
     return lambda name: getattr(message, name, getattr(message.sampling_params, name, None))
 
 
+def counting(counts: Counts) -> tuple[str, ...]:
+    """The names of the fields for which a worker counts this."""
+    return _COUNTING[counts]
+
+
 def first_used(value_of: Lookup, *effects: Effect, in_token_mode: bool = False) -> str:
     """The name of the first field with one of ``effects`` that a request uses, or an empty string."""
-    for name in (name for effect in effects for name in _NAMES[effect]):
+    return next((name for effect in effects for name in _used(value_of, effect, in_token_mode)), "")
+
+
+def _used(value_of: Lookup, effect: Effect, in_token_mode: bool) -> Iterator[str]:
+    for name in _NAMES[effect]:
         row = FIELDS[name]
         if row.is_used(value_of(name)) and not (in_token_mode and row.token_mode_adjusts):
-            return name
-    return ""
+            yield name
 
 
 def needing_history(
     value_of: Lookup, worker_flags: Mapping[str, Any], is_greedy: bool, in_token_mode: bool = False
-) -> str:
-    """`first_used` for `Effect.NEEDS_HISTORY`, on a worker that may watermark a request without being asked to."""
+) -> list[str]:
+    """The fields with `Effect.NEEDS_HISTORY` that a request uses. A worker may watermark it without being asked to."""
 
     def with_worker_default(name: str) -> Any:
         if name != "watermark":
@@ -216,7 +251,7 @@ def needing_history(
         is_default = worker_flags.get("watermark_default_enabled") or worker_flags.get("watermark_enforce_all")
         return {} if value_of(name) is None and is_default else value_of(name)
 
-    return first_used(with_worker_default, Effect.NEEDS_HISTORY, in_token_mode=in_token_mode)
+    return list(_used(with_worker_default, Effect.NEEDS_HISTORY, in_token_mode))
 
 
 def first_unlisted(request: Mapping[str, Any], declared: Collection[str] = ()) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.router.relay.resume import sampling, usage
+from sglang_kevlar.router.shared.carry_over import History, carry_over
 from sglang_kevlar.router.workers.server_info import facts_of
 
 NEW = facts_of({"model_path": "m", "version": "1.0.1"})
@@ -31,16 +32,16 @@ def test_a_seed_is_added_only_where_it_makes_a_request_repeatable(params, facts,
 @pytest.mark.parametrize(("facts", "bias"), [(NEW, {"5": -0.5, "6": -1.0}), (OLD, {"5": 0.0, "6": -1.0, "9": -0.5})])
 def test_frequency_penalty_becomes_a_logit_bias_with_the_token_counts_of_the_release(facts, bias):
     given = {"frequency_penalty": 0.5, "logit_bias": {"5": 0.5}}
-    params = dict(given)
-    assert sampling.carry_penalties(params, [8, 9], [6, 5, 6, 5], facts) is None
-    assert params["logit_bias"] == bias
+    rest = carry_over(given, History([8, 9], [6, 5, 6, 5]), facts)
+    assert rest.refresh_after is None
+    assert rest.params["logit_bias"] == bias
     assert given["logit_bias"] == {"5": 0.5}
 
 
 def test_token_limits_are_reduced_but_never_below_zero():
     params = {"max_tokens": 10, "min_tokens": 3, "max_completion_tokens": None}
-    sampling.reduce_token_limits(params, 4)
-    assert params == {"max_tokens": 6, "min_tokens": 0, "max_completion_tokens": None}
+    rest = carry_over(params, History([], [1, 2, 3, 4]), NEW)
+    assert rest.params == {"max_tokens": 6, "min_tokens": 0, "max_completion_tokens": None}
 
 
 @pytest.mark.parametrize(("text", "length"), [("", 0), ("xa", 1), ("aaa", 2), ("aab", 0), ("x<en", 3)])

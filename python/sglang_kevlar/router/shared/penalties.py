@@ -38,7 +38,7 @@ def add_frequency_bias(given: dict[str, Any], penalty: float, counts: Mapping[in
         add_bias(given, ((token, -penalty * count) for token, count in counts.items()))
 
 
-def near(given: dict[str, Any], params: Any, counts: Counter[int], caches: bool) -> int | None:
+def near(given: dict[str, Any], counts: Counter[int], caches: bool) -> int | None:
     """Change sampling parameters to approximate a presence or repetition penalty.
 
     Returns after how many tokens the bias must be refreshed, or None for never. benchmark/extra/moved_penalties.py
@@ -50,7 +50,7 @@ def near(given: dict[str, Any], params: Any, counts: Counter[int], caches: bool)
     * **Repetition** divides a logit, which is not visible from outside. Rare tokens get a bias equal to what the
       penalty would take from a typical logit. The worker applies the penalty too.
     """
-    presence, repetition = params.presence_penalty, params.repetition_penalty
+    presence, repetition = float(given.get("presence_penalty") or 0), float(given.get("repetition_penalty") or 1)
     if not presence and repetition == 1:
         return None
     repetition_bias = _TYPICAL_LOGIT * (1 - 1 / repetition)

@@ -59,6 +59,19 @@ class ServerFacts:
         return self.version.startswith("0.")
 
     @property
+    def preferred_params(self) -> dict[str, Any]:
+        """``--preferred-sampling-params``: the values of the parameters that a route leaves unset."""
+        preferred = self.info.get("preferred_sampling_params")
+        return preferred if isinstance(preferred, dict) else {}
+
+    @property
+    def environment(self) -> Mapping[str, str] | None:
+        """SGLang's variables that are set. None unless the worker reports them (``SGLANG_EXPOSE_OWN_ENV_VARS``)."""
+        with suppress(LookupError, TypeError, ValueError):
+            return dict(self.info["internal_states"][0]["env_vars"])
+        return None
+
+    @property
     def dp_rank_field(self) -> str:
         """The request field that selects a DP rank."""
         known = self.fields.get("/generate", ())

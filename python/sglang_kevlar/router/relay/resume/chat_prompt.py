@@ -13,18 +13,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from sglang_kevlar.router.relay.resume import chat_request, sampling
+from sglang_kevlar.core import request_fields
+from sglang_kevlar.router.relay.resume import chat_request
 from sglang_kevlar.router.relay.resume.chat_history import REASONING, Piece
 from sglang_kevlar.router.relay.resume.chat_request import Request
 from sglang_kevlar.router.relay.resume.output_format import OutputFormat
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ReasoningMarkers, Worker, WorkerRefusedError
 from sglang_kevlar.router.relay.resume.worker_text import detokenize, tokenize, tokenize_chat, tokens_by_piece
+from sglang_kevlar.router.shared.carry_over import History, carry_over
 
 CHAT_PATH = "/v1/chat/completions"
 WHY_APPROXIMATE = "it resumed from its text, whose tokens may be split differently"
 
 #: A start marker of the generation prompt lies within this many tokens of its end.
 _PROMPT_TAIL_TOKENS = 16
+_THINKING_OPTIONS = ("thinking", "enable_thinking")
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,8 @@ class ChatPrefix:
     reasoning_tokens: int | None = None
     #: whether the request is for ``/generate``, so that no parser of the worker reads the stream
     is_raw: bool = False
+    #: a clause that names the parameters which `body` does not carry over exactly; empty if there are none
+    inexact: str = ""
 
 
 async def end_of_prompt(worker: Worker, prompt: list[int]) -> str:
@@ -114,23 +119,42 @@ async def continuation(
         if not has_input_ids:
             raise CannotResumeError("it was cut in a second block of reasoning")
         body = with_final_message(request, markers.start)
+    # With thinking on, such a worker would ban EOS, and force another end marker when a thinking budget is used up.
+    must_not_think = bool(closed and worker.facts.info.get("enable_strict_thinking"))
+    if must_not_think and not (has_input_ids and await _has_thinking_option(worker)):
+        raise CannotResumeError("with --enable-strict-thinking, the chat route would take its content for reasoning")
     if has_input_ids:
         reasoning = await tokens_by_piece(worker, texts[:closed], output.control_tokens)
         tokens = reasoning + await tokens_by_piece(worker, texts[closed:], output.control_tokens)
         body["input_ids"], count = prompt + tokens, len(tokens)
-        if closed and (chat_request.has_tools(request) or chat_request.has_value_grammar(request)):
+        if must_not_think or (closed and (chat_request.has_tools(request) or chat_request.has_value_grammar(request))):
             # With thinking on, a grammar would wait for an end marker. The template is not rendered again.
-            thinking_off = {"thinking": False, "enable_thinking": False}
+            thinking_off = dict.fromkeys(_THINKING_OPTIONS, False)
             body["chat_template_kwargs"] = (request.get("chat_template_kwargs") or {}) | thinking_off
     else:
         reasoning, tokens = await tokenize(worker, ["".join(texts[:closed]) or text, text])
         if any(token not in tokens for marker, token in output.control_tokens.items() if marker in text):
             raise CannotResumeError("the worker would split the markers of its reasoning into letters")
         count = await _appended_tokens(worker, prompt, body, text)
-    sampling.reduce_token_limits(body, count)
-    sampling.carry_penalties(body, prompt, tokens, worker.facts)
+    is_reasoning = not closed and (pieces[-1].kind == REASONING or not request.get("separate_reasoning", True))
+    history = History(prompt, tokens, is_reasoning, count)
+    rest = carry_over(body, history, worker.facts, unlisted=unlisted_field(request, worker))
     limit = int(request.get("max_completion_tokens") or request.get("max_tokens") or count)
-    return ChatPrefix(body, text, count, min(count, limit), pieces[-1].kind, len(reasoning) if closed else None)
+    reasoning_tokens = len(reasoning) if closed else None
+    return ChatPrefix(
+        rest.params, text, count, min(count, limit), pieces[-1].kind, reasoning_tokens, inexact=rest.why_approximate
+    )
+
+
+def unlisted_field(request: Request, worker: Worker) -> str:
+    return request_fields.first_unlisted(request, worker.facts.fields.get(CHAT_PATH, ()))
+
+
+async def _has_thinking_option(worker: Worker) -> bool:
+    """Whether a request can turn thinking off. Some models always think."""
+    on, off = ({"chat_template_kwargs": dict.fromkeys(_THINKING_OPTIONS, value)} for value in (True, False))
+    chat = {"messages": chat_request.GREETING}
+    return await tokenize_chat(worker, chat | on) != await tokenize_chat(worker, chat | off)
 
 
 async def takes_input_ids(worker: Worker, request: Request) -> bool:

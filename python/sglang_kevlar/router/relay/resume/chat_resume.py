@@ -43,6 +43,7 @@ from sglang_kevlar.router.relay.resume.raw_chat import InvalidCallError, RawChat
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings, Worker, WorkerRefusedError
 from sglang_kevlar.router.relay.resume.usage import wants_usage
+from sglang_kevlar.router.shared.carry_over import all_reasons
 
 _USAGE_ESTIMATED = "its usage is an estimate"
 _PINNED = "a part was generated again under a narrower schema"
@@ -183,6 +184,7 @@ class ChatResume:
         else:
             prefix, send = await self._chat_prefix(request, pieces, pinned), partial(worker.stream, CHAT_PATH)
             why = chat_prompt.WHY_APPROXIMATE if step.kept else _PINNED if pinned else ""
+        why = all_reasons(why, prefix.inexact)
         pinned_call = len(calls_of(choice.pieces)) - 1 if "tools" in pinned else None
         resumed = ResumedChoice(choice, step.kept, pinned_call, chat_request.value_schema(request) is not None)
         return self._attempt(prefix, [resumed], step.kept, why), send, why

@@ -49,6 +49,8 @@ class Traits:
     inexact_parameter: str = ""
     #: a parameter that needs state of the lost worker; empty if there is none
     lost_parameter: str = ""
+    #: a parameter that `core.request_fields` does not know, and that is therefore inexact; empty if there is none
+    unlisted_parameter: str = ""
 
 
 class Choice(ABC):
@@ -62,6 +64,8 @@ class Choice(ABC):
         """``params``: the sampling parameters of a request for this choice alone, with its own seed."""
         self.prompt = prompt
         self.params = params
+        #: the fields of the request that are not among `params`
+        self.other_fields: Json = {}
         self.traits = traits
         self.stops = stops
         #: None until a worker has tokenized the prompt
@@ -90,6 +94,10 @@ class Choice(ABC):
         self.tokens += output.tokens
         self.unconfirmed_tokens = 0
         self.has_started, self.is_finished = True, output.finish is not None
+
+    def is_reasoning_at(self, offset: int) -> bool:
+        """Whether a request that begins after ``offset`` tokens continues the reasoning, as far as the events show."""
+        return self.reasoning_tokens is not None and self.reasoning_tokens >= min(offset + 1, len(self.tokens))
 
     async def echo_length(self, worker: Worker) -> int:
         """How many characters at the start of `text` repeat the prompt."""

@@ -22,6 +22,7 @@ from sglang_kevlar.router.relay.resume.stream import (
     Worker,
     WorkerRefusedError,
 )
+from sglang_kevlar.router.shared.carry_over import History, carry_over, inexact_fields, thinking_budget
 from sglang_kevlar.router.shared.text import REPLACEMENT_CHARACTER, StopRegexes
 
 #: Earlier tokens that are decoded with new ones, as in SGLang: some decoders treat the first token specially.
@@ -79,16 +80,21 @@ class Continuation:
         """The token at which the next segment begins. Delivered tokens from there on are replayed and compared."""
         choice, exact_only = self._choice, self._settings.exact_only
         may_replay = exact_only or (self._is_repeatable and not choice.has_diverged)
-        if self._must_replay or (choice.traits.inexact_parameter and may_replay):
+        facts, fields = self._worker.facts, {**choice.other_fields, **choice.params}
+        is_inexact = choice.traits.inexact_parameter or inexact_fields(fields, facts, self._is_reasoning)
+        if self._must_replay or (is_inexact and may_replay):
             return 0
         offset = len(choice.tokens) - (choice.unconfirmed_tokens or 0)
         if (limit := choice.params.get(choice.max_tokens_field)) is not None:
             offset = min(offset, int(limit) - 1)  # only a worker's event says why the choice has finished
-        if choice.prompt_tokens is not None and (longest := self._worker.facts.info.get("max_req_input_len")):
+        if choice.prompt_tokens is not None and (longest := facts.info.get("max_req_input_len")):
             offset = min(offset, longest - choice.prompt_tokens)  # a prompt must end six tokens before the context
         if self._is_reasoning:
+            budget = thinking_budget(fields, facts)
             if may_replay or choice.traits.has_grammar:
                 offset -= _MARKER_TOKENS
+            elif budget is not None and offset <= budget + _MARKER_TOKENS and not choice.has_diverged:
+                offset = min(offset, budget)  # later tokens are the end marker, which the next worker forces again
         elif choice.traits.has_grammar:
             offset = min(offset, choice.reasoning_tokens or 0)
         return max(0, offset)
@@ -96,8 +102,7 @@ class Continuation:
     @property
     def _is_reasoning(self) -> bool:
         """Whether all tokens so far are reasoning. The last of them may be its end marker."""
-        count = self._choice.reasoning_tokens
-        return count is not None and count >= len(self._choice.tokens)
+        return self._choice.is_reasoning_at(len(self._choice.tokens))
 
     async def _run_segment(self, offset: int) -> None:
         choice, params = self._choice, dict(self._choice.params)
@@ -108,11 +113,16 @@ class Continuation:
             text, is_clean = await self._boundary(tokens)
             if choice.unconfirmed_tokens is None and await self._may_have_ended(text):
                 raise NeedsReplayError
-            self._mark_if_approximate(offset)
-            sampling.reduce_token_limits(params, offset)
-            length = sampling.carry_penalties(
-                params, prompt_ids, tokens, self._worker.facts, can_refresh=not choice.traits.has_grammar
+            rest = carry_over(
+                params,
+                History(prompt_ids, tokens, choice.is_reasoning_at(offset)),
+                self._worker.facts,
+                choice.other_fields,
+                unlisted=choice.traits.unlisted_parameter,
+                can_refresh=not choice.traits.has_grammar,
             )
+            params, length = rest.params, rest.refresh_after
+            self._mark_if_approximate(offset, rest.why_approximate)
             if not is_clean:
                 length = next(self._bridge_tokens)
         is_last = length is None or not self._shorten(params, len(choice.tokens) - offset + length)
@@ -151,11 +161,9 @@ class Continuation:
             params[minimum] = length
         return True
 
-    def _mark_if_approximate(self, offset: int) -> None:
-        choice, why = self._choice, ""
-        if parameter := choice.traits.inexact_parameter:
-            why = f"{parameter}: tokens from before the failover count only approximately"
-        elif self._is_reasoning and offset == len(choice.tokens):
+    def _mark_if_approximate(self, offset: int, why: str) -> None:
+        choice = self._choice
+        if not why and self._is_reasoning and offset == len(choice.tokens):
             why = "require_reasoning: an end marker at the failover is not counted"
         if why and not choice.approximate:
             self._client.mark_approximate(why)

@@ -126,7 +126,7 @@ class GenerateChoice(Choice):
         super().__init__(prompt, params, generate_request.traits(body, facts), stops)
         #: None if the request has one choice, whose events have no index
         self.index: int | None = None
-        self._body = {name: value for name, value in body.items() if name not in ("text", "input_ids", "rid")}
+        self.other_fields = {name: value for name, value in body.items() if name not in ("text", "input_ids", "rid")}
         self._is_cumulative = facts.repeats
         if body.get("require_reasoning") and facts.info.get("reasoning_parser"):
             self.reasoning_tokens = 0
@@ -165,11 +165,12 @@ class GenerateChoice(Choice):
                 self._logprobs.setdefault(name, []).extend(entries)
 
     def request(self, params: Json, prompt: str | list[int], offset: int) -> Json:
-        body = {**self._body, "text" if isinstance(prompt, str) else "input_ids": prompt, "sampling_params": params}
+        prompt_field = "text" if isinstance(prompt, str) else "input_ids"
+        body = {**self.other_fields, prompt_field: prompt, "sampling_params": params}
         if self.has_started:  # the client has what these fields ask for
             body.pop("logprob_start_len", None)
             body.pop("return_prompt_token_ids", None)
-        if offset and self.reasoning_tokens is not None and self.reasoning_tokens < min(offset + 1, len(self.tokens)):
+        if offset and self.reasoning_tokens is not None and not self.is_reasoning_at(offset):
             del body["require_reasoning"]
         return body
 

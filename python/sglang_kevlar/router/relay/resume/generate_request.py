@@ -17,9 +17,9 @@ _DEFAULT_MAX_NEW_TOKENS = 128
 
 def _all_params(request: Mapping[str, Any], facts: ServerFacts) -> list[Json]:
     """The request's sets of sampling parameters, with the worker's --preferred-sampling-params."""
-    given, preferred = request.get("sampling_params"), facts.info.get("preferred_sampling_params")
+    given = request.get("sampling_params")
     sets = [one if isinstance(one, dict) else {} for one in (given if isinstance(given, list) and given else [given])]
-    return [preferred | one for one in sets] if isinstance(preferred, dict) else sets
+    return [facts.preferred_params | one for one in sets]
 
 
 def _batch_size(request: Mapping[str, Any]) -> int | None:
@@ -46,6 +46,7 @@ def traits(request: Mapping[str, Any], facts: ServerFacts) -> Traits:
         any(each.has_grammar for each in found),
         max(each.inexact_parameter for each in found),
         max(each.lost_parameter for each in found),
+        max(each.unlisted_parameter for each in found),
     )
 
 
@@ -83,6 +84,9 @@ def split(request: Json, facts: ServerFacts) -> Iterator[tuple[Json, int]]:
         params = all_params[at % len(all_params)]
         default = None if params.get("use_remaining_context") else _DEFAULT_MAX_NEW_TOKENS
         body["sampling_params"] = {"max_new_tokens": default, **params}
+        if (budget := body.pop("max_thinking_tokens", None)) is not None:  # as SGLang does
+            custom_params = {**(params.get("custom_params") or {}), request_fields.THINKING_BUDGET: int(budget)}
+            body["sampling_params"]["custom_params"] = custom_params
         if size is not None and samples == 1 and (rid := request.get("rid")):
             body["rid"] = rid[at] if isinstance(rid, list) else f"{rid}_{at}"
         yield from ((body, sample) for sample in range(samples))

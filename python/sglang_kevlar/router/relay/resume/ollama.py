@@ -16,6 +16,7 @@ import msgspec
 from sglang_kevlar.router.relay.resume import chat_prompt, sampling, sse, worker_text
 from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event, TypedEventStream, known_format
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Client, Worker, WorkerRefusedError
+from sglang_kevlar.router.shared.carry_over import History, all_reasons, carry_over
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 _LINES = msgspec.json.Decoder(Event)
@@ -79,10 +80,10 @@ def _shape(event: Event) -> Event:
     return _with_text(event, "") | {"created_at": None, "model": None}
 
 
-def _sampling_params(request: Mapping[str, Any]) -> dict[str, Any]:
+def _sampling_params(request: Mapping[str, Any], facts: ServerFacts) -> dict[str, Any]:
     options = request.get("options") or {}
     params = {name: options[name] for name in _SAMPLING_OPTIONS if name in options}
-    return params | {"max_new_tokens": options.get("num_predict", _DEFAULT_NUM_PREDICT)}
+    return facts.preferred_params | params | {"max_new_tokens": options.get("num_predict", _DEFAULT_NUM_PREDICT)}
 
 
 class OllamaStream(TypedEventStream):
@@ -119,17 +120,17 @@ class OllamaStream(TypedEventStream):
         if (prompt := await self._prompt_ids(worker)) is None:
             await self.replay(worker, client, delivered)
             return
-        params, text = _sampling_params(self.request), "".join(delivered.pieces)
+        params, text = _sampling_params(self.request, worker.facts), "".join(delivered.pieces)
+        why_approximate = ""
         # A worker would miss a stop string that begins in its prompt.
-        continues = bool(text) and not self.settings.exact_only and not sampling.Stops(params).partial_length(text)
-        if continues:
+        if text and not self.settings.exact_only and not sampling.Stops(params).partial_length(text):
             tokens = await worker_text.tokens_by_piece(worker, list(filter(None, delivered.pieces)))
-            sampling.carry_penalties(params, prompt, tokens, worker.facts)
-            sampling.reduce_token_limits(params, len(tokens))
-            prompt += tokens
-            client.mark_approximate(chat_prompt.WHY_APPROXIMATE)
+            rest = carry_over(params, History(prompt, tokens), worker.facts)
+            prompt, params = prompt + tokens, rest.params
+            why_approximate = all_reasons(chat_prompt.WHY_APPROXIMATE, rest.why_approximate)
+            client.mark_approximate(why_approximate)
         body = {"input_ids": prompt, "sampling_params": params, "stream": True}
-        await self._generate(worker, client, delivered, body, continues)
+        await self._generate(worker, client, delivered, body, why_approximate)
 
     async def _prompt_ids(self, worker: Worker) -> list[int] | None:
         """The prompt as this route makes it; None if ``/generate`` may not give the same response."""
@@ -148,10 +149,11 @@ class OllamaStream(TypedEventStream):
         return tokens if counted.get("prompt_eval_count") == len(tokens) else None
 
     async def _generate(
-        self, worker: Worker, client: Client, delivered: DeliveredLines, body: Mapping[str, Any], continues: bool
+        self, worker: Worker, client: Client, delivered: DeliveredLines, body: Mapping[str, Any], why_approximate: str
     ) -> None:
-        """``continues``: whether the prompt in ``body`` ends with the delivered text, which is otherwise replayed."""
-        mark = {"kevlar": {"approximate": chat_prompt.WHY_APPROXIMATE}} if continues else {}
+        """``why_approximate``: empty for a replay. Otherwise the prompt in ``body`` ends with the delivered text."""
+        continues = bool(why_approximate)
+        mark = {"kevlar": {"approximate": why_approximate}} if continues else {}
         seen = 0
 
         def write(event: Event) -> None:

@@ -24,6 +24,7 @@ from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Worker
 from sglang_kevlar.router.relay.resume.template_turns import STAND_INS, TemplateTurns
 from sglang_kevlar.router.relay.resume.worker_text import ParsedCall
+from sglang_kevlar.router.shared.carry_over import History, carry_over
 from sglang_kevlar.upstream.cpu_timeout import call_with_timeout
 
 Event = dict[str, Any]
@@ -107,12 +108,14 @@ class RawChat:
         if self._raw.kind == CONTENT:  # with the end marker
             reasoning_tokens = len(await worker_text.tokens_by_piece(worker, reasoning_texts, output.control_tokens))
             reasoning_tokens += bool(reasoning)
-        body = self._body(prompt, tokens)
+        body, inexact = self._body(prompt, tokens)
         limit = int(request.get("max_completion_tokens") or request.get("max_tokens") or len(tokens))
         count = len(tokens)
-        return ChatPrefix(body, "".join(texts), count, min(count, limit), self._raw.kind, reasoning_tokens, is_raw=True)
+        text, kind = "".join(texts), self._raw.kind
+        return ChatPrefix(body, text, count, min(count, limit), kind, reasoning_tokens, is_raw=True, inexact=inexact)
 
-    def _body(self, prompt: list[int], tokens: list[int]) -> Event:
+    def _body(self, prompt: list[int], tokens: list[int]) -> tuple[Event, str]:
+        """The request, and its `ChatPrefix.inexact`."""
         request, facts = self._request, self._worker.facts
         params = {name: request[name] for name in _SAME_PARAMETERS if request.get(name) is not None}
         params |= {new: request[old] for old, new in _RENAMED_PARAMETERS.items() if request.get(old) is not None}
@@ -120,20 +123,16 @@ class RawChat:
         params |= {"skip_special_tokens": False, "spaces_between_special_tokens": False}
         if (schema := chat_request.value_schema(request)) is not None:
             params["json_schema"] = json.dumps(schema)
-        sampling.reduce_token_limits(params, len(tokens))
-        sampling.carry_penalties(params, prompt, tokens, facts)
+        is_reasoning, unlisted = self._raw.kind == REASONING, chat_prompt.unlisted_field(request, self._worker)
+        rest = carry_over(params, History(prompt, tokens, is_reasoning), facts, request, unlisted=unlisted)
+        params = rest.params
         if self._has_ended:  # the request then only counts the prompt
             params |= {"max_new_tokens": 0, "min_new_tokens": 0}
         body = {name: request[name] for name in _SAME_FIELDS if request.get(name) is not None}
         if facts.info.get("enable_lora") and (adapter := str(request.get("model")).partition(":")[2].strip()):
             body["lora_path"] = adapter
-        is_reasoning = self._raw.kind == REASONING
-        return body | {
-            "input_ids": prompt + tokens,
-            "sampling_params": params,
-            "require_reasoning": is_reasoning,
-            "stream": True,
-        }
+        body |= {"input_ids": prompt + tokens, "sampling_params": params, "require_reasoning": is_reasoning}
+        return body | {"stream": True}, rest.why_approximate
 
     async def run(self, body: Event, take: Callable[[bytes], bool | None]) -> None:
         """Send the request of `prefix`, and pass chat events to ``take``, as `Worker.stream` does."""

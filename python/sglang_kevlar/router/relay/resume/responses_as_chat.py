@@ -26,6 +26,11 @@ _OTHER_FIELDS = (
     "max_tool_calls",
 )
 _KNOWN_FIELDS = frozenset((*_SAME_FIELDS, *_TRANSLATED_FIELDS, *_OTHER_FIELDS))
+#: This route takes these from ``--preferred-sampling-params``, and a chat does not. The values are a chat's names.
+_PREFERRED_FIELDS = {
+    **{name: name for name in ("custom_params", "repetition_penalty", "top_k", "min_p", "logit_bias")},
+    "min_new_tokens": "min_tokens",
+}
 #: This route's default, where a chat has 1. The model's generation config overrides both, but workers do not report it.
 _DEFAULT_TEMPERATURE = 0.7
 #: SGLang 0.5 generates this many tokens fewer than ``max_output_tokens``.
@@ -52,6 +57,8 @@ def chat_requests(request: Mapping[str, Any], facts: ServerFacts) -> Iterator[Ev
     if facts.info.get("reasoning_parser") == "gpt-oss":  # Harmony renders this route's prompt, and no other
         raise UntranslatableError
     chat: Event = {"temperature": _DEFAULT_TEMPERATURE}
+    preferred = facts.preferred_params
+    chat |= {field: preferred[name] for name, field in _PREFERRED_FIELDS.items() if name in preferred}
     chat |= {name: request[name] for name in _SAME_FIELDS if request.get(name) is not None}
     if (limit := request.get("max_output_tokens")) is not None:
         chat["max_tokens"] = int(limit) - (RESERVED_TOKENS_0_5 if facts.is_before_1_0 else 0)

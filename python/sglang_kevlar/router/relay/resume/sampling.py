@@ -1,32 +1,21 @@
-"""Carries sampling parameters over to a worker that gets the delivered tokens as part of its prompt.
+"""Seeds and stops of a relayed request. `router.shared.carry_over` adjusts its other sampling parameters.
 
 ``params`` is a request of an OpenAI API, or the ``sampling_params`` of ``/generate``, as the client sent it. Only
-`is_greedy`, `is_repeatable`, `accepts_seed` and `inexact_parameter` tolerate values that a worker would refuse.
+`is_greedy`, `is_repeatable` and `accepts_seed` tolerate values that a worker would refuse.
 """
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
-from types import SimpleNamespace
 from typing import Any
 
-from sglang_kevlar.core import request_fields
-from sglang_kevlar.router.shared import penalties
+from sglang_kevlar.router.shared.carry_over import is_greedy as is_greedy
 from sglang_kevlar.router.shared.stop_patterns import StopPatterns
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
-#: SGLang samples greedily below this temperature.
-_GREEDY_TEMPERATURE = 1e-6
 #: From 1.0 on, the seeds of a request's ``n`` samples are this far apart.
 _SAMPLE_SEED_STRIDE = 0x9E3779B97F4A7C15
-_MAX_TOKENS_FIELDS = ("max_new_tokens", "max_tokens", "max_completion_tokens")
-_MIN_TOKENS_FIELDS = ("min_new_tokens", "min_tokens")
-
-
-def is_greedy(params: Mapping[str, Any]) -> bool:
-    temperature = params.get("temperature")
-    return params.get("top_k") == 1 or (isinstance(temperature, int | float) and temperature < _GREEDY_TEMPERATURE)
 
 
 def is_repeatable(params: Mapping[str, Any], facts: ServerFacts, seed_field: str = "seed") -> bool:
@@ -49,40 +38,6 @@ def seed_of_sample(seed: int, sample: int, facts: ServerFacts) -> int:
     if facts.is_before_1_0:
         return seed
     return (seed + sample * _SAMPLE_SEED_STRIDE + 2**63) % 2**64 - 2**63
-
-
-def inexact_parameter(params: Mapping[str, Any], facts: ServerFacts) -> str:
-    """The name of a parameter that only a replay resumes exactly, or an empty string."""
-    return request_fields.needing_history(params.get, facts.info, is_greedy(params))
-
-
-def carry_penalties(
-    params: dict[str, Any], prompt: Sequence[int], tokens: Sequence[int], facts: ServerFacts, can_refresh: bool = False
-) -> int | None:
-    """Add the penalties for the delivered ``tokens`` to ``params``, as ``logit_bias``.
-
-    ``can_refresh``: whether the caller can split the rest of the response into several requests, which approximates a
-    presence penalty better. Returns after how many tokens the next request is due, or None for never.
-    """
-    counts = penalties.counted(prompt, tokens, facts.counts_late)
-    penalties.add_frequency_bias(params, float(params.get("frequency_penalty") or 0), counts)
-    if not inexact_parameter(params, facts):
-        return None
-    values = SimpleNamespace(
-        presence_penalty=float(params.get("presence_penalty") or 0),
-        repetition_penalty=float(params.get("repetition_penalty") or 1),
-    )
-    return penalties.near(params, values, counts, can_refresh and facts.caches)
-
-
-def reduce_token_limits(params: dict[str, Any], generated: int) -> None:
-    """Subtract ``generated`` tokens from the limits in ``params``. The caller must fill in a default limit first.
-
-    A maximum may become 0, which the OpenAI APIs refuse: the response is then complete.
-    """
-    for name in (*_MAX_TOKENS_FIELDS, *_MIN_TOKENS_FIELDS):
-        if params.get(name) is not None:
-            params[name] = max(0, int(params[name]) - generated)
 
 
 class Stops:

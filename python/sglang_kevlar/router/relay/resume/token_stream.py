@@ -13,6 +13,7 @@ from sglang_kevlar.router.relay.resume import sampling, sse
 from sglang_kevlar.router.relay.resume.choice import Choice, Json, Traits
 from sglang_kevlar.router.relay.resume.continuation import Continuation
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Client, RelayedStream, ResumeSettings, Worker
+from sglang_kevlar.router.shared.carry_over import inexact_fields
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 #: Each choice that is resuming has a connection of its own. Further choices of a batch wait.
@@ -25,8 +26,9 @@ def traits_of(fields: Mapping[str, Any], facts: ServerFacts, unlisted: str) -> T
     has_format = isinstance(response_format, dict) and response_format.get("type") != "text"
     return Traits(
         has_grammar=has_format or bool(request_fields.first_used(fields.get, Effect.GRAMMAR)),
-        inexact_parameter=sampling.inexact_parameter(fields, facts) or unlisted,
+        inexact_parameter=inexact_fields(fields, facts) or unlisted,
         lost_parameter=request_fields.first_used(fields.get, Effect.LOST_STATE, Effect.LOST_DATA),
+        unlisted_parameter=unlisted,
     )
 
 

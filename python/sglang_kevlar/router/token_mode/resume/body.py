@@ -68,8 +68,7 @@ def explicit(given: Mapping[str, Any], server: ServerFacts) -> Mapping[str, Any]
 
     The frontend has already applied ``--preferred-sampling-params`` to whatever the client omitted.
     """
-    preferred = server.info.get("preferred_sampling_params")
-    if not isinstance(preferred, dict):
+    if not (preferred := server.preferred_params):
         return given
     return {**{name: value for name, value in _DEFAULT_VALUES.items() if name in preferred}, **given}
 

@@ -16,6 +16,7 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang_kevlar.core import request_fields
 from sglang_kevlar.core.request_fields import GRAMMARS, Effect
 from sglang_kevlar.router.shared import penalties
+from sglang_kevlar.router.shared.carry_over import History, carry_over
 from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume import grammar, reasoning
 from sglang_kevlar.router.token_mode.resume.body import sampling, with_media_placeholders
@@ -46,7 +47,8 @@ def resumes_exactly(message: Any) -> bool:
     """Whether an external worker would resume this request exactly."""
     if not isinstance(message, TokenizedGenerateReqInput):
         return True
-    return not _lost_field(message) and (message.sampling_params.top_k == 1 or not _field_needing_history(message, {}))
+    is_greedy, value_of = message.sampling_params.top_k == 1, request_fields.lookup_in(message)
+    return not _lost_field(message) and (is_greedy or not request_fields.needing_history(value_of, {}, False, True))
 
 
 def next_segment(
@@ -68,14 +70,15 @@ def next_segment(
     deterministic = not no_replay_reason and (
         params.top_k == 1 or (server.obeys_seeds and params.sampling_seed is not None)
     )
-    if not tokens or (deterministic and _field_needing_history(message, server.info)):
+    if not tokens:
         return _from_the_start(message, asked, model, server)
     try:
-        return _after_tokens(message, asked, tokens, model, server, no_replay_reason)
+        segment = _after_tokens(message, asked, tokens, model, server, no_replay_reason)
     except grammar.NotExpressibleError as why:
         if not deterministic:
             raise CannotResumeError(str(why)) from why
         return _from_the_start(message, asked, model, server)
+    return _from_the_start(message, asked, model, server) if segment.approximate and deterministic else segment
 
 
 def _lost_field(message: TokenizedGenerateReqInput) -> str:
@@ -83,16 +86,11 @@ def _lost_field(message: TokenizedGenerateReqInput) -> str:
     return request_fields.first_used(value_of, Effect.LOST_STATE, Effect.LOST_DATA, in_token_mode=True)
 
 
-def _field_needing_history(message: TokenizedGenerateReqInput, worker_flags: Mapping[str, Any]) -> str:
-    is_greedy = message.sampling_params.top_k == 1
-    return request_fields.needing_history(request_fields.lookup_in(message), worker_flags, is_greedy, True)
-
-
 def _from_the_start(
     message: TokenizedGenerateReqInput, asked: Mapping[str, Any], model: Model, server: ServerFacts
 ) -> Segment:
     given = sampling(message.sampling_params)
-    last = _apply_min_new_tokens(message, given, 0, model, server)
+    last = _apply_min_new_tokens(message, given, model, server)
     # A multimodal prompt is already in ``asked``, as the client sent it.
     prompt = {} if message.mm_inputs is not None else {"input_ids": list(message.input_ids or ())}
     return Segment({**asked, **prompt, "sampling_params": given}, last=last)
@@ -107,7 +105,7 @@ def _after_tokens(
     no_replay_reason: str,
 ) -> Segment:
     params, prompt = message.sampling_params, list(message.input_ids or ())
-    given, body = sampling(params), dict(asked)
+    body = dict(asked)
     body.pop("logprob_start_len", None)  # the client already has the input logprobs
     if message.mm_inputs is not None:
         prompt = with_media_placeholders(message)
@@ -127,22 +125,18 @@ def _after_tokens(
         elif not no_replay_reason:
             # The worker recognizes the end of reasoning only if it generates all tokens of the end marker itself.
             tokens = tokens[: len(tokens) - reasoning.partial_end_length(tokens, end)]
-        if not reasoning_state.ended and params.custom_params:
-            given["custom_params"] = reasoning.with_reduced_budget(params.custom_params, reasoning_state.tokens)
+    is_reasoning = reasoning_state is not None and not reasoning_state.ended
+    history = History(prompt, tokens, is_reasoning)
+    rest = carry_over(sampling(params), history, server, asked, can_refresh=True, in_token_mode=True)
+    given, refresh_after = rest.params, rest.refresh_after
     _shorten_grammar(message, tokens, reasoning_state, given, model, server)
-    if params.max_new_tokens is not None:
-        given["max_new_tokens"] = params.max_new_tokens - len(tokens)
-    counts = penalties.counted(prompt, tokens, server.counts_late)
-    penalties.add_frequency_bias(given, params.frequency_penalty, counts)
-    approximate, refresh_after = "", None
-    if parameter := _field_needing_history(message, server.info):
-        refresh_after = penalties.near(given, params, counts, server.caches)
-        approximate = f"{parameter}: {no_replay_reason or 'tokens from before the failover count only approximately'}"
-    last = _apply_min_new_tokens(message, given, len(tokens), model, server)
+    approximate = f"{rest.inexact}: {no_replay_reason}" if rest.inexact and no_replay_reason else rest.why_approximate
+    last = _apply_min_new_tokens(message, given, model, server)
     if refresh_after is not None and (given["max_new_tokens"] is None or refresh_after < given["max_new_tokens"]):
         given["max_new_tokens"], last = refresh_after, False
     body |= {"input_ids": [*prompt, *tokens], "sampling_params": given}
-    return Segment(body, len(tokens), 0 if reasoning_state is None else reasoning_state.tokens, approximate, last)
+    reasoning_tokens = 0 if reasoning_state is None else min(reasoning_state.tokens, len(tokens))
+    return Segment(body, len(tokens), reasoning_tokens, approximate, last)
 
 
 def _shorten_grammar(
@@ -170,18 +164,16 @@ def _shorten_grammar(
 
 
 def _apply_min_new_tokens(
-    message: TokenizedGenerateReqInput, given: dict[str, Any], generated: int, model: Model, server: ServerFacts
+    message: TokenizedGenerateReqInput, given: dict[str, Any], model: Model, server: ServerFacts
 ) -> bool:
-    """Set the remaining ``min_new_tokens``. Returns whether this segment runs to the end of the response.
+    """Make the ``min_new_tokens`` in ``given`` safe. Returns whether this segment runs to the end of the response.
 
     A grammar may complete before ``min_new_tokens``, and then allows only a stop token. An unmodified SGLang server
     masks that token too, and crashes with all its requests. So stop tokens are only biased down, to be sampled when
     nothing else is allowed, and a second segment follows after ``min_new_tokens``. A worker that cannot read the
     remaining grammar must generate the response in one segment, so it gets ``min_new_tokens`` unchanged.
     """
-    params = message.sampling_params
-    remaining = max(0, params.min_new_tokens - generated)
-    given.pop("min_new_tokens", None)
+    params, remaining = message.sampling_params, given.pop("min_new_tokens", 0)
     if remaining and not (server.reads_ebnf and any(name in given for name in GRAMMARS)):
         given["min_new_tokens"] = remaining
     elif remaining:

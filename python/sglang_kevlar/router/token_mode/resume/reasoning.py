@@ -9,7 +9,6 @@ from typing import Any
 #: SGLang's key in ``custom_params`` for a request's own end marker (see SGLang's `sampling_params`).
 _CHOSEN_END = "__sglang_reasoning_end_token_ids"
 _IN_GRAMMAR = "__sglang_reasoning_in_grammar"
-_BUDGET = "thinking_budget"
 
 
 @dataclass(frozen=True)
@@ -45,11 +44,3 @@ def end_of(custom_params: dict[str, Any] | None, default: Sequence[int]) -> Sequ
 def is_in_grammar(custom_params: dict[str, Any] | None) -> bool:
     """Whether the request's grammar also covers the reasoning, and so applies from the first token."""
     return (custom_params or {}).get(_IN_GRAMMAR) is True
-
-
-def with_reduced_budget(custom_params: dict[str, Any] | None, used: int) -> dict[str, Any] | None:
-    """The parameters for resuming inside reasoning: the budget is reduced by the ``used`` tokens."""
-    budget = (custom_params or {}).get(_BUDGET)
-    if custom_params is None or not isinstance(budget, int) or budget < 0:
-        return custom_params
-    return {**custom_params, _BUDGET: max(0, budget - used)}
