@@ -60,7 +60,7 @@ class _Failover:
             self.stalls.append(stall_s)
 
     def stall(self) -> dict[str, float] | None:
-        """How long streams stalled, from the loss to their next token; None while none has resumed."""
+        """How long streams stalled, see `FailoverEvents.resumed`; None while none has resumed."""
         if self.stall_ms is not None or not self.stalls:
             return self.stall_ms
         p50 = sorted(self.stalls)[len(self.stalls) // 2]
@@ -188,18 +188,28 @@ class FailoverEvents:
             self._metrics.approximate()
         log_event(logging.WARNING, event="approximate", rid=rid, why=why)
 
-    def resumed(self, rid: str, recomputed_tokens: int, restored_tokens: int, late: float = 0.0) -> Redirect | None:
+    def resumed(
+        self,
+        rid: str,
+        recomputed_tokens: int,
+        restored_tokens: int,
+        late: float = 0.0,
+        last_output_at: float | None = None,
+    ) -> Redirect | None:
         """A request got a token. Returns its migration if this is the first token after one, and else None.
 
         ``restored_tokens``: how many tokens of its context the group already had KV for, in its shadow store or its
-        cache. ``late``: seconds for which the token was held back.
+        cache. ``late``: seconds for which the token was held back. ``last_output_at``: when the client of a stream got
+        its previous output. The stall counts from then, because a group may be silent long before its failure shows.
+        For a client that has no output yet, it counts from the failure.
         """
         record = self._record(rid)
         if record is None:
             return None
         record.recomputed_tokens += recomputed_tokens
         record.restored_tokens += restored_tokens
-        stall_s = max(0.0, clock.monotonic() - record.lost_at - late)
+        stalled_at = record.lost_at if last_output_at is None else last_output_at
+        stall_s = max(0.0, clock.monotonic() - stalled_at - late)
         record.resumed(stall_s)
         self._metrics.resumed(stall_s, recomputed_tokens, restored_tokens)
         sent_to = self._sent_to.get(rid)

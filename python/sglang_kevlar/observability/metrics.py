@@ -110,7 +110,7 @@ class NoMetrics:
         """A request that was queued on ``group`` was moved to a group with capacity."""
 
     def resumed(self, stall_s: float, recomputed_tokens: int, restored_tokens: int) -> None:
-        """A migrated request has its next token, ``stall_s`` seconds after its group was lost."""
+        """A migrated request has its next token, after a stall of ``stall_s`` seconds."""
 
     def approximate(self) -> None:
         """A request has resumed, but its response may differ from a failure-free one."""
@@ -254,7 +254,7 @@ class PrometheusMetrics(NoMetrics):
         self._detection = histogram("detection_seconds", "From the failure to its detection.", DETECTION_BUCKETS)
         self._stall = histogram(
             "redirect_stall_seconds",
-            "Stall of a migrated request, from the loss of its group to its next token.",
+            "Stall of a migrated request, from its last output, or else the failure, to its next token.",
             STALL_BUCKETS,
         )
         self._hold = histogram("hold_seconds", "Time that requests waited for a worker group.", HOLD_BUCKETS)

@@ -54,6 +54,8 @@ class SglangRequest(InFlight):
         self.writer: FastPathWriter | None = None
         #: when the current group scheduled the request (monotonic time)
         self.begun_at = 0.0
+        #: whether the client gets tokens before the end. `message` is a stream for most other requests too.
+        self.is_streamed = isinstance(message, TokenizedGenerateReqInput) and bool(message.stream)
         self.has_stop_strings = _has_stop_texts(message)
         #: how many tokens the current group recomputed
         self.recomputed_now = 0

@@ -168,6 +168,7 @@ class OutputProcessor:
             request.recomputed_now = entry.prompt_tokens - cached
             self._journal.mark_started(entry, request.recomputed_now)
         steps = len(tokens) if request.has_stop_strings else 1
+        last_output_at = request.waits_since if request.is_streamed and not is_first else None
         if request.waits_since is not None and len(tokens):
             self.latency.tokens(now, now - request.waits_since, len(tokens), is_first, steps)
             request.waits_since = now
@@ -182,7 +183,8 @@ class OutputProcessor:
             # The first of several tokens was ready earlier, but its text could have become a stop string.
             held_back_s = (now - request.begun_at) * (1 - 1 / steps)
             recomputed = request.recomputed_now
-            if (redirect := self._events.resumed(entry.rid, recomputed, context - recomputed, held_back_s)) is not None:
+            redirect = self._events.resumed(entry.rid, recomputed, context - recomputed, held_back_s, last_output_at)
+            if redirect is not None:
                 self._clients.on_migration_complete(entry.rid, redirect)
 
     def _on_aborted(self, channel: Channel, request: SglangRequest, abort: AbortReq) -> None:

@@ -20,7 +20,7 @@ LEVEL = 1
 def redirect_span(context: Any, redirect: Redirect) -> None:
     """Add the span to ``context``, SGLang's trace context of the request.
 
-    The span begins when the old group was lost, and ends now, with the first token of the new group.
+    The span is the stall, which ends now, with the first token of the new group.
     """
     if not context.tracing_enable:
         return

@@ -139,10 +139,27 @@ def test_text_held_back_for_a_stop_string_is_not_counted_as_a_stall(stop, stood_
         await asyncio.sleep(0.01)
         # Five tokens come within nine seconds, and their text with the last one.
         w.actor.dispatcher.in_flight["a"].begun_at -= 9
-        w.actor.events._history[max(w.actor.events._history)].lost_at -= 9
+        w.actor.dispatcher.in_flight["a"].waits_since -= 9
         await w.output(1 - group, (w.wire(), [6, 7, 8, 9, 10], "xyz", LENGTH))
         (record,) = w.actor.events.history()
         assert record["stall_ms"]["max"] / 1000 == pytest.approx(stood_still, abs=0.5)
+
+    play(script)
+
+
+@pytest.mark.parametrize(("stream", "tokens", "stall_s"), [(True, [5], 2.0), (True, [], 0.0), (False, [5], 0.0)])
+def test_a_stall_counts_from_the_last_output_that_the_client_got(stream, tokens, stall_s):
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.submit("a", stream=stream)
+        group = w.attempt().group
+        await w.output(group, (w.wire(), tokens, "x" * len(tokens), None))
+        await asyncio.sleep(2)  # the group is silent before its failure shows
+        w.lose(group)
+        await asyncio.sleep(0.01)
+        await w.output(1 - group, (w.wire(), [6], "xy", LENGTH))
+        (record,) = w.actor.events.history()
+        assert record["stall_ms"]["max"] / 1000 == pytest.approx(stall_s, abs=0.1)
 
     play(script)
 

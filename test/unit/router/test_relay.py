@@ -193,6 +193,22 @@ async def half_an_event(write: Write) -> None:
     raise CrashError
 
 
+@pytest.mark.io
+async def test_a_stall_includes_the_silence_before_the_worker_exits():
+    silence_s = 0.5
+
+    async def exit_late(write: Write) -> None:
+        await eventually(lambda: len(tokens_of(response)) == 3)
+        await asyncio.sleep(silence_s)
+        raise CrashError
+
+    async with worker(counting(3, exit_late)) as a, worker(counting()) as b, router(a, b, **IN_ORDER) as ours:
+        response = ours.begin("/generate", count_to(5))
+        assert tokens_of(await response.end()) == [1, 2, 3, 4, 5]
+        (failover,) = ours.core.kevlar_status()["failovers"]
+        assert failover["stall_ms"]["max"] >= silence_s * 1e3
+
+
 async def end_early(write: Write) -> None:
     await write(b"0\r\n\r\n")
 

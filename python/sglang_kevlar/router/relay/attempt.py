@@ -333,7 +333,7 @@ class RelayAttempt(ChannelTask):
         self._context.failover.journal.mark_progress(self._entry)
         self._note_served(has_ended=False)
         if self._worker.migration is not None:
-            self._worker.migration.on_resumed()
+            self._worker.migration.on_resumed(self._request.waits_since if self._request.events else None)
             self._context.failover.dispatcher.pump()  # suspects wait until the migrated streams have resumed
 
     def _finish(self) -> None:

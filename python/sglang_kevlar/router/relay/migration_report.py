@@ -46,6 +46,7 @@ class MigrationReport:
         self._will_report = False
         #: when the client got its next token; None until then
         self._resumed_at: float | None = None
+        self._last_output_at: float | None = None
         self._is_closed = False
 
     def reader(self, path: str, body: Mapping[str, Any]) -> Callable[[bytes], None]:
@@ -90,9 +91,10 @@ class MigrationReport:
                 mark["recomputed_tokens"] = usage.recomputed if self._is_counted else 0
         return msgspec.json.encode(response)
 
-    def on_resumed(self) -> None:
-        """The client has its next token."""
-        self._resumed_at = self._resumed_at or clock.monotonic()
+    def on_resumed(self, last_output_at: float | None = None) -> None:
+        """The client has its next token. ``last_output_at``: see `FailoverEvents.resumed`."""
+        if self._resumed_at is None:
+            self._resumed_at, self._last_output_at = clock.monotonic(), last_output_at
         self._close_if_complete()
 
     def _close_if_complete(self) -> None:
@@ -103,5 +105,5 @@ class MigrationReport:
         """Report what is known by now, unless the request has migrated again and so belongs to a later failover."""
         if not self._is_closed and self._resumed_at is not None and self._entry.redirects == self._redirects:
             usage, late_s = self._usage, clock.monotonic() - self._resumed_at
-            self._events.resumed(self._entry.rid, usage.recomputed or 0, usage.cached or 0, late_s)
+            self._events.resumed(self._entry.rid, usage.recomputed or 0, usage.cached or 0, late_s, self._last_output_at)
         self._is_closed = True
