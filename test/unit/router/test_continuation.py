@@ -147,6 +147,23 @@ def test_grammar_applies_once_reasoning_has_ended() -> None:
     assert "ebnf" in behind.body["sampling_params"]
 
 
+def test_a_logit_processor_keeps_its_thinking_budget_because_it_counts_the_prompt() -> None:
+    params = {"custom_params": {"thinking_budget": 10}, "temperature": 1.0}
+    made = part(request(params, require_reasoning=True, custom_logit_processor="p"), "xy")
+    assert made.body["sampling_params"]["custom_params"] == {"thinking_budget": 10}
+
+
+def test_the_workers_default_thinking_budget_is_reduced_replayed_or_named() -> None:
+    hiding = replace(SERVER, info={"enable_strict_thinking": True})
+    states = [{"env_vars": {"SGLANG_MAX_THINK_TOKENS": "10"}}]
+    greedy, sampled = request(require_reasoning=True), request({"temperature": 1.0}, require_reasoning=True)
+    made = part(greedy, "xy", replace(hiding, info={**hiding.info, "internal_states": states}))
+    assert (made.body["sampling_params"]["custom_params"], made.approximate) == ({"thinking_budget": 8}, "")
+    assert part(greedy, "xy", hiding).offset == 0
+    assert part(sampled, "xy", hiding).approximate.startswith("SGLANG_MAX_THINK_TOKENS")
+    assert not part(sampled, ["x", *THINK_END], hiding).approximate
+
+
 def test_partial_reasoning_end_marker_is_generated_again() -> None:
     message = request({"regex": "abc*"}, require_reasoning=True)
     assert part(message, ["x", THINK_END[0]]).offset == 1

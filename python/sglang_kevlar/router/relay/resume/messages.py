@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from http import HTTPStatus
 
-from sglang_kevlar.router.relay.resume import messages_as_chat, via_chat
+from sglang_kevlar.router.relay.resume import chat_request, messages_as_chat, via_chat
 from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event
 from sglang_kevlar.router.relay.resume.stream import Client, Worker, WorkerRefusedError
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
+_COUNT_PATH = "/v1/messages/count_tokens"
+_MIN_BUDGET_TOKENS = 1024
 #: the field that holds the text, by the type of a delta
 _TEXT_FIELDS = {"text_delta": "text", "thinking_delta": "thinking", "input_json_delta": "partial_json"}
 _CHAT_FIELDS = {block_type: kind for kind, block_type in messages_as_chat.BLOCK_TYPES.items()}
@@ -102,10 +105,34 @@ class MessagesStream(via_chat.ChatLikeStream):
             await self.replay(worker, client, delivered)
 
     async def _equivalent_chat(self, worker: Worker, delivered: DeliveredMessage) -> Event | None:
-        chats = await self.equivalent_chats(worker)
-        if not chats or delivered.prompt_tokens in chats:
-            return chats.get(delivered.prompt_tokens)
-        try:  # for some models, the usage leaves out a part of the prompt
-            return chats.get((await worker.ask("/v1/messages/count_tokens", self.request)).get("input_tokens"))
+        chats = await self.chats_by_prompt(worker, self.chat_requests(worker.facts))
+        # SGLang ignores ``thinking`` if the model cannot turn it on and off, although the template may have an option.
+        ignoring: via_chat.ChatsByPrompt = {}
+        if self.request.get("thinking"):
+            request = self.request | {"thinking": None}
+            candidates = messages_as_chat.chat_requests(request, worker.facts, self.settings)
+            ignoring = await self.chats_by_prompt(worker, candidates)
+        if not (both := ignoring | chats):
+            return None
+        length: int | None = delivered.prompt_tokens
+        try:
+            if not via_chat.with_length(both, length):  # for some models, the usage leaves out a part of the prompt
+                length = (await worker.ask(_COUNT_PATH, self.request)).get("input_tokens")
+            if len(matching := via_chat.with_length(both, length)) > 1 and ignoring:
+                matching = via_chat.with_length(chats if await self._obeys_thinking(worker) else ignoring, length)
         except WorkerRefusedError:
             return None
+        return matching[0] if len(matching) == 1 else None
+
+    async def _obeys_thinking(self, worker: Worker) -> bool:
+        """A worker that ignores ``thinking`` accepts only the model's own mode. Raises WorkerRefusedError."""
+        is_disabled = self.request["thinking"]["type"] == "disabled"
+        other_mode = {"type": "enabled", "budget_tokens": _MIN_BUDGET_TOKENS} if is_disabled else {"type": "disabled"}
+        body = {"model": self.request["model"], "messages": chat_request.GREETING, "thinking": other_mode}
+        try:
+            await worker.ask(_COUNT_PATH, body)
+        except WorkerRefusedError as error:
+            if error.status != HTTPStatus.BAD_REQUEST:
+                raise
+            return False
+        return True

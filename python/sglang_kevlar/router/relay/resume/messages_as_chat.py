@@ -33,7 +33,7 @@ def chat_requests(request: Mapping[str, Any], facts: ServerFacts, settings: Resu
     """The chat requests of which one should be equivalent to ``request``. Raises UntranslatableError."""
     check_fields(request, "/v1/messages", facts, _KNOWN_FIELDS)
     chat = {name: request[name] for name in _SAME_FIELDS if request.get(name) is not None}
-    chat |= _output_fields(request, facts) | _tool_fields(request, facts)
+    chat |= _output_fields(request) | _tool_fields(request, facts)
     blocks = (block for each in request["messages"] if isinstance(each["content"], list) for block in each["content"])
     # SGLang puts earlier thinking into the content, with its markers, unless the chat template has a place for it.
     # Without a reasoning parser it knows no markers, and drops the thinking.
@@ -46,18 +46,30 @@ def chat_requests(request: Mapping[str, Any], facts: ServerFacts, settings: Resu
             placements.insert(0, "dropped")
     has_system_turn = any(message["role"] == "system" for message in request["messages"])
     inline_options = inline_system_options(facts) if has_system_turn else (True,)
-    for placement, is_inline in itertools.product(placements, inline_options):
-        yield chat | {"messages": _chat_messages(request, is_inline, placement)}
+    for thinking, placement, is_inline in itertools.product(
+        _thinking_fields(request, facts), placements, inline_options
+    ):
+        yield thinking | chat | {"messages": _chat_messages(request, is_inline, placement)}
 
 
-def _output_fields(request: Mapping[str, Any], facts: ServerFacts) -> Event:
+def _thinking_fields(request: Mapping[str, Any], facts: ServerFacts) -> list[Event]:
+    """The ways in which SGLang may apply ``thinking``, for a model that can turn it on and off."""
+    if not request.get("thinking"):
+        return [{}]
+    thinks, parser = request["thinking"]["type"] != "disabled", facts.info.get("reasoning_parser")
+    if parser == "mistral":
+        effort = "high" if facts.info.get("supports_mistral_common_thinking") else "medium"
+        return [{"reasoning_effort": effort if thinks else "none"}]
+    if parser == "hunyuan":  # the effort depends on the template
+        return [{"reasoning_effort": effort} for effort in (("high", "medium") if thinks else ("no_think",))]
+    if parser == "inkling" and not thinks:
+        return [{"reasoning_effort": "none"}]
+    names = ("thinking", "enable_thinking", *(("reasoning",) if parser == "gigachat4" else ()))
+    return [{"chat_template_kwargs": dict.fromkeys(names, thinks)}]  # a template uses one of these names
+
+
+def _output_fields(request: Mapping[str, Any]) -> Event:
     fields: Event = {"stop": request["stop_sequences"]} if request.get("stop_sequences") else {}
-    if request.get("thinking"):
-        thinks = request["thinking"]["type"] != "disabled"
-        fields["chat_template_kwargs"] = {"thinking": thinks, "enable_thinking": thinks}  # templates use either name
-        if facts.info.get("reasoning_parser") == "mistral":
-            effort = "high" if facts.info.get("supports_mistral_common_thinking") else "medium"
-            fields = {**fields, "chat_template_kwargs": None, "reasoning_effort": effort if thinks else "none"}
     config = request.get("output_config") or {}
     if any(value for name, value in config.items() if name not in ("effort", "format", "task_budget")):
         raise UntranslatableError

@@ -123,8 +123,7 @@ class ResponsesStream(via_chat.ChatLikeStream):
         delivered = DeliveredResponse()
         await self.read_transcript(delivered)
         self._sequence_numbers = itertools.count(delivered.next_sequence_number)
-        chats = await self.equivalent_chats(worker) if delivered.output.can_continue else {}
-        if chats and (chat := chats.get(await self._count_prompt_tokens(worker) or 0)):
+        if delivered.output.can_continue and (chat := await self._equivalent_chat(worker)):
             response = delivered.response | ({"store": False} if _stores_responses(worker.facts) else {})
             events = ResponseEvents(self.request, response, list(delivered.items.values()), delivered.output)
             await self.continue_as_chat(worker, client, chat, delivered.output, events)
@@ -133,6 +132,11 @@ class ResponsesStream(via_chat.ChatLikeStream):
 
     def write(self, client: Client, event: Event) -> None:
         super().write(client, event | {"sequence_number": next(self._sequence_numbers)})
+
+    async def _equivalent_chat(self, worker: Worker) -> Event | None:
+        chats = await self.chats_by_prompt(worker, self.chat_requests(worker.facts))
+        matching = via_chat.with_length(chats, await self._count_prompt_tokens(worker)) if chats else []
+        return matching[0] if len(matching) == 1 else None
 
     async def _count_prompt_tokens(self, worker: Worker) -> int | None:
         """Only a last event has the usage, so this asks for a short response. The resume reuses its cached prefix."""

@@ -1,14 +1,15 @@
 """Continues a Messages or Responses stream as a chat completion.
 
 These APIs take a final assistant message for the user's, so they cannot continue a response. But SGLang serves both as
-chats. The router writes the equivalent chat request, and uses it only if its prompt has the same number of tokens.
+chats. The router writes the equivalent chat request, and uses it only if its prompt has the same number of tokens,
+and no other candidate has a different prompt of that length.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, TypeAlias
 
 from sglang_kevlar.router.relay.resume import chat_plan, worker_text
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, ChatHistory, DeliveredChoice, Piece
@@ -26,6 +27,8 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 
 #: the kind of a block or item that is a tool call, beside `REASONING` and `CONTENT`
 CALL = "arguments"
+#: chat requests by the tokens of their prompts; of those with the same prompt, the most likely one
+ChatsByPrompt: TypeAlias = dict[tuple[int, ...], Event]
 
 
 class UntranslatableError(Exception):
@@ -38,6 +41,11 @@ def check_fields(request: Mapping[str, Any], path: str, facts: ServerFacts, know
     read = facts.fields.get(path, request)
     if facts.info.get("frontend") == "rust" or any(request.get(name) for name in read if name not in known):
         raise UntranslatableError
+
+
+def with_length(chats: ChatsByPrompt, prompt_tokens: int | None) -> list[Event]:
+    """Workers reveal only the length of a prompt. So a chat is equivalent only if it is alone in this list."""
+    return [chat for prompt, chat in chats.items() if len(prompt) == prompt_tokens]
 
 
 def text_content(texts: list[str]) -> str | list[Event]:
@@ -153,17 +161,17 @@ class ChatLikeStream(TypedEventStream):
         self.discard_held()
         super().close()
 
-    async def equivalent_chats(self, worker: Worker) -> dict[int, Event]:
-        """The requests of `chat_requests` that the worker can continue, by the length of their prompts."""
-        found: dict[int, Event] = {}
+    async def chats_by_prompt(self, worker: Worker, chats: Iterable[Event]) -> ChatsByPrompt:
+        """Those of ``chats``, which come from `chat_requests`, that the worker can continue."""
+        found: ChatsByPrompt = {}
         try:
-            chats = list(self.chat_requests(worker.facts))
+            chats = list(chats)
         except UntranslatableError:
             return found
         for chat in chats:
             if chat_plan.may_continue(chat, worker.facts, self.settings):
                 try:
-                    found.setdefault(len(await worker_text.tokenize_chat(worker, chat)), chat)
+                    found.setdefault(tuple(await worker_text.tokenize_chat(worker, chat)), chat)
                 except WorkerRefusedError:
                     continue
         return found
