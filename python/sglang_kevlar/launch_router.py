@@ -9,7 +9,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar.config import cli, flag_errors, given_flags
+from sglang_kevlar.config import cli, command_help, flag_errors, given_flags
+from sglang_kevlar.config.flag_table import FLAGS
 from sglang_kevlar.config.installation import EXIT_CONFIG
 from sglang_kevlar.install_engine import pins
 from sglang_kevlar.router import RouterArgs, launch_router, parse_router_args
@@ -21,31 +22,34 @@ from sglang_kevlar.runtime.launcher import output, signals
 
 __all__ = ["RouterArgs", "launch_router", "parse_router_args", "run"]
 
-_HELP = """usage: python -m sglang_kevlar.launch_router [--worker-urls URL [URL ...]] [flags]
+_PROG = "python -m sglang_kevlar.launch_router"
 
-Routes requests to unmodified SGLang servers. When one crashes, its requests resume on another. The router needs
-no GPU and loads no weights. Without SGLang in its environment it runs in relay mode, for any model. With SGLang it
-runs in token mode, and takes the model's files and settings from the servers.
-
-  --worker-urls URL ...    the servers: http://HOST:PORT or https://HOST:PORT. Others can join by POST /workers, and
-                           without this flag the router waits for the first one
-  --host ADDRESS           the address to listen on; 0.0.0.0 is all addresses. Default: 127.0.0.1.
-  --port PORT              Default: 30000.
-  --api-key KEY            required from clients, and sent to the servers
-  --worker-api-key KEY     sent to the servers instead
-  --model-id NAME          route only to servers with this served model name
-  --policy POLICY          cache_aware (default), session_aware, manual, power_of_two, round_robin or random
-  --router-mode MODE       token or relay, instead of the automatic choice
-  --hold-tool-calls        relay mode: send a tool call only when it is complete, so that it survives every crash
-  --hold-structured-output relay mode: the same for content under a JSON schema, regex or EBNF
-  --tokenizer-path FOLDER  token mode: a copy of the model without weights, where the servers' folder is not on this
-                           host; or its name on the Hugging Face hub
-  --chat-template FILE     token mode: a copy of the servers' template
-  --moved-answers exact    end a response with an error if no other server can resume it exactly
-  --check                  print how each given flag of sglang-router is handled, and exit; alone: all its flags
-
-Flags of sglang-router apply, and those of `python -m sglang_kevlar.launch_server` that do not concern worker groups.
-"""
+HELP = command_help.CommandHelp(
+    usage=f"{_PROG} [--worker-urls URL ...] [flags]\n       sglang-kevlar router [--worker-urls URL ...] [flags]",
+    description="Route requests to unmodified SGLang servers. When one crashes, its requests resume on another. The "
+    "router needs no GPU and loads no weights. Without SGLang in its environment it runs in relay mode, for any model. "
+    "With SGLang it runs in token mode, and takes the model's files and settings from the servers.",
+    common_flags={
+        "--worker-urls URL ...": "The servers, as http(s)://HOST:PORT. Without this flag, the router waits for POST "
+        "/workers.",
+        "--host ADDRESS": "Address to listen on. Default: 127.0.0.1.",
+        "--port PORT": "Default: 30000.",
+        "--api-key KEY": "Required from clients, and sent to the servers.",
+        "--worker-api-key KEY": "Sent to the servers instead.",
+        "--model-id NAME": "Route only to servers with this served model name.",
+        "--policy POLICY": "cache_aware (default), session_aware, manual, power_of_two, round_robin or random.",
+        "--router-mode MODE": "token or relay, instead of the automatic choice.",
+        "--hold-tool-calls": "Relay mode: send a tool call only when it is complete, so that it survives every crash.",
+        "--hold-structured-output": "Relay mode: the same for content under a JSON schema, regex or EBNF.",
+        "--tokenizer-path FOLDER": "Token mode: the model's files without weights, if the servers' folder is not on "
+        "this host.",
+        "--chat-template FILE": "Token mode: a copy of the servers' template.",
+        "--moved-answers exact": "End a response with an error if no other server can resume it exactly.",
+        "--check": "Print how each given flag of sglang-router is handled, and exit.",
+    },
+    example=["sglang-kevlar router --worker-urls http://a:30000 http://b:30000 --port 8000"],
+    other_flags="the other flags, including those of sglang-router",
+)
 
 #: Flags that would make this launch a server rather than a router.
 _SERVER_FLAGS = ("--worker-groups", "--stock", "--listen", "--peers", "--frontend-name")
@@ -54,8 +58,8 @@ _SERVER_FLAGS = ("--worker-groups", "--stock", "--listen", "--peers", "--fronten
 def run(argv: Sequence[str]) -> int:
     """Serve with these flags until shutdown. Returns the exit status."""
     signals.exit_on_signal()  # this comes before the other imports, which take a while
-    if {"-h", "--help"} & {*argv}:
-        print(_HELP, end="")
+    if command_help.is_requested(argv):
+        HELP.print(argv, _print_all_flags)
         return 0
     if list(argv) == ["--check"]:
         print(report())
@@ -85,6 +89,16 @@ def run(argv: Sequence[str]) -> int:
     from sglang_kevlar.features import launcher
 
     return launcher.run(flags)
+
+
+def _print_all_flags() -> None:
+    parser = cli.FlagParser(_PROG, "[--worker-urls URL ...] [flags]")
+    group = parser.add_argument_group(cli.GROUP_TITLE, "Flags for both relay mode and token mode.")
+    names = [name for name, flag in FLAGS.items() if flag.relay_mode and cli.option(name) not in _SERVER_FLAGS]
+    cli.add_settings(group, names)
+    print(parser.format_help())
+    print(f"sglang-router\n{report()}\n")
+    print(f"The flags of `{cli.PROG} --help-all` apply too, unless they concern worker groups.")
 
 
 def _check(flags: Sequence[str], why_relayed: str) -> None:

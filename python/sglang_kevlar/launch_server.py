@@ -56,11 +56,11 @@ def run(argv: Sequence[str]) -> int:
     signals.exit_on_signal()  # this comes before the other imports, which take a while
     if "--version" not in argv:
         engine_required.exit_without_engine()
-    from sglang_kevlar.config import cli, given_flags
+    from sglang_kevlar.config import cli, command_help, given_flags
     from sglang_kevlar.features import launcher
 
-    others = given_flags.given(argv) & {"--listen", "--worker-urls", "--help", "-h", "--stock"}
-    if given_flags.value(argv, "--worker-groups") == "0" and not others:
+    others = given_flags.given(argv) & {"--listen", "--worker-urls", "--stock"}
+    if given_flags.value(argv, "--worker-groups") == "0" and not others and not command_help.is_requested(argv):
         why = "nothing would serve (sglang_kevlar.launch_router waits for workers to register)"
         cli.refuse(f"argument --worker-groups: 0 needs --listen or --worker-urls: {why}")
     return launcher.run(argv)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+from sglang_kevlar.config import command_help
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.runtime.launcher import signals
 
@@ -12,7 +13,7 @@ from sglang_kevlar.runtime.launcher import signals
 def run(argv: Sequence[str]) -> int:
     """Run one worker group until shutdown. Returns the exit status."""
     signals.exit_on_signal()  # this comes before the other imports, which take a while
-    if not {"-h", "--help", "--version"} & set(argv):
+    if "--version" not in argv and not command_help.is_requested(argv):
         engine_required.exit_without_engine()
     from sglang_kevlar.cluster import join
 

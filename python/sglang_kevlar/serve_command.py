@@ -7,7 +7,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar.config import cli, flag_errors
+from sglang_kevlar.config import cli, command_help, flag_errors
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.runtime.launcher import signals
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
@@ -80,7 +80,7 @@ def run(argv: Sequence[str]) -> int:
         return 0
     if "--demo" in flags:
         flags.remove("--demo")
-        if not {"-h", "--help", "--version"} & {*flags}:
+        if "--version" not in flags and not command_help.is_requested(flags):
             engine_required.exit_without_engine()
             if "--stock" not in flags:  # report a wrong flag before a model is downloaded
                 flag_errors.exit_on_mistake(cli.split_args(flags)[1], needs_model=False)

@@ -95,7 +95,7 @@ SERVICES = yaml.safe_load(interpolated(COMPOSE))["services"]
 def known_flags(module: str) -> set[str]:
     if module == "sglang_kevlar.launch_server":
         return {*cli.options(KevlarArgs.__struct_fields__), *map(option, known_fields())}
-    done = subprocess.run([sys.executable, "-m", module, "--help"], capture_output=True, text=True, timeout=120)
+    done = subprocess.run([sys.executable, "-m", module, "--help-all"], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr[-1000:]
     return set(re.findall(r"(?<![\w-])--[a-z0-9-]+", done.stdout))
 

@@ -63,7 +63,7 @@ def test_manifests_use_only_valid_flags(workload: Manifest) -> None:
     python, m, module = container(workload)["command"]
     assert (python, m) == ("python", "-m")
     assert importlib.util.find_spec(module) is not None, f"the manifest runs {module}, which does not exist"
-    done = warm.program(PROGRAMS / "run_module.py", module, "--help")
+    done = warm.program(PROGRAMS / "run_module.py", module, "--help-all")
     assert done.returncode == 0, done.stderr[-1000:]
     known = set(re.findall(r"(?<![\w-])--([a-z0-9-]+)", done.stdout))
     assert flags(workload).keys() <= known

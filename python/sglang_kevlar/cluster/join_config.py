@@ -8,12 +8,36 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.config import address_flags, cli
+from sglang_kevlar.config import address_flags, cli, command_help
 from sglang_kevlar.config.addresses import MAX_FRONTENDS
 from sglang_kevlar.config.flag_table import FLAGS
 from sglang_kevlar.config.plan import KevlarArgs, NodeArgs
 
 PROG = "python -m sglang_kevlar.launch_worker_group"
+
+HELP = command_help.CommandHelp(
+    usage=f"{PROG} --join HOST:PORT [flags]\n       sglang-kevlar worker-group --join HOST:PORT [flags]",
+    description="Run one replica (worker group) on this host for a server on another host. The model and SGLang's "
+    "flags default to the server's.",
+    common_flags={
+        "--join HOST:PORT,...": "The --listen address of each frontend.",
+        "--cluster-key-file PATH": "File with the cluster's secret key. Default: the key in SGLANG_KEVLAR_CLUSTER_KEY.",
+        "--name NAME": "Unique name, by which frontends recognize the group after a restart.",
+        "--standby": "Serve only in place of an unavailable group.",
+        "--prefill": "Be a prefill worker (PD disaggregation).",
+        "--nnodes N": "Number of nodes in the group. Default: 1.",
+        "--node-rank R": "Index of this node, starting at 0.",
+        "--dist-init-addr HOST:PORT": "Address of node 0, with a free port.",
+        "--spare": "With --nnodes: keep this node idle until it replaces a lost node.",
+        "--host-label NAME": "Failure domain. Default: the hostname.",
+        "--advertise ADDRESS": "Address at which other hosts reach this one.",
+        "--drain-timeout SECONDS": "How long requests may run after SIGTERM.",
+        "--model-path MODEL": "The model's directory on this host.",
+        "--base-gpu-id N": "First GPU of this group.",
+    },
+    example=["sglang-kevlar worker-group --join 10.0.0.1:31000 --name node-b \\", "    --cluster-key-file cluster.key"],
+    other_flags="all flags of this command",
+)
 
 #: Fields of ``KevlarArgs`` that this command accepts.
 _ACCEPTED = tuple(name for name, flag in FLAGS.items() if flag.remote != "rejected")
@@ -50,7 +74,7 @@ class JoinFlags(msgspec.Struct, frozen=True, kw_only=True):
 def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFlags, list[str]]:
     """Our flags, validated, and the remaining arguments (SGLang's) in their original order.
 
-    Exits with 0 after --help, and with 2 for an invalid value. ``in_file``: as for `config.cli.split_args`.
+    Exits with 0 after the help, and with 2 for an invalid value. ``in_file``: as for `config.cli.split_args`.
     """
     options = cli.options(_ACCEPTED) | {"--join": True, "--name": True, "--standby": False}
     options |= {"--prefill": False, "--spare": False, "--cloud-notices": True, **dict.fromkeys(_NODE_OPTIONS, True)}
@@ -64,7 +88,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
     )
     group.add_argument(
         "--join",
-        required=not any(token in ("-h", "--help") for token in theirs),
+        required=True,
         metavar="HOST:PORT[,HOST:PORT]",
         help="The --listen addresses of the frontends, in the same order for all groups. The first connected frontend "
         "controls weights, adapters and caches. A name with several addresses, such as a headless Kubernetes Service, "
@@ -108,8 +132,8 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
         "lost node of any group.",
     )
     cli.add_settings(group, _ACCEPTED, defaults=False)
-    if any(token in ("-h", "--help") for token in theirs):
-        print(parser.format_help() + "\nFor SGLang's flags: python -m sglang_kevlar.launch_server --help")
+    if command_help.is_requested(theirs):
+        HELP.print(theirs, lambda: print(f"{parser.format_help()}\nFor SGLang's flags: {cli.PROG} --help-all"))
         raise SystemExit(0)
     values = vars(parser.parse_args([*cli.separate(in_file, options)[0], *ours]))
     frontends = [at.strip() for at in values.pop("join").split(",")]

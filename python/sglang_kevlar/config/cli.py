@@ -1,6 +1,6 @@
 """Parses the flags of SGLang-Kevlar and validates their combination. `config.flag_table` declares them.
 
-SGLang is imported only for --help, so that the launcher stays small. SGLang parses its own flags later, in
+SGLang is imported only for --help-all, so that the launcher stays small. SGLang parses its own flags later, in
 `runtime.launcher.prepare`.
 """
 
@@ -8,19 +8,47 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Literal, NoReturn, get_args, get_origin
 
 import msgspec
 
-from sglang_kevlar.config import address_flags
+from sglang_kevlar.config import address_flags, command_help
 from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs
 
 GROUP_TITLE = "SGLang-Kevlar"
 PROG = "python -m sglang_kevlar.launch_server"
+
+HELP = command_help.CommandHelp(
+    usage=f"{PROG} --model-path MODEL [flags]\n       sglang-kevlar serve {{MODEL | --demo}} [flags]",
+    description="Serve a model on several replicas (worker groups). When a replica crashes or hangs, its in-flight "
+    "requests resume on another. SGLang's flags apply.",
+    common_flags={
+        "--model-path MODEL": "A local directory or a Hugging Face model ID.",
+        "--worker-groups N": "Number of replicas on this host. Default: as many as fit, at most 2.",
+        "--tp-size N": "GPUs per replica (tensor parallelism). Default: 1.",
+        "--host ADDRESS": "Address to listen on. Default: 127.0.0.1.",
+        "--port PORT": "Default: 30000.",
+        "--api-key KEY": "Key that clients must send.",
+        "--admin-api-key KEY": "Key for the admin routes. Set it before other hosts can reach the port.",
+        "--served-model-name NAME": "The model's name in the API.",
+        "--context-length N": "Maximum tokens per request. Default: the model's.",
+        "--mem-fraction-static F": "Fraction of GPU memory for weights and KV cache.",
+        "--reasoning-parser NAME": "Parser for the model's reasoning.",
+        "--tool-call-parser NAME": "Parser for the model's tool calls.",
+        "--enable-metrics": "Serve Prometheus metrics at /metrics.",
+        "--listen HOST:PORT": "Address at which replicas on other hosts join.",
+        "--config FILE": "Read flags from a YAML file.",
+        "--stock": "Run SGLang's own server, without failover.",
+    },
+    example=[
+        f"{PROG} --model-path Qwen/Qwen3-8B \\",
+        "    --worker-groups 2 --reasoning-parser qwen3 --tool-call-parser qwen",
+    ],
+    other_flags="all flags of SGLang-Kevlar and of SGLang",
+)
 
 
 def option(field: str) -> str:
@@ -172,14 +200,14 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
 
     ``in_file``: flags from the --config file. Only ours are read from it, and ``argv`` overrides them.
 
-    Fields that are `left_open` get their default for now, and are decided later. ``-h`` and ``--help`` print our help
-    and SGLang's, and exit with 0. ``--stock`` replaces this process with SGLang's own server. An invalid value exits
-    with 2 and a message that names the flag, as argparse does.
+    Fields that are `left_open` get their default for now, and are decided later. ``--help`` and ``--help-all`` print
+    the help, and exit with 0. ``--stock`` replaces this process with SGLang's own server. An invalid value exits with 2
+    and a message that names the flag, as argparse does.
     """
     known = options(KevlarArgs.__struct_fields__) | {"--stock": False}
     ours, theirs = separate(argv, known)
-    if any(token in ("-h", "--help") for token in theirs):
-        print_help()
+    if command_help.is_requested(theirs):
+        HELP.print(theirs, _print_all_flags)
         raise SystemExit(0)
     parser = FlagParser(PROG)
     add_flags(parser)
@@ -261,11 +289,10 @@ def key_problem(key_file: str | None, flag: str, at: str) -> str | None:
     return None
 
 
-def print_help() -> None:
+def _print_all_flags() -> None:
     """Print our flags immediately, then SGLang's complete help, which has to wait for SGLang's import."""
     from sglang_kevlar.config import support_matrix
 
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # no traceback when piped into `head`
     # Two parsers, because otherwise our flags would come after 2,000 lines of SGLang's.
     ours = argparse.ArgumentParser(add_help=False, usage=f"{PROG} --model-path MODEL [flags]")
     add_flags(ours)

@@ -97,7 +97,7 @@ def _suggestion(name: str) -> str:
     known = sorted({*ours(), *options()}, key=len)
     similar = [option for option in known if option.startswith(wanted)][:1]
     similar = similar or difflib.get_close_matches(wanted, known, n=3, cutoff=0.7)
-    return f"; did you mean {' or '.join(similar)}?" if similar else "; --help lists all flags"
+    return f"; did you mean {' or '.join(similar)}?" if similar else "; --help-all lists all flags"
 
 
 def is_full_flag_name(name: str) -> bool:

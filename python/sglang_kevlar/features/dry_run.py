@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from sglang_kevlar.config import cli, given_flags, removed_flags
+from sglang_kevlar.config import cli, command_help, given_flags, removed_flags
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import JoinArgs, LaunchPlan, Paths
 from sglang_kevlar.features import is_installed, preparation
@@ -21,7 +21,7 @@ def device_outlook(flags: Sequence[str]) -> list[str]:
     """Imports SGLang and reads the model's configuration, unless each group has one device and there is no spare."""
     argv = removed_flags.translated(given_flags.with_canonical_names(flags))
     given = given_flags.given(argv)
-    if not is_installed("devices") or given & {"--stock", "--demo", "-h", "--help", "--version"}:
+    if not is_installed("devices") or given & {"--stock", "--demo", "--version"} or command_help.is_requested(given):
         return []
     if given_flags.value(argv, "--device-failover") == "off":
         return ["Without one of its GPUs, a worker group waits for a repair (--device-failover off)"]

@@ -27,7 +27,10 @@ PROGRAMS = Path(__file__).parent.with_name("programs")
         ("--model-path m --worker-group=2", "unknown flag --worker-group; did you mean --worker-groups?"),
         ("--model_path m", "unknown flag --model_path; did you mean --model-path?"),
         ("--model m -tp 2", "unknown flag -tp; did you mean --tp-size?"),
-        ("--model m --zzz 1 --portt 1", "unknown flag --zzz; --help lists all flags\n  unknown flag --portt; did you"),
+        (
+            "--model m --zzz 1 --portt 1",
+            "unknown flag --zzz; --help-all lists all flags\n  unknown flag --portt; did you",
+        ),
         ("--tp 2", "no model specified"),
         ("--model-path /no/such", "--model-path /no/such: no such directory"),
         ("--model m --tokenizer-path=./none", "--tokenizer-path ./none: no such directory"),

@@ -1,5 +1,5 @@
-"""Prints the server's --help."""
+"""Prints the server's --help-all."""
 
 from sglang_kevlar.config import cli
 
-cli.split_args(["--help"])
+cli.split_args(["--help-all"])

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 
 from sglang_kevlar.cluster.join_config import node_args
-from sglang_kevlar.config import address_flags, cli, given_flags, keys
+from sglang_kevlar.config import address_flags, cli, command_help, given_flags, keys
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, NodeArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.launcher import signals
@@ -101,7 +101,7 @@ def split(argv: Sequence[str]) -> tuple[NodeArgs | None, list[str]]:
 
     Exits with 2 and a message that names the flag if a value is wrong.
     """
-    if {"--stock", "-h", "--help"} & set(argv):
+    if "--stock" in argv or command_help.is_requested(argv):
         return None, list(argv)
     ours, rest = cli.separate(argv, dict.fromkeys(_FLAGS, True))
     parser = cli.FlagParser(cli.PROG)
