@@ -93,3 +93,10 @@ def test_every_fault_takes_effect_and_no_client_notices(server: Server, tmp_path
     causes = " ".join(event["cause"] for event in events if event["event"] == "failover")
     assert "SIGKILL" in causes or "exited" in causes, causes
     assert "CHAOS: ordered" in server.log.read_text(errors="replace")
+
+
+@pytest.mark.slow
+def test_the_demo_scenario_shows_one_failover(server: Server, tmp_path: Path) -> None:
+    verdict = run_chaos(server, "demo", tmp_path / "out", timeout=300)
+    assert verdict["kills"] == verdict["failovers"]["count"] == 1
+    assert verdict["requests"].keys() <= {"complete", "tie"}

@@ -16,6 +16,11 @@ VERDICT = "verdict.json"
 #: events that are printed while the scenario runs
 _PRINTED_EVENTS = ("fault", "missed", "no bite", "stuck", "unreachable", "reachable", "new frontend", "frames")
 RESULT_LABELS = {True: "held", False: "VIOLATED", None: "not judged"}
+#: what a passed check of the responses shows, by what it demanded
+_RESPONSE_CONCLUSIONS = {
+    "exact": ", and every complete response matches a failure-free run",
+    "whole": ", and no token was lost or repeated",
+}
 
 
 class Report:
@@ -39,7 +44,9 @@ class Report:
         seconds = time.monotonic() - self._began
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
         self._file.write(json.dumps({"t": round(seconds, 3), "at": at, "event": event, **values}) + "\n")
-        if event in _PRINTED_EVENTS or (event == "answer" and values["end"] != "tie"):
+        if sentence := _sentence(event, values):
+            self.say(sentence)
+        elif event in _PRINTED_EVENTS or (event == "answer" and values["end"] != "tie"):
             self.say(f"{event}: " + " ".join(f"{name}={value}" for name, value in values.items()))
 
     def say(self, text: str) -> None:
@@ -59,6 +66,27 @@ class Report:
             print("  ".join([*cells, row[3]]) + (f" ({note})" if note else ""))
         ends = ", ".join(f"{count} {end}" for end, count in result["requests"].items())
         faults = ", ".join(f"{count} {fault}" for fault, count in result["faults"].items())
-        print(f"\n{faults or 'no faults'}; {result['failovers']['count']} failovers\n{ends or 'no requests'}")
-        print(f"{result['verdict']}; seed {result['seed']}; {self._directory / TIMELINE}, {VERDICT}")
+        print(f"\nfaults: {faults or 'none'}; failovers: {result['failovers']['count']}\nrequests: {ends or 'none'}")
+        if stalls := result["stall_ms_moved"]:
+            print(f"streams that failed over: {stalls['count']}; their longest stall: {stalls['max'] / 1e3:.2f} s")
+        print(f"seed {result['seed']}; details in {self._directory / TIMELINE} and {VERDICT}")
+        print(f"{result['verdict']}: {_conclusion(findings)}")
         sys.stdout.flush()
+
+
+def _sentence(event: str, values: dict[str, Any]) -> str:
+    """The steps of a failover in words. Empty for other events."""
+    if event == "fault" and values["do"] == "kill":
+        return f"killing {values['process']} (pid {values['pid']}) with SIGKILL"
+    if event == "failover":
+        return f"worker group {values['group']} failed ({values['cause']}); its requests fail over"
+    return ""
+
+
+def _conclusion(findings: list[Finding]) -> str:
+    if violated := [finding.check for finding in findings if finding.held is False]:
+        return f"these checks failed: {', '.join(violated)}"
+    if unjudged := [finding.check for finding in findings if finding.held is None]:
+        return f"these checks are inconclusive: {', '.join(unjudged)}"
+    demanded = next(finding.demanded for finding in findings if finding.check == "answers")
+    return "all checks passed" + _RESPONSE_CONCLUSIONS.get(demanded, "")

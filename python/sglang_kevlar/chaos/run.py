@@ -235,10 +235,10 @@ class Run:
         while True:
             await asyncio.sleep(PROGRESS_INTERVAL_S)
             self._sample(processes, watch.status)
-            states = " ".join(f"g{group.id}={group.state}/{group.running}" for group in watch.status.groups)
-            ends = " ".join(f"{end}={count}" for end, count in sorted(self._tally.ends.items()))
-            done, failovers = sum(faults.done.values()), len(watch.failovers)
-            self._report.say(f"{done} faults ({faults.kills} kills), {failovers} failovers; {states}; {ends}")
+            states = "; ".join(f"group {each.id} {each.state}, {each.running} running" for each in watch.status.groups)
+            ends = ", ".join(f"{count} {end}" for end, count in sorted(self._tally.ends.items())) or "none finished"
+            counts = f"faults: {sum(faults.done.values())}, kills: {faults.kills}, failovers: {len(watch.failovers)}"
+            self._report.say(f"{counts}; {states}; requests: {ends}")
 
     def _sample(self, processes: Processes, status: Status) -> None:
         now = time.monotonic()

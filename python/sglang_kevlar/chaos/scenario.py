@@ -222,7 +222,7 @@ def shipped() -> dict[str, str]:
 def load(name: str) -> Scenario:
     """Read a scenario from a file, or one of `shipped`. Raises ScenarioError."""
     path = Path(name)
-    if "/" not in name and path.suffix == "" and not path.exists():
+    if "/" not in name and path.suffix == "" and not path.is_file():
         path = Path(str(files("sglang_kevlar.chaos") / "scenarios" / f"{name}.yaml"))
         if not path.exists():
             raise ScenarioError(f"{name}: there is no such file, and no scenario of that name (--list)")

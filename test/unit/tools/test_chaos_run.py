@@ -175,6 +175,19 @@ def test_kills_are_counted_take_effect_and_spare_one_group(server: FakeServer, t
             assert not down, "a fault while a group was down"
 
 
+def test_the_output_tells_the_kill_the_failover_and_the_conclusion_in_words(
+    server: FakeServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run(server, tmp_path, faults=[{"at": 0.2, "do": "kill", "group": 1}], checks={"failovers_at_least": 1})
+    out = capsys.readouterr().out
+    assert "killing g1.rank0 (pid " in out and "worker group 1 failed (" in out
+    assert out.endswith("held: all checks passed, and every complete response matches a failure-free run\n")
+    run(server, tmp_path, checks={"failovers_at_least": 1})
+    assert capsys.readouterr().out.endswith("violated: these checks failed: failovers_at_least\n")
+    run(server, tmp_path, checks={"growth_mb": 1})
+    assert capsys.readouterr().out.endswith("not judged: these checks are inconclusive: growth_mb\n")
+
+
 def test_the_same_seed_gives_the_same_faults(server: FakeServer, tmp_path: Path) -> None:
     kill = {"every": 0.05, "jitter": 0.5, "do": "kill", "group": "random", "process": ["rank", "detokenizer"]}
     chosen = []

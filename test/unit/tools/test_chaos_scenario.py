@@ -28,6 +28,15 @@ def test_a_scenario_is_read() -> None:
     assert scenario.checks.answers == "exact"
 
 
+def test_a_directory_does_not_hide_the_built_in_scenario_of_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "demo").mkdir()
+    monkeypatch.chdir(tmp_path)
+    (kill,) = load("demo").faults
+    assert isinstance(kill, Kill) and kill.allow_total_loss
+
+
 def test_built_in_scenarios_are_valid_and_have_descriptions() -> None:
     descriptions = shipped()
     assert {"kills", "stops", "starved", "frames", "mixed"} <= descriptions.keys()
