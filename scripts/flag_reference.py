@@ -26,7 +26,8 @@ from sglang_kevlar.verify.server import command as verify
 PAGE = Path(__file__).resolve().parents[1] / "docs/reference/flags.md"
 _INTRODUCTION = """# Flags
 
-`python scripts/flag_reference.py` generates this page from the commands' parsers, so it matches their `--help`.
+`python scripts/flag_reference.py` generates this page from the commands' parsers, so it matches their help.
+`--help` of a server, router or worker group shows the common flags, and `--help-all` the rest.
 [Run a server](../guides/run-a-server.md) shows how to use the flags.
 The YAML file of `--config` can hold both SGLang's flags and ours.
 A *worker group* is a model replica, and its *shadow* is a replicated copy of its KV cache in another group.
@@ -59,7 +60,11 @@ second shows what happens to in-flight requests when their worker group fails:
 * **ends with a clear error**: a request that has already delivered output fails with an error that gives the reason.
   Other requests are retried from the start.
 
-"Tested by" names a test that ran with the feature. At startup, the server logs one warning about untested features.
+"Tested by" names a test that ran with the feature. Without one, the outcome is **expected** from reading the code, and
+not known. At startup, the server logs one warning about untested features.
+
+Models with sparse attention are untested too, and get no
+[KV cache replication](../guides/tuning.md#kv-cache-replication).
 """
 
 #: The documented commands, by section heading.

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from sglang_kevlar.chaos.scenario import shipped
+
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("docs", "benchmark", "docker", "python", "scripts", "test", "tools")
 PAGES = [*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in sorted((ROOT / folder).rglob("*.md")))]
@@ -69,11 +71,19 @@ def test_no_private_phrase_is_used(file: Path) -> None:
     assert not private_phrases(text)
 
 
-# `serve --help` also prints SGLang's own text. Our part of it is in the flag reference, which is among the pages.
-@pytest.mark.parametrize("command", ["help", "router", "worker-group", "ctl", "chaos", "verify", "install-engine"])
+# Our part of `--help-all` is in the flag reference, which is among the pages.
+@pytest.mark.parametrize(
+    "command", ["help", "serve", "router", "worker-group", "ctl", "chaos", "verify", "install-engine"]
+)
 def test_no_private_phrase_is_in_the_help(command: str) -> None:
     text = subprocess.check_output([sys.executable, "-m", "sglang_kevlar", command, "--help"], text=True)
     assert "usage:" in text and not private_phrases(text)
+
+
+def test_readme_is_short_and_its_failover_command_ships() -> None:
+    text = (ROOT / "README.md").read_text()
+    assert len(text.split()) <= 900
+    assert re.findall(r"^sglang-kevlar chaos (\S+)$", text, flags=re.MULTILINE)[0] in shipped()
 
 
 def test_private_phrases_are_found_across_lines_but_not_in_field_names() -> None:

@@ -1,4 +1,4 @@
-"""The README's fault command kills a rank of this user's server on this host, and nothing else."""
+"""The quick start's fault command kills a rank of this user's server on this host, and nothing else."""
 
 from __future__ import annotations
 

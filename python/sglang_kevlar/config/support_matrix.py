@@ -110,11 +110,12 @@ def in_use(
 
 
 def help_text() -> str:
-    """The section of `--help` on how requests recover from a failover."""
+    """The section of `--help-all` on how requests recover from a failover."""
     lines = [
         "Requests after a failover",
-        "  In-flight requests are continued exactly: the client gets the same response as without the failure. These "
-        "SGLang flags are exceptions:",
+        "  In-flight requests are continued exactly: in float32, the client gets the same response as without the "
+        "failure. With a flag that the startup log calls untested, that is expected but not known. These SGLang flags "
+        "are exceptions:",
         f"  {RECOMPUTED}, with {_uses([row for row in SERVED if row.recovery_mode == RECOMPUTED])}",
         f"  {ERROR}, if a request uses {_uses([row for row in SERVED if row.recovery_mode == ERROR])}",
         f"  refused at startup: {_uses(REFUSED)}",
@@ -145,7 +146,7 @@ def markdown() -> str:
     refused += [(f"`{name}` (environment)", "set", _sentence(why)) for name, why in REFUSED_ENVIRONMENT.items()]
     served: list[tuple[str, Kind | Served]] = [(kind.name, kind) for kind in KINDS]
     served += [(use(_option_with_versions(row.field), row), row) for row in sorted(SERVED, key=lambda row: row.field)]
-    rows = [(name, row.recovery_mode, f"`{row.ran}`" if row.ran else "untested", row.remark) for name, row in served]
+    rows = [(name, *_recovery_and_test(row), row.remark) for name, row in served]
     dropped = []
     for flag in DROPPED:
         without = ", ".join(version for version in SUPPORTED if flag.field not in fields_of(version))
@@ -156,8 +157,12 @@ def markdown() -> str:
         _table(("Refused", "When", "Why"), refused)
         + _table(("Supported", "Requests after a failover", "Tested by", "Remark"), rows)
         + _table(("Accepted and ignored", "Why"), dropped)
-        + f"The other arguments ({others}) keep their SGLang meaning, and requests are {EXACT}.\n"
+        + f"The other arguments ({others}) keep their SGLang meaning, and requests are expected to be {EXACT}.\n"
     )
+
+
+def _recovery_and_test(row: Kind | Served) -> tuple[str, str]:
+    return (row.recovery_mode, f"`{row.ran}`") if row.ran else (f"expected: {row.recovery_mode}", "untested")
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

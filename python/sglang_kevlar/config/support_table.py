@@ -1,8 +1,8 @@
 """The support table: which SGLang flags are refused, and how requests recover after a failover with the others.
 
 A flag is refused only if serving it would break the server or silently change the output. A flag of a supported SGLang
-version (``upstream/*/flags_*.txt``) that has no row works as in SGLang, and requests resume exactly. Some rows are for
-flags that only one supported version has. `config.support_matrix` queries and renders the table.
+version (``upstream/*/flags_*.txt``) that has no row is expected to work as in SGLang, with exact resume. Some rows are
+for flags that only one supported version has. `config.support_matrix` queries and renders the table.
 """
 
 from __future__ import annotations
@@ -133,6 +133,7 @@ _EXTERNAL_CACHE = (
     "All groups share the external cache, as separate servers would, and do not copy KV from each other. Weights "
     "cannot be updated at run time, because the cache would keep KV from the old weights."
 )
+_NOT_REPLICATED = "KV cache replication is off, so on GPUs a migrated request is recomputed from its first token."
 _EXPERIMENTAL = "Experimental in SGLang."
 _WATERMARK = "The watermark continues after the delivered tokens."
 _SESSION = "A session (`/open_session`) lives in one group. If that group fails, so do its current and later requests."
@@ -142,7 +143,7 @@ _MEMORY_SAVER = (
 )
 
 #: NEXTN is SGLang's name for EAGLE with the model's built-in draft layers.
-_TESTED_SPECULATION = ("EAGLE", "EAGLE3", "NEXTN", "STANDALONE", "NGRAM")
+TESTED_SPECULATION = ("EAGLE", "EAGLE3", "NEXTN", "STANDALONE", "NGRAM")
 
 TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     # ---- Refused flags
@@ -195,15 +196,17 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Kind(
         "Models with sliding windows",
         lambda config: bool(config.is_hybrid_swa),
+        _NOT_REPLICATED,
         ran="test/e2e/test_sliding_window_models.py",
     ),
-    Kind("Models with linear attention or recurrent states", _is_mamba, ran="test/e2e/test_hybrid.py"),
+    Kind("Models with linear attention or recurrent states", _is_mamba, _NOT_REPLICATED, ran="test/e2e/test_hybrid.py"),
     # ---- Speculative decoding
-    _one_of("speculative_algorithm", _TESTED_SPECULATION, ran="test/e2e/test_speculation.py"),
+    _one_of("speculative_algorithm", TESTED_SPECULATION, ran="test/e2e/test_speculation.py"),
     Served(
         "speculative_algorithm",
+        _NOT_REPLICATED,
         when="any other",
-        applies=lambda value: value is not None and str(value).upper() not in _TESTED_SPECULATION,
+        applies=lambda value: value is not None and str(value).upper() not in TESTED_SPECULATION,
     ),
     # ---- Parallelism
     Served(

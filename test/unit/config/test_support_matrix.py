@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -198,6 +199,48 @@ def test_readme_counts_of_recommended_commands_are_current():
     assert len(recommended.commands()) == 43 and found["refused"] <= 4
     readme = " ".join((ROOT / "README.md").read_text().split())
     assert all(words in readme for words in message), message
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/reference/limits.md"])
+def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
+    found = recommended.gpu_counts()
+    text = " ".join((ROOT / page).read_text().split())
+    assert f"applies to {found.replicated} of the {len(recommended.commands())} " in text
+    assert f"or {found.replicated_with_second_host} with a second host" in text
+    assert f"{found.one_replica} of those commands get one replica" in text
+    assert f"for {found.outage} a lost GPU is an outage" in text
+
+
+@pytest.mark.parametrize(
+    ("model", "outlook"),
+    [
+        ("Granite", "two replicas; KV cache replication"),
+        ("K2-Horizon", "one replica; KV cache replication with a second host; restarts in a smaller layout"),
+        ("Hy4", "two replicas; no KV cache replication (sparse attention, DFLY)"),
+        ("Kimi-K3.1", "one replica; no KV cache replication (sparse attention, recurrent states, DFLASH); a lost GPU"),
+    ],
+)
+def test_report_says_what_a_command_gets_on_eight_gpus(model, outlook):
+    assert f"Expected on 8 GPUs: {outlook}" in recommended.report(model).splitlines()[0]
+
+
+@only_on("v1_0", "Step-5 is new in SGLang 1.0")
+def test_commands_listed_as_refused_by_sglang_are_refused_by_it(server_args_class):
+    from sglang.srt.arg_groups.model_overrides import step5
+
+    refused = [command for command in recommended.commands() if command.sglang_refusal]
+    assert refused == recommended.commands("Step-5")
+    for command in refused:
+        with pytest.raises(ValueError, match=command.sglang_refusal):
+            step5._validate_features(SimpleNamespace(kv_cache_dtype="auto", **command.server_args), page_size=1)
+        assert recommended.judge(command)[0] == "refused"
+
+
+def test_untested_rows_of_the_table_are_only_expected():
+    rows = [line.split(" | ") for line in support_matrix.markdown().splitlines()]
+    served = [cells for cells in rows if len(cells) == 4 and cells[2].startswith(("untested", "`test/"))]
+    assert len(served) == len(SERVED) + len(KINDS)
+    assert all(cells[1].startswith("expected: ") == (cells[2] == "untested") for cells in served)
 
 
 def test_recommended_commands_can_be_filtered_by_model(capsys):
