@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -123,6 +125,8 @@ def test_responses_equal_those_of_a_worker_whose_state_changes(tricky, models: P
         for stream in (False, True)
         for adapter in ({}, {"lora_path": "passing"})
     ]
+    scoring = {"text": "Once upon", "sampling_params": {"max_new_tokens": 0}, "return_logprob": True}
+    requests += [differential.Request("/generate", scoring | {"stream": stream}) for stream in (False, True)]
     changes = [
         ("/load_lora_adapter", {"lora_name": "passing", "lora_path": str(models / "lora")}),
         ("/update_weight_version", {"new_version": "second"}),
@@ -133,6 +137,52 @@ def test_responses_equal_those_of_a_worker_whose_state_changes(tricky, models: P
         httpx.post(worker.url + path, json=body, headers=ADMIN, timeout=60).raise_for_status()
         found = differential.compare(worker.url, router.url, requests)
         assert not found, "\n".join([f"after {path}:", *found])
+
+
+def update_weight_version(worker: SglangWorker, router: Server, version: str) -> None:
+    body = {"new_version": version}
+    httpx.post(f"{worker.url}/update_weight_version", json=body, headers=ADMIN, timeout=60).raise_for_status()
+    router.wait(lambda status: status["groups"][0]["weight_version"] == version, "the worker's version in the status")
+
+
+@pytest.mark.parametrize("has_tokens", [True, False])
+def test_an_aborted_response_has_the_workers_weight_version(tricky, has_tokens: bool) -> None:
+    worker, router = tricky
+    rid = version = f"aborted-{has_tokens}"
+    update_weight_version(worker, router, version)
+    params = {"max_new_tokens": 2000, "ignore_eos": True, "stop": None}
+    body = {"text": "Once", "rid": rid, "stream": True, "sampling_params": params}
+
+    def post(url: str, **fields: str) -> None:
+        httpx.post(url, json=fields, headers=ADMIN, timeout=60).raise_for_status()
+
+    def generate() -> None:
+        with httpx.stream("POST", f"{router.url}/generate", json=body, timeout=60) as response:
+            events.extend(json.loads(line[6:]) for line in response.iter_lines() if line.startswith("data: {"))
+
+    events: list[dict[str, Any]] = []
+    with ThreadPoolExecutor(1) as pool:
+        if not has_tokens:
+            post(f"{worker.url}/pause_generation", mode="in_place")
+        try:
+            running = pool.submit(generate)
+            eventually(lambda: events if has_tokens else router.status()["groups"][0]["running"])
+            post(f"{router.url}/abort_request", rid=rid)
+            running.result()
+        finally:
+            post(f"{worker.url}/continue_generation")
+    meta_info = events[-1]["meta_info"]
+    assert (meta_info["finish_reason"]["type"], meta_info["weight_version"]) == ("abort", version)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_an_embedding_has_the_workers_weight_version(models: Path, tmp_path: Path) -> None:
+    with routed(models, tmp_path, "--is-embedding", "--admin-api-key", "k") as (worker, router):
+        update_weight_version(worker, router, "second")
+        response = httpx.post(f"{router.url}/encode", json={"text": ["a", "b"]}, timeout=60).raise_for_status()
+        assert response.headers[MODE] == "token"
+        assert [each["meta_info"]["weight_version"] for each in response.json()] == ["second"] * 2
 
 
 def test_stored_responses_are_found_on_the_router_or_the_worker(tricky) -> None:

@@ -63,6 +63,8 @@ class GroupLifecycle:
         self.queued_requests = 0
         #: equal for groups that should be equally fast; empty while that is unknown
         self.hardware = ""
+        #: the weight version that an external worker has last reported; None for other groups
+        self.weight_version: str | None = None
         #: None in the configured layout
         self.reduced: ReducedLayout | None = None
         #: the optional features that are switched off (`core.feature_switches`)

@@ -58,7 +58,8 @@ class AdminMixin(frontend_api.TokenizerManager):
         return status
 
     def _weight_version(self, lifecycle: GroupLifecycle) -> Any:
-        return self.rolling.version_of(lifecycle.weights) or self.config_value("weight_version")
+        version = lifecycle.weight_version or self.rolling.version_of(lifecycle.weights)
+        return version or self.config_value("weight_version")
 
     def _queued(self, group: int) -> int:
         load = self.load_snapshot_reader.read(group)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from operator import length_hint
@@ -54,6 +54,17 @@ class _Rows(list[str]):
         return None if self._iterator is None else len(self) - length_hint(self._iterator) - 1
 
 
+class _CompletedOutputs(list[Json]):
+    """A `ReqState.out_list` that completes the ``meta_info`` of each output. SGLang has no hook for embeddings."""
+
+    def __init__(self, complete: Callable[[Json], None]) -> None:
+        self._complete = complete
+
+    def append(self, output: Json) -> None:
+        self._complete(output["meta_info"])
+        super().append(output)
+
+
 #: when each observability step last logged a failure
 _logged_at: dict[str, float] = {}
 
@@ -85,11 +96,14 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         failover = self.failover
         marked = failover.dispatcher.redirected or failover.journal.corrupt or self.rolling.in_progress
         marked = marked or self.has_worker_meta
-        if marked and not isinstance(batch, BatchEmbeddingOutput) and batch.customized_info is None:
-            # SGLang calls `update_request_meta_info`, where we add our metadata, only if this field is set.
-            batch.customized_info = {}
         rids = batch.rids
         states = list(map(self.rid_to_state.get, rids))
+        if marked and isinstance(batch, BatchEmbeddingOutput):
+            for state in filter(None, states):
+                state.out_list = _CompletedOutputs(self._add_worker_fields)
+        elif marked and batch.customized_info is None:
+            # SGLang calls `update_request_meta_info`, where we add our metadata, only if this field is set.
+            batch.customized_info = {}
         while True:
             batch.rids = rows = _Rows(rids)
             try:
@@ -156,10 +170,10 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
             return
         if state is None:
             return
-        entry = self.failover.journal.get(abort.rid)
+        entry, meta_info = self.failover.journal.get(abort.rid), state.out_list[-1]["meta_info"]
+        self._add_worker_fields(meta_info)
         if entry is not None and entry.delivered:
             # SGLang expects such an abort only before the first token, and reports no token counts.
-            meta_info = state.out_list[-1]["meta_info"]
             meta_info.update(prompt_tokens=entry.prompt_tokens, cached_tokens=entry.cached_tokens)
         if isinstance(state.obj, GenerateReqInput) and state.obj.stream and self.incremental_streaming_output:
             # SGLang repeats the whole text and the last token here. An incremental stream's client would append both.
@@ -185,17 +199,21 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         except Exception as error:
             _log_skipped("trace", error)
 
+    def _add_worker_fields(self, meta_info: Json) -> None:
+        """SGLang has filled in the frontend's weight version. The request's group may have another one."""
+        if (request := self.failover.dispatcher.in_flight.get(meta_info["id"])) is None:
+            return
+        if (version := self.rolling.version_of(request.entry.weights)) is not None:
+            meta_info["weight_version"] = version
+        if not request.is_relayed and request.worker_meta is not None:
+            request.worker_meta.add_to(meta_info)
+
     def update_request_meta_info(
         self, meta_info: Json, state: ReqState, customized_info: Json, index: int, finish_reason: Json | None
     ) -> None:
         super().update_request_meta_info(meta_info, state, customized_info, index, finish_reason)
+        self._add_worker_fields(meta_info)
         entry = self.failover.journal.get(meta_info["id"])
-        if entry is not None and (version := self.rolling.version_of(entry.weights)) is not None:
-            # SGLang has filled in the version for new requests. This request may have started on another version.
-            meta_info["weight_version"] = version
-        request = self.failover.dispatcher.in_flight.get(meta_info["id"])
-        if request is not None and request.worker_meta is not None:
-            request.worker_meta.add_to(meta_info)
         if entry is not None and (entry.redirects or entry.corruption):
             meta_info["kevlar"] = {"redirects": entry.redirects, "recomputed_tokens": entry.recomputed_tokens}
             if entry.redirects and (approximate := entry.approximate or self._unrestored_state):

@@ -29,6 +29,8 @@ class WorkerMeta:
         if spans := meta_info.pop(_VERSIONS, None):
             self._spans = joined(self._spans, spans)
         meta_info.update(self._fields)
+        if self._spans and meta_info["finish_reason"] is not None:  # an abort has no tokens, and so no span of its own
+            meta_info["weight_version"] = self._spans[-1]["version"]
         if self._spans and (_VERSIONS in self._fields or meta_info["finish_reason"] is not None):
             meta_info[_VERSIONS] = self._spans
 

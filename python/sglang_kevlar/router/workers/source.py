@@ -321,9 +321,11 @@ class ExternalWorkers(GroupSource):
             silent, channel = "", state.channel
             waiting, to_encode = (len(channel.on_next_answer), channel.tokens_to_encode) if channel else (0, 0)
             try:
-                status, _ = await state.http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S)
+                status, model_info = await state.http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S)
                 if status >= 500:
                     silent = f"{g.url} returned status {status}"
+                elif isinstance(model_info, dict) and isinstance(version := model_info.get("weight_version"), str):
+                    g.lifecycle.weight_version = version
             except OSError as error:
                 silent = f"{g.url} does not respond: {type(error).__name__} {error}"
             poll, now = await self._poll(g, responds=not silent), clock.monotonic()

@@ -101,6 +101,8 @@ class WorkerChannel(QueuedChannel):
         super().__init__(epoch.lifecycle, epoch.place)
         self.server, self.http, self.pairs = epoch.facts, epoch.http, epoch.pairs
         self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
+        # ``/server_info`` may have the version with which the worker started. Each poll corrects that.
+        self.lifecycle.weight_version = self.server.info.get("weight_version")
         self._runs: dict[str, asyncio.Task[None]] = {}
         #: The keys in `_runs` that are no client's request, see `ChannelTask.is_request`.
         self._own_runs: dict[str, AttemptBudget] = {}

@@ -69,7 +69,8 @@ _PASSED_THROUGH = ("routed_experts", "indexer_topk")
 def _versions(row: Row) -> list[WeightVersionSpan] | None:
     """The weight versions of this segment's tokens. The frontend does not know when the worker's weights change."""
     generated = row.count - row.offset
-    if row.meta.weight_version is None or not generated:
+    # A response without tokens has one empty span. SGLang accepts no other empty span.
+    if row.meta.weight_version is None or (row.offset and not generated):
         return None
     spans = row.meta.weight_versions or [Version(row.meta.weight_version, 0, generated)]
     offset = row.offset

@@ -147,6 +147,7 @@ class ExternalWorkerChannel(WorkerChannel):
                 if (wire_rid := self._worker_rids.get(rid)) is not None:
                     self.abort_at_worker(wire_rid)
                 self._rows.pop(rid, None)
+                self._put_version(rid, self.lifecycle.weight_version)
                 reason = message.finished_reason or {"type": "abort", "message": message.abort_message or "Aborted"}
                 self.put(AbortReq(rid=rid, finished_reason=reason))
         elif isinstance(message, FlushCacheReqInput | GetInternalStateReq):
@@ -338,6 +339,11 @@ class ExternalWorkerChannel(WorkerChannel):
                 self._flush()  # the pending output belongs to the earlier fields
             self.put(WorkerFieldsOutput(rid, fields))
 
+    def _put_version(self, rid: str, version: str | None) -> None:
+        """Before a last output that has no tokens, and so no span with its weight version."""
+        if version is not None:
+            self.put(WorkerFieldsOutput(rid, {**self._fields.get(rid, {}), "weight_version": version}))
+
     def _prompt(self, rid: str, body: Mapping[str, Any]) -> AbstractAsyncContextManager[Prompt]:
         if self.pairs is None:
             return nullcontext(Prompt())
@@ -363,7 +369,9 @@ class ExternalWorkerChannel(WorkerChannel):
             else:
                 if status == 200:
                     self.tokens += 1
-                    self.put(batches.embedding(rid, content[0] if isinstance(content, list) else content))
+                    response = content[0] if isinstance(content, list) else content
+                    self._put_version(rid, response["meta_info"].get("weight_version"))
+                    self.put(batches.embedding(rid, response))
                     return
                 fault = faults.of_status(status, message_of(content, status))
             if fault is None:
@@ -385,6 +393,7 @@ class ExternalWorkerChannel(WorkerChannel):
     # ---- what the frontend reads ---------------------------------------------------------------------------------
 
     def _end(self, rid: str, status: int, message: str) -> None:
+        self._put_version(rid, self.lifecycle.weight_version)
         self._add(batches.ended(rid, status, message))
 
     def _add(self, row: Row) -> None:
