@@ -29,6 +29,7 @@ from kevlar_testing.ports import free_pair, free_port
 pytestmark = pytest.mark.gate
 
 LENGTH = 150
+END_OF_REASONING = 4
 CASES = [
     native("greedy", sampling={"max_new_tokens": LENGTH}),
     native("log-probs", stream=False, return_logprob=True, logprob_start_len=0, sampling={"max_new_tokens": LENGTH}),
@@ -57,7 +58,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory, ports: Ports)
         --detokenizer-worker-num 2 --use-ray --log-requests --crash-dump-folder {folder} --watchdog-timeout 200
         --soft-watchdog-timeout 100 --enable-response-store --weight-version first --load-format safetensors
         --enable-custom-logit-processor --enable-strict-thinking --enable-streaming-session
-        --enable-session-radix-cache --enable-http2"""
+        --enable-session-radix-cache --enable-http2 --reasoning-parser qwen3"""
     server = Server(models / "llama-f32", folder / "log", "--kv-events-config", json.dumps(events), *flags.split())
     try:
         for group in range(2):
@@ -102,6 +103,16 @@ def test_requests_resume_exactly(server: Server) -> None:
     answers = through_a_kill(server, CASES)
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
     assert any(answer.redirects for answer in answers)
+    server.wait_ready()
+
+
+@pytest.mark.timeout(600)
+def test_a_thinking_budget_counts_the_tokens_from_before_the_failover(server: Server) -> None:
+    """The tiny Llama ends its reasoning only when the budget is used up."""
+    budget = LENGTH - 10
+    case = native("budget", require_reasoning=True, max_thinking_tokens=budget, sampling={"max_new_tokens": LENGTH})
+    (answer,) = through_a_kill(server, [case])
+    assert answer.redirects and answer.token_ids[0].index(END_OF_REASONING) == budget
     server.wait_ready()
 
 

@@ -105,5 +105,6 @@ class MigrationReport:
         """Report what is known by now, unless the request has migrated again and so belongs to a later failover."""
         if not self._is_closed and self._resumed_at is not None and self._entry.redirects == self._redirects:
             usage, late_s = self._usage, clock.monotonic() - self._resumed_at
-            self._events.resumed(self._entry.rid, usage.recomputed or 0, usage.cached or 0, late_s, self._last_output_at)
+            recomputed, reused = usage.recomputed or 0, usage.cached or 0
+            self._events.resumed(self._entry.rid, recomputed, reused, late_s, self._last_output_at)
         self._is_closed = True

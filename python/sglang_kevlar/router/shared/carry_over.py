@@ -31,7 +31,7 @@ class History(NamedTuple):
     #: whether all of `tokens` are reasoning, which the next request continues
     is_reasoning: bool = False
     #: how many tokens the worker makes of them, if it gets their text
-    count: int | None = None
+    token_count: int | None = None
 
 
 class CarriedOver(NamedTuple):
@@ -66,7 +66,7 @@ def carry_over(
     better.
     """
     rest, fields = dict(params), {**request, **params}
-    generated = len(history.tokens) if history.count is None else history.count
+    generated = len(history.tokens) if history.token_count is None else history.token_count
     for name in request_fields.counting(Counts.OUTPUT_TOKENS):
         if params.get(name) is not None:
             rest[name] = max(0, int(params[name]) - generated)
