@@ -24,6 +24,9 @@ spec:
             - --dtype=float32
             - --random-seed=7
             - --max-total-tokens=200000
+          env:  # without crash dumps, a server exits as soon as its scheduler has crashed
+            - {name: SGLANG_PYSPY_DUMP_BEFORE_CRASH, value: "0"}
+            - {name: SGLANG_CUDA_COREDUMP_BEFORE_CRASH, value: "0"}
           ports:
             - {name: http, containerPort: 30000}
           readinessProbe:
