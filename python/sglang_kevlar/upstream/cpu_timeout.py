@@ -7,6 +7,9 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
 
 _cpu_deadline = math.inf
 
@@ -15,7 +18,7 @@ class _TooSlowError(Exception):
     """The timer interrupted the call."""
 
 
-def call_with_timeout(seconds: float, call: Callable[[], bool]) -> bool | None:
+def call_with_timeout(seconds: float, call: Callable[[], T]) -> T | None:
     """Return the result of ``call``, or None if it exceeds ``seconds`` of CPU time.
 
     Python's ``re`` has no timeout, but it runs signal handlers, and stops if one raises an exception. So a timer

@@ -1,10 +1,7 @@
 """Decides by which requests, and in which order, one choice of a chat is resumed.
 
-| where the stream was cut | first | then |
-| --- | --- | --- |
-| in reasoning or content | the chat route, which keeps the model's sampling defaults | ``/generate`` |
-| in or after a tool call | ``/generate`` | a replay of the call under a pinned schema |
-| in a value under a JSON schema | a replay of the value under a pinned schema | |
+`PLAN` lists the methods for each place in which a stream can be cut. `steps` reads one row after a cut, and
+`needs_luck` reads every row that a request can reach before its stream begins.
 
 A plain replay, which must sample the delivered part again by luck, is the last resort. Only under a grammar it comes
 first if the client has asked for repeatable output, because it is exact when it succeeds.
@@ -12,6 +9,8 @@ first if the client has asked for repeatable output, because it is exact when it
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -77,82 +76,168 @@ def may_continue_by_generate(request: Request, facts: ServerFacts, settings: Res
     )
 
 
-def _may_pin(request: Request, facts: ServerFacts, settings: ResumeSettings) -> bool:
-    return facts.reads_ebnf and not settings.exact_only and not chat_request.needs_whole_response(request, facts)
+class Place(Enum):
+    """Where a stream is cut."""
+
+    #: in reasoning or content
+    TEXT = auto()
+    #: in or after a tool call
+    CALL = auto()
+    #: in content under a grammar
+    VALUE = auto()
+
+
+@dataclass(frozen=True)
+class _Chat:
+    """What is known before a stream begins."""
+
+    request: Request
+    facts: ServerFacts
+    settings: ResumeSettings
+
+    def places(self) -> Iterator[Place]:
+        """Where the client's stream can be cut. A part that the router holds back arrives whole or not at all."""
+        request, settings = self.request, self.settings
+        yield Place.TEXT
+        # Without a parser, a call that is not forced is content.
+        is_parsed = self.facts.info.get("tool_call_parser") or chat_request.requires_call(request)
+        if chat_request.has_tools(request) and is_parsed and not settings.holds_tool_calls:
+            yield Place.CALL
+        if chat_request.has_value_grammar(request) and not settings.holds_structured_output:
+            yield Place.VALUE
+
+    def may_use_chat_route(self) -> bool:
+        return continues_by_chat_route(self.request, self.facts, self.settings)
+
+    def may_use_generate(self) -> bool:
+        return may_continue_by_generate(self.request, self.facts, self.settings)
+
+    def may_pin(self) -> bool:
+        needs_whole_response = chat_request.needs_whole_response(self.request, self.facts)
+        return self.facts.reads_ebnf and not self.settings.exact_only and not needs_whole_response
+
+    def may_pin_value(self) -> bool:
+        return self.may_pin() and chat_request.value_schema(self.request) is not None
+
+    def reads_calls(self) -> bool:
+        output = self.settings.output_format
+        return self.may_use_generate() and output is not None and output.resumes_calls
+
+    def generate_finishes_text(self) -> bool:
+        """The model may write a call after the text, which the router then has to read."""
+        has_tools = chat_request.has_tools(self.request) and self.facts.info.get("tool_call_parser")
+        return self.reads_calls() if has_tools else self.settings.output_format is not None
+
+    def generate_finishes_call(self) -> bool:
+        """``/generate`` has no grammar, and only a grammar guarantees a valid call."""
+        return self.reads_calls() and not chat_request.enforced_schemas(self.request)
+
+    def pin_finishes_call(self) -> bool:
+        """A pinned replay ends the response with its call, which only a forced call is sure to do."""
+        schemas = chat_request.enforced_schemas(self.request)
+        is_sufficient = chat_request.requires_call(self.request) or self.reads_calls()
+        return bool(schemas) and pinned_schema.is_pinnable(schemas) and is_sufficient
+
+    def pin_finishes_value(self) -> bool:
+        return pinned_schema.is_pinnable(chat_request.value_schema(self.request))
+
+
+class _Cut:
+    """One choice after a cut, and the steps of each method for that choice."""
+
+    def __init__(self, chat: _Chat, choice: DeliveredChoice, earlier: EarlierAttempts) -> None:
+        request, facts = chat.request, chat.facts
+        self._chat, self._choice, self._pieces = chat, choice, len(choice.pieces)
+        self._is_in_value = chat_request.has_value_grammar(request) and choice.reasoning_pieces < choice.text_pieces
+        self.is_repeatable = sampling.is_repeatable(request, facts) or bool(
+            facts.info.get("enable_deterministic_inference")
+        )
+        self._tries = 1 if self.is_repeatable else UNSEEDED_TRIES
+        starts = self._chat_starts()
+        if self.is_repeatable:
+            # The last attempt may have kept more than the chat route can continue.
+            starts = list(dict.fromkeys([*starts, min(earlier.replay_start, max(starts))]))
+        #: The requests to the chat route. Those that keep fewer pieces than the client has are plain replays.
+        self.by_chat = [Step(Route.CHAT, kept) for kept in [*starts, *starts[-1:] * (self._tries - 1)]]
+
+    @property
+    def place(self) -> Place:
+        if self._choice.text_pieces < self._pieces:
+            return Place.CALL
+        return Place.VALUE if self._is_in_value else Place.TEXT
+
+    def continue_by_chat_route(self) -> list[Step]:
+        return self.by_chat[: next((at + 1 for at, step in enumerate(self.by_chat) if step.kept == self._pieces), 0)]
+
+    def continue_by_generate(self) -> list[Step]:
+        return [] if self._is_in_value else [Step(Route.GENERATE, self._pieces)] * self._tries
+
+    def pin_call(self) -> list[Step]:
+        return [Step(Route.CHAT, max(step.kept for step in self.by_chat), is_pinned=True)] * self._tries
+
+    def pin_value(self) -> list[Step]:
+        by_chat = [self.by_chat[0]._replace(is_pinned=True)]
+        reasoning = self._choice.reasoning_pieces
+        by_generate = [Step(Route.GENERATE, reasoning, is_pinned=True)] if self._chat.may_use_generate() else []
+        # After reasoning, the chat route's grammar may wait for an end marker that is in the prompt.
+        return (by_generate + by_chat if reasoning else by_chat + by_generate) * self._tries
+
+    def _chat_starts(self) -> list[int]:
+        """`Step.kept` for the chat route, which cannot continue a tool call or a value under a grammar."""
+        request, choice, latest = self._chat.request, self._choice, 0
+        if self._chat.may_use_chat_route() and not choice.has_unknown_fields:
+            latest = choice.reasoning_pieces if chat_request.has_value_grammar(request) else choice.text_pieces
+        starts = [latest]
+        if latest and latest == len(choice.pieces):
+            # The last token is generated again if its log-probs are missing, or a stop string may have cut it short.
+            lacks_logprobs = request.get("logprobs") and not choice.logprob_ends[-1]
+            if lacks_logprobs or (self.is_repeatable and request.get("stop")):
+                starts.insert(0, latest - 1)
+        if chat_request.has_grammar(request):
+            starts.append(min(latest, choice.reasoning_pieces))
+        return list(dict.fromkeys(starts))
+
+
+class _Method(NamedTuple):
+    #: whether the method is tried
+    applies: Callable[[_Chat], bool]
+    #: whether the method, where it applies, finishes the response whatever the worker samples
+    is_reliable: Callable[[_Chat], bool]
+    steps: Callable[[_Cut], list[Step]]
+
+
+#: The methods for each place, in the order in which they are tried.
+PLAN = {
+    Place.TEXT: (
+        # First, because only the chat route applies the model's own sampling defaults.
+        _Method(_Chat.may_use_chat_route, lambda _: True, _Cut.continue_by_chat_route),
+        _Method(_Chat.may_use_generate, _Chat.generate_finishes_text, _Cut.continue_by_generate),
+    ),
+    Place.CALL: (
+        _Method(_Chat.may_use_generate, _Chat.generate_finishes_call, _Cut.continue_by_generate),
+        _Method(_Chat.may_pin, _Chat.pin_finishes_call, _Cut.pin_call),
+    ),
+    Place.VALUE: (_Method(_Chat.may_pin_value, _Chat.pin_finishes_value, _Cut.pin_value),),
+}
 
 
 def needs_luck(request: Request, facts: ServerFacts, settings: ResumeSettings) -> bool:
     """Whether the stream can be cut in a place from which it resumes only if the worker samples the same again."""
-    output = settings.output_format if may_continue_by_generate(request, facts, settings) else None
-    if output is None and not continues_by_chat_route(request, facts, settings):
-        return True
-
-    def is_pinned(schema: object) -> bool:
-        return schema is not None and _may_pin(request, facts, settings) and pinned_schema.is_pinnable(schema)
-
-    streams_value = chat_request.has_value_grammar(request) and not settings.holds_structured_output
-    if streams_value and not is_pinned(chat_request.value_schema(request)):
-        return True
-    # Without a parser, a call that is not forced is content.
-    is_parsed = facts.info.get("tool_call_parser") or chat_request.requires_call(request)
-    if not (chat_request.has_tools(request) and is_parsed):
-        return False
-    if settings.holds_tool_calls:
-        return False
-    # Only a grammar guarantees a valid call.
-    if (schemas := chat_request.enforced_schemas(request)) and not is_pinned(schemas):
-        return True
-    return not (chat_request.requires_call(request) or (output is not None and output.before_call))
+    chat = _Chat(request, facts, settings)
+    return not all(
+        any(method.applies(chat) and method.is_reliable(chat) for method in PLAN[place]) for place in chat.places()
+    )
 
 
 def steps(
     request: Request, choice: DeliveredChoice, facts: ServerFacts, settings: ResumeSettings, earlier: EarlierAttempts
 ) -> list[Step]:
     """``request``: with the router's seed, if it has one."""
-    is_repeatable = sampling.is_repeatable(request, facts) or facts.info.get("enable_deterministic_inference")
-    tries = 1 if is_repeatable else UNSEEDED_TRIES
-    by_chat = [Step(Route.CHAT, kept) for kept in _chat_starts(request, choice, facts, settings, bool(is_repeatable))]
-    if is_repeatable:
-        # The last attempt may have kept more than the chat route can continue.
-        replay_start = min(earlier.replay_start, max(step.kept for step in by_chat))
-        by_chat = list(dict.fromkeys([*by_chat, Step(Route.CHAT, replay_start)]))
-    by_chat += by_chat[-1:] * (tries - 1)
-    pieces = len(choice.pieces)
-    if choice.has_unknown_fields or not pieces:
-        return by_chat
-    generate = [Step(Route.GENERATE, pieces)] * tries if may_continue_by_generate(request, facts, settings) else []
-    is_in_value = chat_request.has_value_grammar(request) and choice.reasoning_pieces < choice.text_pieces
-    if choice.text_pieces == pieces and not is_in_value:
-        # The first steps continue the text, unless they begin at its start.
-        count = next((at + 1 for at, step in enumerate(by_chat) if step.kept == pieces), 0)
-        return [*by_chat[:count], *generate, *by_chat[count:]]
-    pinned = []
-    if _may_pin(request, facts, settings) and choice.text_pieces < pieces:
-        pinned = [Step(Route.CHAT, max(step.kept for step in by_chat), True)]
-    elif _may_pin(request, facts, settings) and chat_request.value_schema(request) is not None:
-        pinned = [Step(Route.CHAT, by_chat[0].kept, True)]
-        # After reasoning, the chat route's grammar may wait for an end marker that is in the prompt.
-        pinned.insert(0 if choice.reasoning_pieces else 1, Step(Route.GENERATE, choice.reasoning_pieces, True))
-        pinned = [step for step in pinned if generate or step.route is Route.CHAT]
-    in_place = [*([] if is_in_value else generate), *pinned * tries]
-    if chat_request.has_grammar(request) and is_repeatable and not earlier.has_routers_seed:
-        return [*by_chat, *in_place]
-    return [*in_place, *by_chat]
-
-
-def _chat_starts(
-    request: Request, choice: DeliveredChoice, facts: ServerFacts, settings: ResumeSettings, is_repeatable: bool
-) -> list[int]:
-    """`Step.kept` of the requests to the chat route, which cannot continue a tool call or a value under a grammar."""
-    latest = 0
-    if continues_by_chat_route(request, facts, settings) and not choice.has_unknown_fields:
-        latest = choice.reasoning_pieces if chat_request.has_value_grammar(request) else choice.text_pieces
-    starts = [latest]
-    if latest and latest == len(choice.pieces):
-        # The last token is generated again if its log-probs are missing, or a stop string may have cut it short.
-        lacks_logprobs = request.get("logprobs") and not choice.logprob_ends[-1]
-        if lacks_logprobs or (is_repeatable and request.get("stop")):
-            starts.insert(0, latest - 1)
-    if chat_request.has_grammar(request):
-        starts.append(min(latest, choice.reasoning_pieces))
-    return list(dict.fromkeys(starts))
+    chat = _Chat(request, facts, settings)
+    cut = _Cut(chat, choice, earlier)
+    if choice.has_unknown_fields or not choice.pieces:
+        return cut.by_chat
+    in_place = [step for method in PLAN[cut.place] if method.applies(chat) for step in method.steps(cut)]
+    replays = cut.by_chat[len(cut.continue_by_chat_route()) :]
+    wants_exact = chat_request.has_grammar(request) and cut.is_repeatable and not earlier.has_routers_seed
+    return replays + in_place if wants_exact and cut.place is not Place.TEXT else in_place + replays

@@ -123,3 +123,7 @@ def tools(request: Request) -> list[Any]:
     """A system message can declare tools too."""
     declared = (holder.get("tools") for holder in (request, *_messages(request)))
     return [tool for listed in declared if isinstance(listed, list) for tool in listed]
+
+
+def functions(request: Request) -> list[dict[str, Any]]:
+    return [function for tool in tools(request) if "name" in (function := _object(tool, "function"))]

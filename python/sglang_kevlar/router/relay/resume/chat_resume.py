@@ -22,6 +22,7 @@ from sglang_kevlar.router.relay.resume import (
     sampling,
     worker_text,
 )
+from sglang_kevlar.router.relay.resume.call_check import InvalidCallError
 from sglang_kevlar.router.relay.resume.chat_attempt import (
     ChatAttempt,
     Event,
@@ -39,7 +40,7 @@ from sglang_kevlar.router.relay.resume.chat_history import (
 )
 from sglang_kevlar.router.relay.resume.chat_plan import EarlierAttempts, Route, Step
 from sglang_kevlar.router.relay.resume.chat_prompt import CHAT_PATH, ChatPrefix
-from sglang_kevlar.router.relay.resume.raw_chat import InvalidCallError, RawChat
+from sglang_kevlar.router.relay.resume.raw_chat import RawChat
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings, Worker, WorkerRefusedError
 from sglang_kevlar.router.relay.resume.usage import wants_usage

@@ -11,11 +11,11 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from sglang_kevlar.router.relay.resume import chat_request, sse, template_turns, worker_text
+from sglang_kevlar.router.relay.resume import call_check, chat_request, template_turns, turn_probe, worker_text
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
 from sglang_kevlar.router.relay.resume.output_format import START, OutputFormat
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings, Worker, WorkerRefusedError
-from sglang_kevlar.router.relay.resume.template_turns import ANY_CALL, ANY_TOOL, STAND_INS, TemplateTurns
+from sglang_kevlar.router.relay.resume.template_turns import ANY_CALL, STAND_INS, TemplateTurns
 
 COMMON_MARKERS = (
     ("<think>", "</think>"),
@@ -83,8 +83,11 @@ class _FormatProbe:
             return None
         output = replace(output, after_content=after)
         if worker.facts.info.get("tool_call_parser"):
-            output = replace(output, before_call=await self._before_call(output))
-        return replace(output, control_tokens=await self._control_tokens())
+            output = await self._with_calls(output)
+        output = replace(output, control_tokens=await self._control_tokens())
+        if output.before_call:
+            output = replace(output, resumes_calls=await turn_probe.resumes_calls(worker, self._options, output))
+        return output
 
     async def _turn(self, kinds: list[str], has_call: bool = True) -> str:
         return await self._turns.text_of(await self._turns.turn(kinds, [ANY_CALL] if has_call else []))
@@ -131,18 +134,7 @@ class _FormatProbe:
     async def _markers_of_greeting(self) -> tuple[str, str] | None:
         worker = self._worker
         prompt = await worker_text.tokenize_chat(worker, self._options | {"messages": chat_request.GREETING})
-        params = {"max_new_tokens": _GREETING_TOKENS, "temperature": 0, "skip_special_tokens": False}
-        texts: list[str] = []
-
-        def take(events: bytes) -> None:
-            for event in filter(None, sse.decode(events)):
-                texts[: len(texts) if worker.facts.repeats else 0] = []
-                texts.append(event.get("text", ""))
-                self._turns.tokens.update(event.get("output_ids", ()))
-
-        body = {"input_ids": prompt, "sampling_params": params, "stream": True}
-        await worker.stream("/generate", body, take, is_probe=True)
-        text = "".join(texts)
+        text = await worker_text.greedy_text(worker, {"input_ids": prompt}, _GREETING_TOKENS, self._turns.tokens)
         for prompt_end in self._prompt_ends:
             reasoning, content = map(str.strip, await worker_text.separate_reasoning(worker, prompt_end + text))
             before, found, rest = text.partition(reasoning) if reasoning else ("", "", "")
@@ -160,10 +152,35 @@ class _FormatProbe:
         """Whether the reasoning parser finds this reasoning in ``text``, and the stand-in as its content."""
         return [*map(str.strip, await worker_text.separate_reasoning(self._worker, text))] == [reasoning, _ANSWER]
 
-    async def _before_call(self, output: OutputFormat) -> dict[str, str]:
-        up_to_name, found, after_name = (await self._turn([])).partition(ANY_CALL.name)
-        if not found:
-            return {}
+    async def _with_calls(self, output: OutputFormat) -> OutputFormat:
+        sample = ANY_CALL._replace(arguments=json.dumps(call_check.SAMPLE_ARGUMENTS))
+        rendering = await self._turns.text_of(await self._turns.turn([], [sample]))
+        up_to_name, _, after_name = rendering.partition(ANY_CALL.name)
+        try:
+            pattern = call_check.argument_pattern(after_name)
+        except ValueError:  # the template does not write calls
+            return output
+        output = await self._with_preamble(output)
+        before_call = await self._before_call(output, up_to_name)
+        markers = (output.prompt_end, output.before_reasoning, output.after_reasoning, output.before_content)
+        markup = " ".join(
+            filter(None, [*markers, output.before_preamble, output.after_content, *before_call.values(), after_name])
+        )
+        words = frozenset(call_check.words_of(markup))
+        return replace(output, before_call=before_call, argument_pattern=pattern, markup_words=words)
+
+    async def _with_preamble(self, output: OutputFormat) -> OutputFormat:
+        """`OutputFormat.after_reasoning` comes from a turn with a call, whose content may have a marker of its own."""
+        preamble = self._after_prompt((await self._turn([CONTENT])).partition(_ANSWER)[0]) or ""
+        plain = output.before_content
+        is_other_marker = plain.strip() not in preamble and preamble.strip() not in plain
+        if not (is_other_marker and output.after_reasoning.endswith(preamble)):
+            return output
+        after_reasoning = output.after_reasoning.removesuffix(preamble) + plain
+        return replace(output, after_reasoning=after_reasoning, before_preamble=preamble)
+
+    async def _before_call(self, output: OutputFormat, up_to_name: str) -> dict[str, str]:
+        """``up_to_name``: the rendering of a turn that has only a call."""
         # The end of one message, if the model writes its reasoning and its content as two.
         end = output.after_reasoning.removesuffix(output.before_content) if output.before_content.strip() else ""
         after_prompt = self._after_prompt(up_to_name)
@@ -177,10 +194,6 @@ class _FormatProbe:
             _, found, rest = (await self._turn([kind])).partition(ANY_CALL.name)[0].partition(STAND_INS[kind])
             if found:
                 before_call[kind] = rest
-        try:
-            await worker_text.parse_calls(self._worker, bare + ANY_CALL.name + after_name, [ANY_TOOL])
-        except WorkerRefusedError:
-            return {}
         return before_call
 
     async def _shared_with_prompt(self) -> str:

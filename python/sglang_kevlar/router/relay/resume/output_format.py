@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 
@@ -16,6 +16,7 @@ from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, P
 START = "start"
 #: A marker is recognised by its first characters. They are too many for ordinary text, and the same in all its forms.
 _HEAD_CHARACTERS = 8
+_TAG_STARTS = ("<", "[", "]")
 #: how control tokens begin that no chat template shows
 _COMMON_HEADS = ("<|", "<\N{FULLWIDTH VERTICAL LINE}")
 
@@ -37,8 +38,17 @@ class OutputFormat:
     #: what the reasoning parser itself puts in front of the content
     added_content: str = ""
     #: The text up to the first tool call's name: at the `START`, and after `REASONING` or `CONTENT`. Empty if the
-    #: template does not write calls, or the worker cannot parse any.
+    #: template does not write calls.
     before_call: Mapping[str, str] = field(default_factory=dict)
+    #: What takes the place of `before_content` if tool calls follow the content, which is then a preamble. Empty if the
+    #: model begins both in the same way.
+    before_preamble: str = ""
+    #: see `call_check.argument_pattern`
+    argument_pattern: re.Pattern[str] | None = None
+    #: the words of all markers, in the form of `call_check.words_of`
+    markup_words: frozenset[str] = frozenset()
+    #: whether a sample turn with tool calls has resumed correctly (`turn_probe`)
+    resumes_calls: bool = False
     #: whether the template writes the reasoning of an earlier turn
     shows_reasoning: bool = False
     #: the ids of the control tokens in these texts
@@ -49,6 +59,13 @@ class OutputFormat:
         if self.before_reasoning != "" or not self.prompt_end or end_of_prompt.endswith(self.prompt_end):
             return self
         return replace(self, prompt_end="", before_reasoning=self.prompt_end, before_content="")
+
+    def for_preamble(self) -> OutputFormat:
+        """The format of a response whose content is followed by tool calls."""
+        if not self.before_preamble:
+            return self
+        after_reasoning = self.after_reasoning.removesuffix(self.before_content) + self.before_preamble
+        return replace(self, before_content=self.before_preamble, after_reasoning=after_reasoning, before_preamble="")
 
     def written(self, pieces: Sequence[Piece], calls: str | None = None) -> list[str]:
         """What the model wrote for these pieces of reasoning and content, piece by piece. Raises LookupError.
@@ -88,6 +105,21 @@ class OutputFormat:
         """How a tool call begins after ``kind``."""
         return filter(None, (_head(self.before_call.get(place, "")) for place in (kind, START)))
 
+    def find_call(self, text: str, names: Iterable[str]) -> int | None:
+        """Where the first call of one of the tools ``names`` begins, if it begins as in the template."""
+        markers = "|".join(_with_any_whitespace(self.before_call[kind]) for kind in self.before_call.keys() - {START})
+        found = re.search(rf"(?:{markers})\s*(?:{'|'.join(map(re.escape, names))})", text) if markers else None
+        return found.start() if found else None
+
+    def has_call_marker(self, content: str) -> bool:
+        """A marker that does not begin with a tag, such as `` to=``, may be ordinary text."""
+        markers = (marker for marker in self.before_call.values() if marker.lstrip().startswith(_TAG_STARTS))
+        return any(re.search(_with_any_whitespace(marker), content) for marker in markers)
+
+    def before_call_head(self, text: str, kind: str) -> str:
+        """``text`` without the beginning of a call that was cut short."""
+        return text[: min((at for head in self.call_heads(kind) if (at := text.find(head)) >= 0), default=None)]
+
     def heads(self, kind: str, has_tools: bool) -> tuple[str, ...]:
         """How the markers begin that can end ``kind``."""
         own = _head(self.after_reasoning if kind == REASONING else self.after_content)
@@ -96,7 +128,11 @@ class OutputFormat:
     @property
     def end_of_reasoning(self) -> re.Pattern[str]:
         """Matches `after_reasoning` with any whitespace, and without that at its edges."""
-        return re.compile(r"\s*".join(map(re.escape, self.after_reasoning.split())))
+        return re.compile(_with_any_whitespace(self.after_reasoning))
+
+
+def _with_any_whitespace(marker: str) -> str:
+    return r"\s*".join(map(re.escape, marker.split()))
 
 
 def _head(marker: str) -> str:

@@ -15,6 +15,7 @@ _CHARACTER = r'[^"\\]+|\\[^u]|\\u(?![dD][89abAB])\w{4}|\\u\w{4}\\u\w{4}|\\u\w{4}
 _CHARACTERS = re.compile(rf"(?s)(?:{_CHARACTER})*+")
 #: A number or literal is complete only when something follows it.
 _LEXEME = re.compile(r'(?s)\s*("(?:[^"\\]+|\\.)*+"|[{}\[\]:,]|[^\s"{}\[\]:,]++(?=.))')
+_LITERALS = ("true", "false", "null")
 _CLOSERS = {"{": "}", "[": "]"}
 
 
@@ -37,11 +38,23 @@ class JsonPrefix:
                 closers.append(_CLOSERS[lexeme])
             elif closers and lexeme == closers[-1]:
                 closers.pop()
-        return cls(tuple(lexemes), text[at:].lstrip(), "".join(reversed(closers)))
+        if (tail := text[at:].lstrip()) in _LITERALS and closers:  # a chat template may spell it in another way
+            lexemes, tail = [*lexemes, tail], ""
+        return cls(tuple(lexemes), tail, "".join(reversed(closers)))
 
     @property
     def is_complete(self) -> bool:
         return bool(self.lexemes) and not self.closers
+
+    def finished_members(self) -> dict[str, Any]:
+        """Of an object: the members whose values are complete."""
+        depth = end = 0
+        for at, lexeme in enumerate(self.lexemes):
+            depth += (lexeme in _CLOSERS) - (lexeme in _CLOSERS.values())
+            if depth == 1 and at and (self.lexemes[at - 1] == ":" or lexeme in _CLOSERS.values()):
+                end = at + 1
+        text = "".join(self.lexemes[:end]) + "}"
+        return dict(json.loads(text, strict=False)) if _is_json(text) else {}
 
     def completions(self, stand_in: str) -> tuple[list[str], str]:
         """One JSON text for each kind of thing that can follow, and the end of the prefix that those texts lack.

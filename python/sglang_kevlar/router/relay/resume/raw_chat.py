@@ -2,7 +2,7 @@
 
 The chat route cannot continue a tool call, nor the reasoning of many models. So the router rebuilds the text that the
 model has written (`output_format`, `template_turns`), lets the model continue that text, and reads the rest with the
-worker's parsers (`raw_output`). The result is the events that the chat route would have sent.
+worker's parsers (`raw_output`, `held_text`). The result is the events that the chat route would have sent.
 """
 
 from __future__ import annotations
@@ -14,16 +14,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from sglang_kevlar.router.relay.resume import chat_prompt, chat_request, sampling, sse, template_turns, worker_text
+from sglang_kevlar.router.relay.resume.call_check import InvalidCallError, ParsedCall
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, DeliveredCall, Piece, calls_of
 from sglang_kevlar.router.relay.resume.chat_prompt import ChatPrefix
 from sglang_kevlar.router.relay.resume.chat_request import Request
-from sglang_kevlar.router.relay.resume.output_format import OutputFormat
+from sglang_kevlar.router.relay.resume.held_text import HeldTextReader, Rest
+from sglang_kevlar.router.relay.resume.output_format import START, OutputFormat
 from sglang_kevlar.router.relay.resume.partial_json import JsonPrefix, JsonReplayFilter
 from sglang_kevlar.router.relay.resume.raw_output import RawOutput
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Worker
-from sglang_kevlar.router.relay.resume.template_turns import STAND_INS, TemplateTurns
-from sglang_kevlar.router.relay.resume.worker_text import ParsedCall
+from sglang_kevlar.router.relay.resume.template_turns import TemplateTurns
+from sglang_kevlar.router.relay.resume.tool_parsers import Strings, tool_parser
 from sglang_kevlar.router.shared.carry_over import History, carry_over
 from sglang_kevlar.upstream.cpu_timeout import call_with_timeout
 
@@ -43,11 +45,9 @@ _RENAMED_PARAMETERS = {"seed": "sampling_seed", "min_tokens": "min_new_tokens"}
 _SAME_FIELDS = (
     *("lora_path", "priority", "extra_key", "cache_salt", "session_id", "routed_dp_rank", "custom_logit_processor"),
 )
+#: A marker has at most this many tokens.
+_MARKER_TOKENS = 16
 _WRITTEN_ID = re.compile(r"functions\.([\w.-]+):\d+")
-
-
-class InvalidCallError(CannotResumeError):
-    """The model has finished a tool call in a way that the client cannot get. Another sample may do better."""
 
 
 def why_approximate(request: Request, worker: Worker) -> str:
@@ -78,8 +78,8 @@ class RawChat:
         #: what the model has written of `_calls`; None if there are none
         self._calls_text: str | None = None
         self._has_tools = chat_request.has_tools(request) and bool(worker.facts.info.get("tool_call_parser"))
-        if self._has_tools and not output.before_call:
-            raise CannotResumeError("the chat template does not show how the model writes tool calls")
+        if self._calls and not output.resumes_calls:
+            raise CannotResumeError("its worker's chat template and parser do not let the router continue a tool call")
         self._raw = RawOutput(output, None if self._calls else self._texts[-1].kind, self._has_tools)
         #: whether the response has ended with the delivered calls
         self._has_ended = False
@@ -99,6 +99,8 @@ class RawChat:
         output = self._output = output.for_prompt(await chat_prompt.end_of_prompt(worker, prompt))
         reasoning = [piece for piece in self._texts if piece.kind == REASONING]
         try:
+            if output.before_preamble and await self._is_preamble(prompt, reasoning):
+                output = self._output = output.for_preamble()
             texts = output.written(self._texts, self._calls_text)
             reasoning_texts = output.written(reasoning)
         except LookupError as error:
@@ -113,6 +115,19 @@ class RawChat:
         count = len(tokens)
         text, kind = "".join(texts), self._raw.kind
         return ChatPrefix(body, text, count, min(count, limit), kind, reasoning_tokens, is_raw=True, inexact=inexact)
+
+    async def _is_preamble(self, prompt: list[int], reasoning: Sequence[Piece]) -> bool:
+        """Whether the delivered content precedes tool calls. Until a call begins, the events do not show that.
+
+        So the model is asked which marker follows its reasoning. That prefills what the resume needs anyway.
+        """
+        if self._calls or not self._has_tools or self._raw.kind != CONTENT:
+            return bool(self._calls)
+        output = self._output
+        texts = output.written(reasoning)
+        texts += [output.after_reasoning.removesuffix(output.before_content)] if reasoning else []
+        body, _ = self._body(prompt, await worker_text.tokens_by_piece(self._worker, texts, output.control_tokens))
+        return output.before_preamble.strip() in await worker_text.greedy_text(self._worker, body, _MARKER_TOKENS)
 
     def _body(self, prompt: list[int], tokens: list[int]) -> tuple[Event, str]:
         """The request, and its `ChatPrefix.inexact`."""
@@ -160,7 +175,7 @@ class RawChat:
         events = list(map(self._text_event, self._raw.end()))
         calls: list[ParsedCall] = []
         if (self._raw.held or self._calls) and not self._has_ended:
-            texts, calls = await self._parse_held(is_cut_short=reason != "stop")
+            texts, calls = await self._read_held(is_cut_short=reason != "stop")
             events += map(self._text_event, texts)
         if reason != "stop":  # a parser may take a call that was cut short for a whole one, so none is sent
             if self._calls and chat_request.enforced_schemas(self._request):
@@ -172,33 +187,12 @@ class RawChat:
             return [*events, self._event({}, "tool_calls")]
         return [*events, self._event({}, reason, finish.get("matched"))]
 
-    async def _parse_held(self, is_cut_short: bool) -> tuple[list[Piece], list[ParsedCall]]:
-        """The parsers get stand-ins for the text that the client has, so that their result is what follows it."""
-        worker, output, held = self._worker, self._output, self._raw.held
-        kinds = {piece.kind for piece in self._texts if piece.text.strip()}
-        context = [Piece(REASONING, STAND_INS[REASONING])] if REASONING in kinds or self._raw.kind == REASONING else []
-        if self._raw.kind == CONTENT:
-            context.append(Piece(CONTENT, STAND_INS[CONTENT] if CONTENT in kinds else ""))
-        text = "".join(output.written(context, self._calls_text)) + held
-        if output.prompt_end is not None:
-            reasoning, content = await worker_text.separate_reasoning(worker, output.prompt_end + text)
-        elif self._raw.kind == REASONING:
-            reasoning, content = text, ""
-        else:
-            reasoning, content = "", output.end_of_reasoning.split(text, 1)[-1] if output.after_reasoning else text
-        calls: list[ParsedCall] = []
-        if self._has_tools and content.strip():
-            before_calls, calls = await worker_text.parse_calls(
-                worker, content.lstrip(), chat_request.tools(self._request)
-            )
-            if calls:
-                content = before_calls
-            elif is_cut_short:
-                content = re.split("|".join(map(re.escape, output.call_heads(self._raw.kind))), content)[0]
-        if self._calls:
-            return [], calls
-        texts = {REASONING: reasoning if self._raw.kind == REASONING else "", CONTENT: content}
-        return [Piece(kind, new) for kind, text in texts.items() if (new := text.split(STAND_INS[kind])[-1])], calls
+    async def _read_held(self, is_cut_short: bool) -> Rest:
+        reader = HeldTextReader(self._worker, self._request, self._output, self._has_tools)
+        if self._calls_text is None:
+            return await reader.read(self._texts, self._raw.kind, self._raw.held, is_cut_short)
+        written = self._calls_text + self._raw.held
+        return Rest([], [] if is_cut_short else await reader.calls(self._output.before_call[START] + written, written))
 
     def _check(self, calls: list[ParsedCall]) -> None:
         """``/generate`` has applied no grammar to the calls, so the client's guarantees are checked here."""
@@ -216,7 +210,7 @@ class RawChat:
     def _new_calls(self, calls: list[ParsedCall]) -> Iterator[Event]:
         for index, call in enumerate(calls):
             if index < len(self._calls):
-                if rest := _rest_of(self._calls[index], call):
+                if rest := _rest_of(self._calls[index], call, self._worker.facts.info["tool_call_parser"]):
                     function = {"name": None, "arguments": rest}
                     yield {"id": None, "index": index, "type": "function", "function": function}
             elif index == 0 or self._request.get("parallel_tool_calls") is not False:
@@ -244,13 +238,18 @@ class RawChat:
         return sse.encode({"choices": [choice], "usage": usage})
 
 
-def _rest_of(delivered: DeliveredCall, call: ParsedCall) -> str:
+def _rest_of(delivered: DeliveredCall, call: ParsedCall, parser: str) -> str:
     """The text that completes the client's arguments to those of ``call``. Raises InvalidCallError."""
-    if JsonPrefix.of(delivered.arguments).is_complete:
+    if (prefix := JsonPrefix.of(delivered.arguments)).is_complete:
         return ""
-    known = JsonReplayFilter(delivered.arguments)
+    arguments = call.arguments
+    if tool_parser(parser).strings is Strings.AS_PARSED:
+        # Such a parser has trimmed or converted the delivered values a second time, because the prompt repeats them.
+        values = json.loads(arguments)
+        if (restored := values | prefix.finished_members()) != values:
+            arguments = json.dumps(restored, ensure_ascii=False)
     try:
-        rest = known.new_part(call.arguments)
+        rest = JsonReplayFilter(delivered.arguments).new_part(arguments)
     except ReplayDivergedError:
         rest = ""
     if call.name != delivered.name or not rest:

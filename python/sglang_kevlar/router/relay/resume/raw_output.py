@@ -25,6 +25,9 @@ class RawOutput:
     def add(self, text: str) -> Iterator[Piece]:
         self.held += text
         while self.held and not self._is_holding:
+            if self.kind == CONTENT and self._has_tools and not self._output.before_call:
+                self._is_holding = True  # any content may be the beginning of a call
+                return
             heads = self._output.heads(self.kind, self._has_tools)
             marker = min((at for head in heads if (at := self.held.find(head)) >= 0), default=None)
             yield from self._release(_start_of_partial(self.held, heads) if marker is None else marker)

@@ -20,12 +20,13 @@ from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Worker, 
 SequenceT = TypeVar("SequenceT", str, list[int])
 
 STAND_INS = {REASONING: "4829105736", CONTENT: "6073519482"}
-_QUESTION = "5917340268"
+_QUESTION, TOOL_RESULT = "5917340268", "3160958472"
 #: stands in for the part of a tool call that the model has not written yet
 _UNWRITTEN = "9384061527"
 ANY_CALL = DeliveredCall("", "f2750813946", '{"a": 1}')
 _ANY_SCHEMA = {"type": "object", "properties": {"a": {"type": "integer"}}}
 ANY_TOOL = {"type": "function", "function": {"name": ANY_CALL.name, "description": ".", "parameters": _ANY_SCHEMA}}
+_ID_START = "call"
 _OPTIONS = ("chat_template_kwargs", "reasoning_effort", "thinking", "separate_reasoning")
 
 
@@ -38,6 +39,11 @@ def common_start(sequences: Sequence[SequenceT]) -> SequenceT:
 def options_of(request: Mapping[str, Any]) -> dict[str, Any]:
     """The fields of a chat request on which its `OutputFormat` depends."""
     return {name: request[name] for name in _OPTIONS if request.get(name) is not None}
+
+
+def shows_ids(rendering: str, name: str) -> bool:
+    """Whether the model writes an id for a call, because the template has that id before the tool's result."""
+    return f"{_ID_START}00000" in rendering.partition(name)[2].partition(TOOL_RESULT)[0]
 
 
 class TemplateTurns:
@@ -70,9 +76,9 @@ class TemplateTurns:
                 return await self._render(turn, {"role": "user", "content": "."})
             return []
         # An id with the tool's name was written by the model. Templates are strict about others, or sort calls by them.
-        ids = [call.id if call.name in call.id else f"call{at:05}" for at, call in enumerate(calls)]
+        ids = [call.id if call.name in call.id else f"{_ID_START}{at:05}" for at, call in enumerate(calls)]
         # Templates keep the reasoning of a turn only while tool results follow it.
-        results = [{"role": "tool", "tool_call_id": call_id, "content": "."} for call_id in ids]
+        results = [{"role": "tool", "tool_call_id": call_id, "content": TOOL_RESULT} for call_id in ids]
         for form in (json.loads, str):  # some templates take arguments only as an object, others only as a text
             functions = [{"name": call.name, "arguments": form(call.arguments)} for call in calls]
             listed = [{"id": ids[at], "type": "function", "function": each} for at, each in enumerate(functions)]

@@ -1,4 +1,4 @@
-"""The routes of a worker that only convert text: its tokenizer, chat template and parsers.
+"""What the router asks a worker about text: its tokenizer, chat template and parsers, and the markers its model writes.
 
 All functions raise WorkerRefusedError.
 """
@@ -8,8 +8,10 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any
 
+from sglang_kevlar.router.relay.resume import sse
+from sglang_kevlar.router.relay.resume.call_check import ParsedCall
 from sglang_kevlar.router.relay.resume.stream import Worker
 
 #: fields that do not change a chat's prompt, and that ``/v1/tokenize`` would refuse or obey
@@ -17,12 +19,6 @@ _NOT_FOR_TOKENIZE = ("stream", "stream_options", "prompt", "add_generation_promp
 _MARKER_STARTS = ("<", "[")
 #: what a byte that is not valid UTF-8 decodes to
 _INVALID_BYTE = "\N{REPLACEMENT CHARACTER}"
-
-
-class ParsedCall(NamedTuple):
-    name: str
-    #: JSON
-    arguments: str
 
 
 async def tokenize_chat(worker: Worker, request: Mapping[str, Any]) -> list[int]:
@@ -87,6 +83,23 @@ def joined_into_tokens(texts: Sequence[str]) -> list[str]:
     return joined
 
 
+async def greedy_text(worker: Worker, body: Mapping[str, Any], max_tokens: int, tokens: set[int] | None = None) -> str:
+    """What the model most likely writes after the prompt of ``body``, with its markers. Adds its ids to ``tokens``."""
+    params = {"max_new_tokens": max_tokens, "temperature": 0, "skip_special_tokens": False}
+    params["spaces_between_special_tokens"] = False
+    texts: list[str] = []
+
+    def take(events: bytes) -> None:
+        for event in filter(None, sse.decode(events)):
+            texts[: len(texts) if worker.facts.repeats else 0] = []
+            texts.append(event.get("text", ""))
+            if tokens is not None:
+                tokens.update(event.get("output_ids", ()))
+
+    await worker.stream("/generate", {**body, "sampling_params": params, "stream": True}, take, is_probe=True)
+    return "".join(texts)
+
+
 async def separate_reasoning(worker: Worker, text: str) -> tuple[str, str]:
     """The reasoning and the content of a whole output."""
     body = {"text": text, "reasoning_parser": worker.facts.info["reasoning_parser"]}
@@ -94,13 +107,10 @@ async def separate_reasoning(worker: Worker, text: str) -> tuple[str, str]:
     return parsed["reasoning_text"] or "", parsed["text"] or ""
 
 
-async def parse_calls(worker: Worker, text: str, tools: Sequence[Any]) -> tuple[str, list[ParsedCall]]:
-    """The text before the tool calls of a whole content, and those calls."""
-    parser = worker.facts.info["tool_call_parser"]
-    if parser == "glm47":
-        # With this parser the route fails for any tool. The older parser only needs a line break after each name.
-        parser, text = "glm", re.sub(r"(<tool_call>[\w.-]+)(?=<)", "\\1\n", text)
-    functions = [{name: tool["function"].get(name) for name in ("name", "parameters")} for tool in tools]
-    body = {"text": text, "tool_call_parser": parser, "tools": [{"function": function} for function in functions]}
-    parsed = await worker.ask("/parse_function_call", body)
+async def parse_calls(
+    worker: Worker, parser: str, text: str, functions: Sequence[Mapping[str, Any]]
+) -> tuple[str, list[ParsedCall]]:
+    """The text before the tool calls of a whole content, and those calls. Unchecked: see `call_check`."""
+    tools = [{"function": {name: function.get(name) for name in ("name", "parameters")}} for function in functions]
+    parsed = await worker.ask("/parse_function_call", {"text": text, "tool_call_parser": parser, "tools": tools})
     return parsed["normal_text"] or "", [ParsedCall(call["name"], call["parameters"]) for call in parsed["calls"]]

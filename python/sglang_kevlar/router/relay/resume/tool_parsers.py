@@ -1,0 +1,75 @@
+"""How SGLang's tool call parsers read a stream, compared with what ``/parse_function_call`` returns for the same text.
+
+The stream is the truth, but only the route can be asked. For a parser without a row here, the router accepts the
+route's result only if every value is exactly what the model wrote. ``test_tool_call_differential.py`` checks each row.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+
+class Strings(Enum):
+    """What a parser's stream makes of a string argument."""
+
+    #: not known
+    UNKNOWN = auto()
+    #: The stream sends the text between the delimiters, which the route decodes or trims.
+    AS_WRITTEN = auto()
+    #: The stream converts some texts, such as ``null``, with the same code as the route.
+    AS_PARSED = auto()
+
+
+class Untyped(Enum):
+    """What a stream with `Strings.AS_WRITTEN` makes of an argument whose schema has no type."""
+
+    STRING = auto()
+    #: the value if the text is JSON, and otherwise a string
+    JSON = auto()
+    #: a value of the type that the route has chosen
+    AS_PARSED = auto()
+
+
+@dataclass(frozen=True)
+class ToolParser:
+    strings: Strings = Strings.UNKNOWN
+    #: the parser that the route is asked for instead, because with this parser the route fails for any tool
+    substitute: str | None = None
+    #: pairs of a pattern and its replacement, which apply to the text before the route and the check read it
+    rewrites: tuple[tuple[str, str], ...] = ()
+    #: for `Strings.AS_WRITTEN`: whether the stream has null where the route has null for a string
+    has_routes_nulls: bool = True
+    untyped: Untyped = Untyped.AS_PARSED
+
+
+_GLM = ToolParser(Strings.AS_WRITTEN, untyped=Untyped.STRING)
+#: The older parser only needs a line break after each name.
+_NAME_ON_ITS_LINE = (r"(<tool_call>[\w.-]+)(?=<arg_key>|</tool_call>)", "\\1\n")
+_GLM47 = ToolParser(Strings.AS_WRITTEN, "glm", (_NAME_ON_ITS_LINE,), untyped=Untyped.JSON)
+#: The chat template puts the recipient before the channel. The route reads only the model's usual order.
+_CHANNEL_FIRST = (
+    r"(?:<\|start\|>assistant)? to=(functions\.[\w.-]+)<\|channel\|>commentary json",
+    "<|start|>assistant<|channel|>commentary to=\\1 <|constrain|>json",
+)
+_AS_PARSED = (
+    *("gemma4", "granite_toolcall_parser", "lfm2", "minicpm5", "muse", "poolside_v1", "spark25"),
+    *("qwen3_coder", "nanbeige", "step3p5", "step5"),  # one class
+)
+
+_PARSERS = dict.fromkeys(_AS_PARSED, ToolParser(Strings.AS_PARSED)) | {
+    "flint": _GLM47,
+    "glm": _GLM,
+    "glm47": _GLM47,
+    "gpt-oss": ToolParser(rewrites=(_CHANNEL_FIRST,)),
+    "ling3": _GLM,
+    "minimax-m2": ToolParser(Strings.AS_WRITTEN),
+    "minimax-m3": ToolParser(Strings.AS_WRITTEN, has_routes_nulls=False),
+    "qwen4": ToolParser(
+        Strings.AS_WRITTEN, "qwen3_coder", (("\r\n", "\n"),), has_routes_nulls=False, untyped=Untyped.JSON
+    ),
+}
+
+
+def tool_parser(name: str) -> ToolParser:
+    return _PARSERS.get(name, ToolParser())
