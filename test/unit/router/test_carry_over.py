@@ -63,7 +63,7 @@ class ScriptedWorker:
     async def ask(self, path: str, body: Any) -> Any:
         if path == "/v1/messages/count_tokens":
             if self.refusal and body["thinking"]["type"] == "disabled":
-                raise WorkerRefusedError(self.refusal, "it is always on")
+                raise WorkerRefusedError(self.refusal, "it cannot be disabled via Anthropic thinking")
             return {"input_tokens": 0}
         if path == "/api/generate":
             return {"prompt_eval_count": len(body["prompt"])}

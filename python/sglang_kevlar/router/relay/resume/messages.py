@@ -11,6 +11,8 @@ from sglang_kevlar.router.relay.resume.event_replay import Delivered, Event
 from sglang_kevlar.router.relay.resume.stream import Client, Worker, WorkerRefusedError
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
+#: in each of SGLang's errors for a mode that the model does not have
+_THINKING_REFUSAL = "Anthropic thinking"
 _COUNT_PATH = "/v1/messages/count_tokens"
 _MIN_BUDGET_TOKENS = 1024
 #: the field that holds the text, by the type of a delta
@@ -79,6 +81,10 @@ def _shape_and_text(event: Event) -> tuple[Event, str | None]:
     return event, None
 
 
+def _assistant_turns(chat: Event) -> list[Event]:
+    return [message for message in chat["messages"] if message["role"] == "assistant"]
+
+
 class MessagesStream(via_chat.ChatLikeStream):
     output_event = re.compile(rb"event: (?:content_block_|message_delta\n)")
     last_event = re.compile(rb"(?m)^event: (?:message_stop|error)$")
@@ -122,6 +128,9 @@ class MessagesStream(via_chat.ChatLikeStream):
                 matching = via_chat.with_length(chats if await self._obeys_thinking(worker) else ignoring, length)
         except WorkerRefusedError:
             return None
+        if self.settings.output_format is not None:
+            # The probe has seen where the template takes earlier thinking, and that placement comes first.
+            matching = [chat for chat in matching if _assistant_turns(chat) == _assistant_turns(matching[0])]
         return matching[0] if len(matching) == 1 else None
 
     async def _obeys_thinking(self, worker: Worker) -> bool:
@@ -134,5 +143,6 @@ class MessagesStream(via_chat.ChatLikeStream):
         except WorkerRefusedError as error:
             if error.status != HTTPStatus.BAD_REQUEST:
                 raise
-            return False
+            # Any other refusal is the chat template's, which has then been given the option.
+            return _THINKING_REFUSAL not in str(error)
         return True
