@@ -1,7 +1,7 @@
 """Relayed streams of today's model families, sampled without a seed, cut at their events and resumed.
 
 SGLang's HTTP server, templates and parsers are real, and the model is scripted (`kevlar_testing.scripted`). This prints
-the table of docs/reference/relay-mode.md:
+the counts for each family:
 
 ./scripts/test test/e2e/test_model_families.py -m slow -s
 """

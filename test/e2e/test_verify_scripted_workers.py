@@ -42,6 +42,7 @@ def servers() -> Iterator[ScriptedServers]:
     ("name", "mode", "resumed"),
     [
         ("qwen3.5", "relay", 13),
+        ("qwen3.8", "relay", 13),
         ("qwen3", "relay", 13),
         ("qwen3", "token", 13),
         ("gemma-3", "relay", 7),

@@ -135,13 +135,14 @@ def cut_and_resume(
     delivered: Sequence[bytes],
     settings: ResumeSettings | None = None,
     later_cuts: Sequence[int] = (),
+    client: RecordingClient | None = None,
 ) -> RecordingClient:
     """The client of a stream whose first worker crashed after the events ``delivered``. Raises CannotResumeError.
 
     ``later_cuts``: for each further crash, the number of events that the resuming worker sends before it.
     """
     settings = settings or resume_settings()
-    stream, client = worker.open(path, request, settings), RecordingClient(settings.exact_only)
+    stream, client = worker.open(path, request, settings), client or RecordingClient(settings.exact_only)
     for event in delivered:
         client.write(stream.forward(event))
     try:

@@ -144,8 +144,11 @@ def serve(name: str, port: str, folder: str) -> None:
     write_model(family, Path(folder))
     flags = ["--model-path", folder, "--served-model-name", "model", "--port", port, "--device", "cpu"]
     flags += ["--skip-server-warmup", "--log-level", "warning"]
-    flags += ["--reasoning-parser", family.reasoning_parser] if family.reasoning_parser else []
-    flags += ["--tool-call-parser", family.tool_call_parser] if family.tool_call_parser else []
+    for flag, parser in (
+        ("--reasoning-parser", family.reasoning_parser),
+        ("--tool-call-parser", family.tool_call_parser),
+    ):
+        flags += [flag, "auto" if family.is_detected else parser] if parser else []
     engine.load_plugins()
     args = prepare_server_args(flags)
     args.resolve_once()

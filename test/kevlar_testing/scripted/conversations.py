@@ -11,8 +11,17 @@ from kevlar_testing.scripted.families import Family
 from kevlar_testing.scripted.model import CUE
 
 CHAT, MESSAGES, RESPONSES = APIS = ("/v1/chat/completions", "/v1/messages", "/v1/responses")
-_NAME, _DESCRIPTION = "write_file", "Writes a file."
-_PROPERTIES = {"path": {"type": "string"}, "text": {"type": "string"}, "mode": {"type": "integer"}}
+TOOL, _DESCRIPTION = "write_file", "Writes a file."
+_PROPERTIES = {
+    "path": {"type": "string"},
+    "text": {"type": "string"},
+    "mode": {"type": "integer"},
+    "owner": {"anyOf": [{"type": "string"}, {"type": "null"}]},
+    "tags": {"type": "array", "items": {"type": "string"}},
+    "backup": {"type": "boolean"},
+    "meta": {"type": "object"},
+    "note": {},
+}
 _SCHEMA = {"type": "object", "properties": _PROPERTIES, "required": ["path", "text"]}
 _EARLIER = {"path": "old.py", "text": "pass"}
 _SYSTEM, _FIRST, _LAST = "Be brief.", "Make a file.", f"Two more. {CUE}"
@@ -32,7 +41,7 @@ def outputs(family: Family, has_calls: bool) -> list[str]:
     found = []
     for thought, answer, value, mode in itertools.product(("red", "blue"), ("one", "two"), ("x", "yy"), (644, 6000)):
         first = {"path": f"{value}.py", "text": f'when {value} < 2:\n    print("é \\ {answer}")', "mode": mode}
-        calls = [(_NAME, first), (_NAME, {"path": "b.py", "text": thought})] if has_calls else []
+        calls = [(TOOL, first), (TOOL, {"path": "b.py", "text": thought})] if has_calls else []
         found.append(family.output(f"Think {thought}, as a < b.", f"Take {answer} 🎉 of [{thought}].", calls))
     return found
 
@@ -47,10 +56,10 @@ def _chat(family: Family, has_tools: bool) -> dict[str, Any]:
     turns: list[dict[str, Any]] = [{"role": "system", "content": _SYSTEM}, {"role": "user", "content": _FIRST}]
     fields = {"stream_options": {"include_usage": True}, **family.thinking}
     if has_tools:
-        call = {"id": "abcde1234", "type": "function", "function": {"name": _NAME, "arguments": json.dumps(_EARLIER)}}
-        turns.append({"role": "assistant", "content": "", "tool_calls": [call]})
+        call = {"id": "abcde1234", "type": "function", "function": {"name": TOOL, "arguments": json.dumps(_EARLIER)}}
+        turns.append({"role": "assistant", "reasoning_content": _THOUGHT, "content": "", "tool_calls": [call]})
         turns.append({"role": "tool", "tool_call_id": call["id"], "content": _RESULT})
-        function = {"name": _NAME, "description": _DESCRIPTION, "parameters": _SCHEMA}
+        function = {"name": TOOL, "description": _DESCRIPTION, "parameters": _SCHEMA}
         fields["tools"] = [{"type": "function", "function": function}]
     turns += [
         {"role": "assistant", "reasoning_content": _THOUGHT, "content": _RESULT},
@@ -64,15 +73,15 @@ def _messages(family: Family, has_tools: bool) -> dict[str, Any]:
     fields: dict[str, Any] = {"max_tokens": 1000, "system": [{"type": "text", "text": _SYSTEM}]}
     if family.thinking:
         fields["thinking"] = {"type": "adaptive"}
+    # gpt-oss's template refuses the thinking that SGLang puts into the content.
+    thinking = [] if family.model_type == "gpt_oss" else [{"type": "thinking", "thinking": _THOUGHT, "signature": ""}]
     if has_tools:
-        call = {"type": "tool_use", "id": "abcde1234", "name": _NAME, "input": _EARLIER}
-        turns.append({"role": "assistant", "content": [call]})
+        call = {"type": "tool_use", "id": "abcde1234", "name": TOOL, "input": _EARLIER}
+        turns.append({"role": "assistant", "content": [*thinking, call]})
         turns.append(
             {"role": "user", "content": [{"type": "tool_result", "tool_use_id": call["id"], "content": _RESULT}]}
         )
-        fields["tools"] = [{"name": _NAME, "description": _DESCRIPTION, "input_schema": _SCHEMA}]
-    # gpt-oss's template refuses the thinking that SGLang puts into the content.
-    thinking = [] if family.model_type == "gpt_oss" else [{"type": "thinking", "thinking": _THOUGHT, "signature": ""}]
+        fields["tools"] = [{"name": TOOL, "description": _DESCRIPTION, "input_schema": _SCHEMA}]
     turns.append({"role": "assistant", "content": [*thinking, {"type": "text", "text": _RESULT}]})
     turns += [{"role": "user", "content": "Thanks."}, {"role": "system", "content": _LAST}]
     return fields | {"messages": turns}
@@ -86,13 +95,13 @@ def _responses(family: Family, has_tools: bool) -> dict[str, Any]:
     fields["chat_template_kwargs"] = family.thinking.get("chat_template_kwargs")
     if effort := family.thinking.get("reasoning_effort"):
         fields["reasoning"] = {"effort": effort, "summary": "auto"}
+    reasoning = {"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": _THOUGHT}]}
     if has_tools:
-        items.append(
-            {"type": "function_call", "call_id": "abcde1234", "name": _NAME, "arguments": json.dumps(_EARLIER)}
-        )
+        items.append(reasoning)
+        items.append({"type": "function_call", "call_id": "abcde1234", "name": TOOL, "arguments": json.dumps(_EARLIER)})
         items.append({"type": "function_call_output", "call_id": "abcde1234", "output": _RESULT})
-        fields["tools"] = [{"type": "function", "name": _NAME, "description": _DESCRIPTION, "parameters": _SCHEMA}]
-    items.append({"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": _THOUGHT}]})
+        fields["tools"] = [{"type": "function", "name": TOOL, "description": _DESCRIPTION, "parameters": _SCHEMA}]
+    items.append(reasoning)
     items.append({"role": "assistant", "content": [{"type": "output_text", "text": _RESULT}]})
     return fields | {"input": [*items, {"role": "user", "content": [{"type": "input_text", "text": _LAST}]}]}
 
@@ -102,7 +111,7 @@ def message_of(path: str, stream: bytes) -> Message:
     texts = {"reasoning": "", "content": ""}
     calls: list[list[str]] = []
     ending = ""
-    read = {CHAT: _chat_parts, MESSAGES: _message_parts, RESPONSES: _response_parts}[path]
+    read = _READERS[path]
     for kind, text in (part for event in parse(stream.removesuffix(b"data: [DONE]\n\n")) for part in read(event)):
         if kind == "ending":
             assert not ending, stream
@@ -113,8 +122,21 @@ def message_of(path: str, stream: bytes) -> Message:
             calls[-1][1] += text
         else:
             texts[kind] += text
-    parsed = [(name, json.loads(arguments) if arguments.endswith("}") else arguments) for name, arguments in calls]
+    parsed = [(name, _value_or_text(arguments)) for name, arguments in calls]
     return Message(texts["reasoning"].strip(), texts["content"].strip(), parsed, ending)
+
+
+def _value_or_text(arguments: str) -> Any:
+    try:
+        return json.loads(arguments)
+    except ValueError:
+        return arguments
+
+
+def kinds_of(path: str, event: bytes) -> list[str]:
+    """What an event adds to: "reasoning", "content", a call's "name" or "arguments", or the "ending"."""
+    events = [] if event.startswith(b"data: [DONE]") else parse(event)
+    return [kind for each in events for kind, _ in _READERS[path](each)]
 
 
 def _chat_parts(event: dict[str, Any]) -> list[tuple[str, str]]:
@@ -142,3 +164,6 @@ def _response_parts(event: dict[str, Any]) -> list[tuple[str, str]]:
     if name == "output_item.added" and "name" in event["item"]:
         return [("name", event["item"]["name"])]
     return [("ending", name)] if name in ("completed", "incomplete", "failed") else []
+
+
+_READERS = {CHAT: _chat_parts, MESSAGES: _message_parts, RESPONSES: _response_parts}

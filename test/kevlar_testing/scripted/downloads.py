@@ -67,6 +67,11 @@ def template(name: str) -> str:
     return (file if file.exists() else _cached("templates", _extract_templates) / file.name).read_text()
 
 
+def all_templates() -> dict[str, str]:
+    folders = (_cached("templates", _extract_templates), packages() / "trl" / "chat_templates")
+    return {file.stem: file.read_text() for folder in folders for file in folder.glob("*.jinja")}
+
+
 def base_file(name: str) -> Path:
     """A file of SmolLM2."""
     return Path(hf_hub_download(MODEL, name))

@@ -33,10 +33,13 @@ class ScriptedServer:
             return self._http.get("/server_info").is_success
         return False
 
-    def set_script(self, outputs: Sequence[str] | Mapping[str, Sequence[str]], tokens_per_event: int = 1) -> None:
+    def set_script(
+        self, outputs: Sequence[str] | Mapping[str, Sequence[str]], tokens_per_event: int = 1, **fields: object
+    ) -> None:
         """See `model.Script`."""
         outputs = outputs if isinstance(outputs, Mapping) else {"": outputs}
-        self._http.put("/script", json={"outputs": outputs, "tokens_per_event": tokens_per_event}).raise_for_status()
+        script = {"outputs": outputs, "tokens_per_event": tokens_per_event, **fields}
+        self._http.put("/script", json=script).raise_for_status()
 
     def take_log(self) -> list[list[str]]:
         """`model.Script.log` since the last call."""
