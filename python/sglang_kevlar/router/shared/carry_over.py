@@ -8,12 +8,11 @@ is not exact. Both router modes call it, on every route.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from sglang_kevlar.core import request_fields
 from sglang_kevlar.core.request_fields import THINKING_BUDGET, Counts
 from sglang_kevlar.router.shared import penalties
-from sglang_kevlar.router.workers.server_info import ServerFacts
 
 #: SGLang samples greedily below this temperature.
 _GREEDY_TEMPERATURE = 1e-6
@@ -21,6 +20,22 @@ _GREEDY_TEMPERATURE = 1e-6
 _DEFAULT_BUDGET = "SGLANG_MAX_THINK_TOKENS"
 #: With these reasoning parsers, a worker counts reasoning only from a start marker that it has generated itself.
 _OPTIONAL_REASONING = ("mistral",)
+
+
+class WorkerFacts(Protocol):
+    """The part of `router.workers.server_info.ServerFacts` that decides what a worker counts."""
+
+    @property
+    def info(self) -> Mapping[str, Any]: ...
+
+    @property
+    def environment(self) -> Mapping[str, str] | None: ...
+
+    @property
+    def counts_late(self) -> bool: ...
+
+    @property
+    def caches(self) -> bool: ...
 
 
 class History(NamedTuple):
@@ -50,7 +65,7 @@ class CarriedOver(NamedTuple):
 def carry_over(
     params: Mapping[str, Any],
     history: History,
-    facts: ServerFacts,
+    facts: WorkerFacts,
     request: Mapping[str, Any] = {},
     *,
     unlisted: str = "",
@@ -85,7 +100,7 @@ def carry_over(
 
 
 def inexact_fields(
-    fields: Mapping[str, Any], facts: ServerFacts, is_reasoning: bool = False, in_token_mode: bool = False
+    fields: Mapping[str, Any], facts: WorkerFacts, is_reasoning: bool = False, in_token_mode: bool = False
 ) -> str:
     """The names of the fields that only a replay resumes exactly, or an empty string. Tolerates invalid values.
 
@@ -100,7 +115,7 @@ def inexact_fields(
     return ", ".join(names)
 
 
-def thinking_budget(fields: Mapping[str, Any], facts: ServerFacts) -> int | None:
+def thinking_budget(fields: Mapping[str, Any], facts: WorkerFacts) -> int | None:
     """After how many generated tokens the worker ends the reasoning; None if it has no such limit, or hides it."""
     is_strict = facts.info.get("enable_strict_thinking")
     if fields.get("custom_logit_processor") and not is_strict:
