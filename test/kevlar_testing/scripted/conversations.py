@@ -21,8 +21,16 @@ _PROPERTIES = {
     "backup": {"type": "boolean"},
     "meta": {"type": "object"},
     "note": {},
+    # As Pydantic describes a nested model, an optional one and an enum.
+    "range": {"$ref": "#/$defs/Range"},
+    "lines": {"anyOf": [{"$ref": "#/$defs/Range"}, {"type": "null"}]},
+    "version": {"$ref": "#/$defs/Version"},
 }
-_SCHEMA = {"type": "object", "properties": _PROPERTIES, "required": ["path", "text"]}
+_DEFINITIONS = {
+    "Range": {"type": "object", "properties": {"start": {"type": "integer"}}},
+    "Version": {"type": "string", "enum": ["3.10", "latest"]},
+}
+_SCHEMA = {"type": "object", "properties": _PROPERTIES, "required": ["path", "text"], "$defs": _DEFINITIONS}
 _EARLIER = {"path": "old.py", "text": "pass"}
 _SYSTEM, _FIRST, _LAST = "Be brief.", "Make a file.", f"Two more. {CUE}"
 _THOUGHT, _RESULT = "One call will do.", "Done."

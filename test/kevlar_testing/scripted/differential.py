@@ -61,6 +61,8 @@ FRAGMENTS = (
 _OTHER_ARGUMENTS = (
     *(("mode", 644), ("backup", True), ("tags", ["a b", "1.10"]), ("meta", {"depth": 2, "name": "x y"})),
     *(("owner", "root"), ("owner", None), ("note", "plain words"), ("note", 5)),
+    *(("range", {"start": 1}), ("lines", {"start": 2}), ("version", "3.10"), ("version", "latest")),
+    *(("owner", '"word"'), ("owner", "null"), ("note", '"word"')),
 )
 
 

@@ -25,7 +25,8 @@ PATTERN = call_check.argument_pattern(tagged(SAMPLE_ARGUMENTS))
 
 
 def checked(text, parsed, parser=UNKNOWN, schema=STRING, pattern=PATTERN):
-    calls, schemas = [ParsedCall("f", json.dumps(parsed))], {"f": {"properties": {"a": schema}}}
+    calls = [ParsedCall("f", json.dumps(parsed))]
+    schemas = {"f": {"properties": {"a": schema}, "$defs": {"object": {"type": "object"}}}}
     (call,) = call_check.checked_calls(text, calls, schemas, pattern, parser)
     return json.loads(call.arguments)
 
@@ -49,9 +50,17 @@ def test_a_changed_string_is_an_error_unless_the_parsers_stream_is_known(written
         ("qwen4", STRING, "null", None, "null"),
         ("glm", {}, "5", 5, "5"),
         ("qwen4", {}, "5", "5", 5),
+        ("glm", {}, "None", None, "None"),
+        ("glm", {}, "null", None, None),
         ("minimax-m3", {}, "5", "5", "5"),
         ("glm", {"enum": ["1.10", "2"]}, "1.10", "1.1", "1.10"),
-        ("glm", {"type": "boolean"}, "True", True, True),
+        ("qwen4", {"type": "boolean"}, "True", True, True),
+        ("glm47", NULLABLE, '"word"', "word", "word"),
+        ("glm", NULLABLE, '"word"', "word", '"word"'),
+        ("minimax-m3", NULLABLE, "null", None, None),
+        ("minimax-m3", {"type": ["string", "null"]}, "null", None, "null"),
+        ("qwen4", {"$ref": "#/$defs/object"}, '{"b": 1}', '{"b": 1}', {"b": 1}),
+        ("glm", {"$ref": "#/$defs/object"}, '{"b": 1}', {"b": 1}, '{"b": 1}'),
     ],
 )
 def test_the_type_of_an_argument_follows_the_parsers_stream(parser, schema, written, parsed, expected):
@@ -71,6 +80,12 @@ def test_json_in_an_argument_that_may_be_a_string_or_not_is_an_error(schema):
 def test_a_dropped_invented_or_changed_argument_is_an_error(written, parsed):
     with pytest.raises(InvalidCallError):
         checked(tagged(written), parsed, tool_parser("glm"), {"type": "integer"})
+
+
+@pytest.mark.parametrize(("kind", "written", "parsed"), [("boolean", "yes", False), ("integer", "007", 7)])
+def test_a_value_that_only_the_substitute_parser_converts_is_an_error(kind, written, parsed):
+    with pytest.raises(InvalidCallError):
+        checked(tagged({"a": written}), {"a": parsed}, tool_parser("qwen4"), {"type": kind})
 
 
 @pytest.mark.parametrize("text", ['f{"a":["\\u00e9 \\/\\n"]}', 'f{ "a" : [ "é /\n" ] }', "f(a=['é /\\n'])"])

@@ -16,7 +16,7 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from sglang_kevlar.router.relay.resume.tool_parsers import Strings, ToolParser, Untyped
+from sglang_kevlar.router.relay.resume.tool_parsers import Others, Strings, ToolParser
 from sglang_kevlar.router.shared.errors import CannotResumeError
 
 #: Stand-ins for the key and the value of two string arguments, from whose rendering `argument_pattern` learns.
@@ -29,6 +29,7 @@ _CONTROL_TOKEN = re.compile(r"<\|\w+\|>")
 _WORD = re.compile(r"(?<![^\W_])[^\W\d_][^\W_]*")
 #: Parsers and templates write these in place of each other.
 _NULL_WORDS = frozenset({"null", "none", "nil"})
+_QUOTES = ('"', "'", '\\"')
 _NOT_JSON = object()
 
 
@@ -95,11 +96,13 @@ def checked_calls(
     written = deque((found["key"].strip(), found["text"]) for found in pattern.finditer(text, first_name))
     checked = []
     for call, values in zip(calls, arguments, strict=True):
-        properties = _object(_object(schemas, call.name), "properties")
+        schema = _object(schemas, call.name)
         members = []
         for key, parsed in values.items():
             if written and written[0][0] == key:
-                value = _checked_value(key, written.popleft()[1], parsed, _types(properties.get(key)), parser)
+                declared = _object(_object(schema, "properties"), key)
+                types = () if declared.keys() & parser.ignored_keywords else _types(declared, _object(schema, "$defs"))
+                value = _checked_value(key, written.popleft()[1], parsed, types, parser)
             elif isinstance(parsed, str):
                 raise _changed(f"the argument '{key}'")
             else:  # some formats have other tags for other types than strings
@@ -113,38 +116,54 @@ def checked_calls(
 
 def _checked_value(key: str, text: str, parsed: Any, types: Collection[str] | None, parser: ToolParser) -> str:
     """The JSON of an argument that the model wrote as ``text``, and that the route read as ``parsed``."""
-    decoded = _decoded(text)
-    if parser.strings is Strings.AS_WRITTEN and types is not None:
-        if "string" in types and {*types} <= {"string", "null"}:
-            return _json(None if parsed is None and parser.has_routes_nulls else text)
-        if not types:
-            return _untyped_value(text, parsed, parser.untyped)
-    if decoded is _NOT_JSON and not isinstance(parsed, str):  # nested tags, or a literal of Python
-        return _json(parsed)
-    if decoded == parsed and not isinstance(parsed, str):
+    is_known = parser.strings is Strings.AS_WRITTEN
+    if is_known and (value := _streamed_value(text, parsed, types, parser)) is not None:
+        return value
+    if isinstance(parsed, str):
+        # A stream that is known to differ from its route may read another type from this text.
+        if parsed == text and not (is_known and _decoded(text) is not _NOT_JSON):
+            return _json(text)
+    elif _decoded(text) == parsed:
         return text
-    # Where the schema allows a string and another type, a stream that differs from the route may choose either.
-    if parsed == text and (decoded is _NOT_JSON or parser.strings is Strings.UNKNOWN):
-        return _json(text)
+    elif isinstance(parsed, dict | list):
+        if not is_known and (_value_of_literal(text) == parsed or "<" in text):  # or nested tags
+            return _json(parsed)
+    elif _value_of_literal(text) == parsed:  # such as True
+        return _json(parsed)
     raise _changed(f"the argument '{key}'")
 
 
-def _untyped_value(text: str, parsed: Any, untyped: Untyped) -> str:
-    if untyped is Untyped.JSON and _decoded(text) is not _NOT_JSON:
+def _streamed_value(text: str, parsed: Any, types: Collection[str] | None, parser: ToolParser) -> str | None:
+    """The JSON in the stream of a parser with `Strings.AS_WRITTEN`. None if its row does not say."""
+    if parsed is None and parser.has_routes_nulls and (types or text == "null"):
+        return _json(None)
+    is_unquoted = parser.unquotes and text.startswith(_QUOTES)
+    if types and {*types} - {"null"} == {"string"}:
+        return _json(parsed if is_unquoted and "null" in types else text)
+    if parser.others is Others.AS_PARSED:
+        return _json(text if isinstance(parsed, str) else parsed)
+    if types is None or "string" in types:
+        return None
+    decoded = _decoded(text)
+    if types:
+        return text if parser.others is Others.JSON and isinstance(decoded, dict | list) else None
+    if parser.others is Others.JSON and decoded is not _NOT_JSON:
         return text
-    return _json(text if untyped is Untyped.STRING or isinstance(parsed, str) else parsed)
+    return None if is_unquoted else _json(text)
 
 
-def _types(schema: Any) -> Collection[str] | None:
+def _types(schema: Any, definitions: Mapping[str, Any]) -> Collection[str] | None:
     """The JSON types that an argument may have. Empty if it has no schema, and None if that takes more to find out."""
     if not isinstance(schema, dict) or schema.keys() <= {"description", "title", "default"}:
         return ()
+    if (name := str(schema.get("$ref")).removeprefix("#/$defs/")) in definitions:
+        return _types(definitions[name], {})  # one step, so that a recursive schema ends
     if declared := schema.get("type"):
         return [str(each) for each in declared] if isinstance(declared, list) else [str(declared)]
     if isinstance(choices := schema.get("enum"), list) and all(isinstance(each, str) for each in choices):
         return ["string"]
     branches = schema.get("anyOf") or schema.get("oneOf")
-    found = [_types(branch) for branch in branches] if isinstance(branches, list) else [None]
+    found = [_types(branch, definitions) for branch in branches] if isinstance(branches, list) else [None]
     return [name for types in found for name in types or ()] if all(found) else None
 
 
@@ -179,15 +198,15 @@ def _strings_in(value: Any) -> Iterator[str]:
 
 
 def _value_of_literal(literal: str) -> object:
-    """``literal``: a string of JSON or of Python."""
+    """``literal``: of JSON or of Python."""
     try:
         return json.loads(literal, strict=False)
-    except ValueError:
+    except (ValueError, RecursionError):
         pass
     try:
         with warnings.catch_warnings(action="ignore"):  # about unknown escapes
             return ast.literal_eval(literal)
-    except (SyntaxError, ValueError):
+    except (SyntaxError, ValueError, TypeError, MemoryError, RecursionError):
         return _NOT_JSON
 
 

@@ -21,13 +21,14 @@ class Strings(Enum):
     AS_PARSED = auto()
 
 
-class Untyped(Enum):
-    """What a stream with `Strings.AS_WRITTEN` makes of an argument whose schema has no type."""
+class Others(Enum):
+    """What a stream with `Strings.AS_WRITTEN` makes of the arguments that are not declared as strings."""
 
+    #: A string if the schema names no type.
     STRING = auto()
-    #: the value if the text is JSON, and otherwise a string
+    #: If the schema names no type, the value of a text that is JSON. A ``$ref`` is resolved, unlike in the route.
     JSON = auto()
-    #: a value of the type that the route has chosen
+    #: The type that the route has chosen, with the same code.
     AS_PARSED = auto()
 
 
@@ -40,20 +41,24 @@ class ToolParser:
     rewrites: tuple[tuple[str, str], ...] = ()
     #: for `Strings.AS_WRITTEN`: whether the stream has null where the route has null for a string
     has_routes_nulls: bool = True
-    untyped: Untyped = Untyped.AS_PARSED
+    #: for `Strings.AS_WRITTEN`: whether the stream, like the route, removes the quotes of a string that may be null
+    unquotes: bool = False
+    others: Others = Others.AS_PARSED
+    #: An argument whose schema has one of these keywords has no type for the stream.
+    ignored_keywords: tuple[str, ...] = ()
 
 
-_GLM = ToolParser(Strings.AS_WRITTEN, untyped=Untyped.STRING)
+_GLM = ToolParser(Strings.AS_WRITTEN, others=Others.STRING, ignored_keywords=("$ref",))
 #: The older parser only needs a line break after each name.
 _NAME_ON_ITS_LINE = (r"(<tool_call>[\w.-]+)(?=<arg_key>|</tool_call>)", "\\1\n")
-_GLM47 = ToolParser(Strings.AS_WRITTEN, "glm", (_NAME_ON_ITS_LINE,), untyped=Untyped.JSON)
+_GLM47 = ToolParser(Strings.AS_WRITTEN, "glm", (_NAME_ON_ITS_LINE,), unquotes=True, others=Others.JSON)
 #: The chat template puts the recipient before the channel. The route reads only the model's usual order.
 _CHANNEL_FIRST = (
     r"(?:<\|start\|>assistant)? to=(functions\.[\w.-]+)<\|channel\|>commentary json",
     "<|start|>assistant<|channel|>commentary to=\\1 <|constrain|>json",
 )
 _AS_PARSED = (
-    *("gemma4", "granite_toolcall_parser", "lfm2", "minicpm5", "muse", "poolside_v1", "spark25"),
+    *("gemma4", "granite_toolcall_parser", "k2_horizon", "lfm2", "minicpm5", "muse", "poolside_v1", "spark25"),
     *("qwen3_coder", "nanbeige", "step3p5", "step5"),  # one class
 )
 
@@ -64,9 +69,9 @@ _PARSERS = dict.fromkeys(_AS_PARSED, ToolParser(Strings.AS_PARSED)) | {
     "gpt-oss": ToolParser(rewrites=(_CHANNEL_FIRST,)),
     "ling3": _GLM,
     "minimax-m2": ToolParser(Strings.AS_WRITTEN),
-    "minimax-m3": ToolParser(Strings.AS_WRITTEN, has_routes_nulls=False),
+    "minimax-m3": ToolParser(Strings.AS_WRITTEN, has_routes_nulls=False, ignored_keywords=("anyOf", "oneOf")),
     "qwen4": ToolParser(
-        Strings.AS_WRITTEN, "qwen3_coder", (("\r\n", "\n"),), has_routes_nulls=False, untyped=Untyped.JSON
+        Strings.AS_WRITTEN, "qwen3_coder", (("\r\n", "\n"),), has_routes_nulls=False, others=Others.JSON
     ),
 }
 
