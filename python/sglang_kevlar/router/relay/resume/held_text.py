@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -90,7 +91,9 @@ class HeldTextReader:
         result = "\n".join([rendering, *(piece.text for piece in texts)])
         # The ids that the model has made up are not in the result.
         ids = len(calls) if template_turns.shows_ids(rendering, calls[0].name) else 0
-        markup = self.output.markup_words
+        # Some templates leave out the arguments that are null.
+        nulls = [key for call in calls for key, value in json.loads(call.arguments).items() if value is None]
+        markup = self.output.markup_words.union(*map(call_check.words_of, nulls))
         if _in_time(partial(call_check.lost_words, self._rewritten(written), result, pattern, markup)) > ids:
             raise InvalidCallError("the worker's parser left out a part of what the model wrote in or beside a call")
         return calls

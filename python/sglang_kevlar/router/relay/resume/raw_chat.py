@@ -242,12 +242,13 @@ def _rest_of(delivered: DeliveredCall, call: ParsedCall, parser: str) -> str:
     """The text that completes the client's arguments to those of ``call``. Raises InvalidCallError."""
     if (prefix := JsonPrefix.of(delivered.arguments)).is_complete:
         return ""
-    arguments = call.arguments
-    if tool_parser(parser).strings is Strings.AS_PARSED:
-        # Such a parser has trimmed or converted the delivered values a second time, because the prompt repeats them.
-        values = json.loads(arguments)
-        if (restored := values | prefix.finished_members()) != values:
-            arguments = json.dumps(restored, ensure_ascii=False)
+    # The finished values have been through the template and the parser once more. Some templates leave out a null,
+    # and some parsers trim or convert a value again.
+    values, finished = json.loads(call.arguments), prefix.finished_members()
+    if tool_parser(parser).strings is not Strings.AS_PARSED:
+        finished = {key: values.get(key) for key in finished}
+    restored = finished | {key: value for key, value in values.items() if key not in finished}
+    arguments = call.arguments if restored == values else json.dumps(restored, ensure_ascii=False)
     try:
         rest = JsonReplayFilter(delivered.arguments).new_part(arguments)
     except ReplayDivergedError:
