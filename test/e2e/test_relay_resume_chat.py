@@ -84,7 +84,10 @@ GENERATED_AGAIN: dict[str, dict[str, Any]] = {
     "reasoning under the grammar": NO_THINKING | {"regex": "<think>[a-z]{8}</think>[a-z]{8}", "max_tokens": 20},
     "required tool": ONE_CALL,
     "named tool": ONE_CALL | {"tool_choice": {"type": "function", "function": {"name": "f"}}},
-    "tool after reasoning": TOOLS | BRIEF_REASONING | {"tool_choice": "required", "parallel_tool_calls": False},
+    # Here the model spells the end of the call in letters, which the stop token misses. So the limit ends it there.
+    "tool after reasoning": TOOLS
+    | BRIEF_REASONING
+    | {"tool_choice": "required", "parallel_tool_calls": False, "max_tokens": 45},
     "tool after content": TOOLS | NO_THINKING | {"logit_bias": {TOOL_CALL: WORD_BIAS + 9}, "frequency_penalty": 2},
     "two tools": TOOLS | NO_THINKING | {"regex": rf"{_CALL}\n{_CALL}", "max_tokens": 100, "stop_token_ids": None},
 }
