@@ -42,7 +42,7 @@ def servers() -> Iterator[ScriptedServers]:
     ("name", "mode", "resumed"),
     [
         ("qwen3.5", "relay", 13),
-        ("qwen3.8", "relay", 13),
+        ("qwen3.8", "relay", 12),  # a chat gets its call in one event, which cannot be cut
         ("qwen3", "relay", 13),
         ("qwen3", "token", 13),
         ("gemma-3", "relay", 7),
