@@ -17,7 +17,7 @@ MEASURED = "build/test-durations.json"
 DEFAULT_BUDGET_S = 850
 #: For the default tier and the gate tier together.
 CI_BUDGET_S = 5500
-SLOW_SHARDS = 8
+SLOW_SHARDS = 10
 #: Wall time, which leaves five minutes of an hour for lint, types and collection.
 SLOW_SHARD_BUDGET_S = 3300
 #: Assumed for a test when no test of its tier and folder has a record.
