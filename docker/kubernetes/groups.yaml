@@ -60,6 +60,8 @@ spec:
             - --advertise=$(POD_IP)
             # How long the group keeps serving a frontend that has no other group.
             - --drain-timeout=3600
+            # A pod that sees no GPU fails, instead of serving on the CPU.
+            - --device=cuda
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

@@ -132,6 +132,23 @@ def test_groups_get_the_models_flags_and_gpus(gpus: str, limit: str | None) -> N
 
 
 @pytest.mark.parametrize(
+    ("setting", "devices"),
+    [
+        ("groups.gpus=auto", ["--device=cuda"]),
+        ("groups.gpuResource=nvidia.com/mig-3g.40gb", ["--device=cuda"]),
+        ("groups.gpuResource=gpu.intel.com/xe", []),
+        ("groups.gpus=0", []),
+        ("model.args={--device=cpu}", ["--device=cpu"]),
+        ("groups.extraArgs={--device,cpu}", ["--device"]),
+        ("frontend.extraArgs={--device=cpu}", []),
+    ],
+)
+def test_a_group_with_gpus_requires_cuda_unless_the_values_give_a_device(setting: str, devices: list[str]) -> None:
+    arguments = container(objects(AS_SERVER, setting)["Deployment/chat-group"])["args"]
+    assert [each for each in arguments if each.startswith("--device")] == devices
+
+
+@pytest.mark.parametrize(
     ("part", "workload"),
     [
         ("frontend", "StatefulSet/chat-frontend"),

@@ -6,4 +6,6 @@ model:
 frontend:
   resources: {requests: {cpu: 100m, memory: 1Gi}, limits: null}
 groups:
+  # The nodes only pretend to have GPUs.
+  extraArgs: [--device=cpu]
   resources: {requests: {cpu: 200m, memory: 1Gi}, limits: null}

@@ -48,6 +48,12 @@ spec:
             - --advertise=$(POD_IP)
             # How long the group keeps serving a frontend that has no other group.
             - --drain-timeout={{ int $pod.drainTimeoutSeconds }}
+            {{- $givenArgs := concat (.Values.model.args | default list) (.Values.frontend.extraArgs | default list) ($pod.extraArgs | default list) }}
+            {{- /* PyTorch calls AMD's GPUs cuda too. */}}
+            {{- if and (int $gpus) (regexMatch "^(nvidia|amd)\\.com/" $pod.gpuResource) (not (regexMatch "(?m)^--device(=|$)" (join "\n" $givenArgs))) }}
+            # A pod that sees no GPU fails, instead of serving on the CPU.
+            - --device=cuda
+            {{- end }}
             {{- if not .Values.plainManifests }}
             {{- include "kevlar.modelArgs" . }}
             {{- end }}

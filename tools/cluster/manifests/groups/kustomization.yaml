@@ -12,3 +12,5 @@ patches:
       - op: replace
         path: /spec/template/spec/containers/0/resources
         value: {requests: {cpu: 200m, memory: 1Gi}, limits: {nvidia.com/gpu: "1"}}
+      # The nodes only pretend to have GPUs. The last --device counts.
+      - {op: add, path: /spec/template/spec/containers/0/args/-, value: --device=cpu}
