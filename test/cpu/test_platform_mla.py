@@ -21,6 +21,7 @@ from sglang.srt.mem_cache.memory_pool import MLATokenToKVPool  # noqa: E402
 
 from sglang_cpu import batch_invariance, mla_attention  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
+from sglang_kevlar.kv.replication.pools import describe_pool  # noqa: E402
 
 PROGRAMS = Path(__file__).with_name("programs")
 
@@ -148,7 +149,7 @@ def pool(**more: Any) -> Any:
 def test_the_pool_is_sglangs_own_and_can_be_replicated() -> None:
     made = pool(index_head_dim=None, start_layer=0, end_layer=2)
     assert type(made) is MLATokenToKVPool
-    assert PoolRows(made).row_bytes == [WIDTH * 4] * 2
+    assert PoolRows(describe_pool(made)).row_bytes == [WIDTH * 4] * 2
     key, value = made.get_key_buffer(0), made.get_value_buffer(0)
     assert mla_attention._holds_latents(key, value) and value.shape[-1] == RANK
 

@@ -30,6 +30,7 @@ from sglang_kevlar.kv.replication import pool_rows
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.index import StoreIndex
 from sglang_kevlar.kv.replication.link_state import ShadowLink
+from sglang_kevlar.kv.replication.pools import describe_pool
 from sglang_kevlar.kv.replication.protocol import Layout, ShadowCounters
 from sglang_kevlar.kv.replication.rank import Place
 from sglang_kevlar.kv.replication.sender import ShadowSender
@@ -122,7 +123,7 @@ class Replica:
         )
         shape = {"head_num": 1, "head_dim": 4, "layer_num": model.layers}
         rows = pool_rows.PoolRows(
-            MHATokenToKVPool(64, 1, torch.bfloat16, device="cpu", enable_memory_saver=False, **shape)
+            describe_pool(MHATokenToKVPool(64, 1, torch.bfloat16, device="cpu", enable_memory_saver=False, **shape))
         )
         rows.capacity_tokens, self.launches = model.pool_tokens, Launches()
         if hasattr(pool_rows, "CopyKernel"):

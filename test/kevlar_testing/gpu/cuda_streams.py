@@ -11,6 +11,7 @@ torchvision_shim.install()
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool  # noqa: E402
 
 from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
+from sglang_kevlar.kv.replication.pools import describe_pool  # noqa: E402
 
 SLOTS, LAYERS, TOKENS = 256, 3, 64
 #: cycles of the device, about half a second
@@ -26,7 +27,7 @@ class World:
         self.pool = MHATokenToKVPool(SLOTS, 1, torch.bfloat16, **shape)
         for buffer in (*self.pool.k_buffer, *self.pool.v_buffer):
             buffer.normal_()
-        self.rows = PoolRows(self.pool, self.forward)
+        self.rows = PoolRows(describe_pool(self.pool), self.forward)
         torch.cuda.synchronize()
 
     def held(self, slots: list[int]) -> list[torch.Tensor]:

@@ -26,6 +26,7 @@ from sglang_kevlar.kv.replication.keys import KeyChain, block_tokens, root_key
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.pool_rows import PoolRows, Staged
+from sglang_kevlar.kv.replication.pools import describe_pool
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.rank import _stream_of_passes
@@ -212,7 +213,9 @@ class LocalReplication(ReplicationConnector):
     def add_init_info(self, info: dict[str, Any]) -> None: ...
 
     def start(self, scheduler: Any) -> bool:
-        scheduler.rows = ReadRows(scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, 1))
+        scheduler.rows = ReadRows(
+            describe_pool(scheduler.token_to_kv_pool_allocator.get_kvcache()), _stream_of_passes(scheduler, 1)
+        )
         block = block_tokens(scheduler.page_size)
         scheduler.copies = Copies(block)
         slots, counters = scheduler.req_to_token_pool.req_to_token, ShadowCounters()

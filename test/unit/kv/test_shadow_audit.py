@@ -16,6 +16,7 @@ from sglang_kevlar.kv.replication import promotion_audit as promote
 from sglang_kevlar.kv.replication.blocks import pack
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.kv.replication.pools import describe_pool
 from sglang_kevlar.kv.replication.promotion_audit import Auditor
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
@@ -36,7 +37,7 @@ class World:
         )
         pool.kv_cache_layout, pool.size, pool.dtype = "nhd", SLOTS, dtype
         pool.quant_method = UnquantizedKVCacheMethod()
-        self.rows = PoolRows(pool)
+        self.rows = PoolRows(describe_pool(pool))
         self.counters = ShadowCounters()
         self.table = torch.arange(SLOTS - 1, -1, -1).view(1, SLOTS)
         self.auditor = Auditor(self.rows, BLOCK, self.table, self.counters)

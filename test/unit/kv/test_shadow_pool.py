@@ -20,6 +20,7 @@ from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool 
 from sglang_kevlar.kv.replication.blocks import pack  # noqa: E402
 from sglang_kevlar.kv.replication.keys import block_tokens  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
+from sglang_kevlar.kv.replication.pools import describe_pool  # noqa: E402
 from sglang_kevlar.kv.replication.rank import _stream_of_passes  # noqa: E402
 from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 
@@ -73,7 +74,7 @@ def test_round_trip_through_blocks(kind, page):
     fill(source, 1)
     fill(target, 2)
     before = [raw(buffer).copy() for buffer in buffers(target)]
-    rows = PoolRows(source)
+    rows = PoolRows(describe_pool(source))
     block = block_tokens(page)
     assert rows.capacity_tokens == SIZE
     assert rows.token_bytes == sum(buffer[0].numel() * buffer.element_size() for buffer in buffers(source))
@@ -97,7 +98,7 @@ def test_round_trip_through_blocks(kind, page):
         assert np.array_equal(one[0], whole[number]), "a block is the same whatever is beside it"
 
     skip = 5 if page == 1 else 0
-    PoolRows(target).write(destination[skip:], whole, skip)
+    PoolRows(describe_pool(target)).write(destination[skip:], whole, skip)
     for buffer, rows_kept, untouched in zip(buffers(target), kept, before, strict=True):
         got = raw(buffer)
         assert np.array_equal(got[destination[skip:]], rows_kept[skip:])
@@ -109,21 +110,21 @@ def test_round_trip_through_blocks(kind, page):
 def test_partial_write_can_skip_all_but_one_token(kind):
     source, target = POOLS[kind](1), POOLS[kind](1)
     fill(source, 3)
-    rows = PoolRows(source)
+    rows = PoolRows(describe_pool(source))
     out = np.zeros((4, 16 * rows.token_bytes), dtype=np.uint8)
     slots = torch.arange(1, 65)
     pack(rows.read(slots).read(0, 64), 16, out)
-    PoolRows(target).write(slots[16 + 15 : 48], out[1:3], 15)
+    PoolRows(describe_pool(target)).write(slots[16 + 15 : 48], out[1:3], 15)
     for ours, theirs in zip(buffers(target), buffers(source), strict=True):
         assert np.array_equal(raw(ours[32:49]), raw(theirs[32:49]))
         assert not raw(ours[:32]).any() and not raw(ours[49:]).any()
 
 
 def test_the_layout_distinguishes_dtypes_and_shapes():
-    names = {PoolRows(make(1)).dtype for make in POOLS.values()}
+    names = {PoolRows(describe_pool(make(1))).dtype for make in POOLS.values()}
     assert names == {"float32", "bfloat16", "float8_e4m3fn", "float8_e5m2"}
-    assert PoolRows(mha(1, torch.bfloat16, v_head_dim=4)).row_bytes == [32] * LAYERS + [16] * LAYERS
-    assert PoolRows(mla(1, torch.bfloat16)).row_bytes == [24] * LAYERS
+    assert PoolRows(describe_pool(mha(1, torch.bfloat16, v_head_dim=4))).row_bytes == [32] * LAYERS + [16] * LAYERS
+    assert PoolRows(describe_pool(mla(1, torch.bfloat16))).row_bytes == [24] * LAYERS
 
 
 @pytest.mark.parametrize(
@@ -133,7 +134,6 @@ def test_the_layout_distinguishes_dtypes_and_shapes():
         "MHATokenToKVPoolMXFP8",
         "NoOpMHATokenToKVPool",
         "PageMajorMHATokenToKVPool",
-        "HybridLinearKVPool",
         "MLATokenToKVPoolFP4",
         "DSATokenToKVPool",
         "MHATokenToKOnlyPool",
@@ -144,14 +144,14 @@ def test_pool_with_more_than_rows_is_refused_by_name(name):
     """Most of these pools are subclasses of a supported pool."""
     kind = getattr(memory_pool, name)
     with pytest.raises(ValueError, match=name):
-        PoolRows(kind.__new__(kind))
+        PoolRows(describe_pool(kind.__new__(kind)))
 
 
 def test_unknown_pool_type_and_kv_layout_are_refused():
     with pytest.raises(ValueError, match="SimpleNamespace"):
-        PoolRows(SimpleNamespace(kv_buffer=[], size=1))
+        PoolRows(describe_pool(SimpleNamespace(kv_buffer=[], size=1)))
     with pytest.raises(ValueError, match="page_first"):
-        PoolRows(mha(16, torch.float32, kv_cache_layout="page_first"))
+        PoolRows(describe_pool(mha(16, torch.float32, kv_cache_layout="page_first")))
 
 
 def test_a_pool_with_scales_beside_its_rows_is_refused():
@@ -159,11 +159,11 @@ def test_a_pool_with_scales_beside_its_rows_is_refused():
     pool = mha(1, torch.bfloat16)
     pool.quant_method = SimpleNamespace(name="nvfp4")
     with pytest.raises(ValueError, match=r"quantised \(nvfp4\)"):
-        PoolRows(pool)
+        PoolRows(describe_pool(pool))
 
 
 def test_out_of_memory_skips_the_copy_and_other_errors_are_raised(monkeypatch):
-    rows = PoolRows(mha(1, torch.float32))
+    rows = PoolRows(describe_pool(mha(1, torch.float32)))
     slots = torch.arange(1, 17)
 
     def fails(error):
@@ -207,7 +207,7 @@ def test_the_copy_kernel_gets_tables_with_which_it_copies_what_torch_does(draft_
         pool, draft = mha(1, torch.bfloat16), mha(1, torch.bfloat16, head_num=draft_heads, layer_num=1)
         fill(pool, 1)
         fill(draft, 2)
-        rows = PoolRows(pool, None, draft)
+        rows = PoolRows(describe_pool(pool, draft))
         assert CopyKernel.fits(rows.buffers)
         rows.kernel = CopyKernel(mock_kernel, rows.buffers) if has_kernel else None
         blocks = np.empty((3, 16 * rows.token_bytes), np.uint8)

@@ -9,14 +9,12 @@ from typing import Any
 
 import numpy as np
 import torch
-from sglang.srt.mem_cache import memory_pool
 
-from sglang_kevlar.kv.persistent.allocation import buffers_of
 from sglang_kevlar.kv.replication import copy_kernel
 from sglang_kevlar.kv.replication.blocks import by_width
 from sglang_kevlar.kv.replication.copy_kernel import CopyKernel
+from sglang_kevlar.kv.replication.description import Description
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.worker.kv_pools import is_plain_pool
 
 logger = logging.getLogger(__name__)
 
@@ -60,32 +58,21 @@ class _ByBuffer:
 
 
 class PoolRows:
-    """Byte-level access to a KV pool. Raises ValueError with the reason if the pool cannot be replicated."""
+    """Byte-level access to parts of a pool that have the same slots."""
 
-    def __init__(self, pool: Any, stream: Any = None, draft_pool: Any = None) -> None:
-        """``stream``: the CUDA stream that forward passes run in; None on a CPU. ``draft_pool`` has the same slots."""
+    def __init__(self, description: Description, stream: Any = None) -> None:
+        """``stream``: the CUDA stream that forward passes run in; None on a CPU."""
         #: whether all tensor-parallel ranks have the same KV
-        self.replicated = True
-        self.buffers: list[torch.Tensor] = []
-        for each in (pool,) if draft_pool is None else (pool, draft_pool):
-            if not is_plain_pool(each):
-                # Recurrent states, sliding windows, sparse indices, scales: anything but per-slot rows would be lost.
-                raise ValueError(f"KV in a {type(each).__name__} is not supported")
-            if type(each) is not memory_pool.MLATokenToKVPool:
-                self.replicated = False
-                if each.kv_cache_layout != "nhd":
-                    raise ValueError(f"the KV layout {each.kv_cache_layout!r} is not supported")
-                if each.is_quantized_kv_cache:
-                    raise ValueError(f"KV that is quantised ({each.quant_method.name}) is not supported")
-            self.buffers += buffers_of(each)
+        self.replicated = description.is_shared
+        self.buffers = description.buffers
         kernel = None if stream is None else copy_kernel.load()
         #: None if each buffer is copied by itself
         self.kernel = CopyKernel(kernel, self.buffers) if kernel and CopyKernel.fits(self.buffers) else None
         self._stream = stream
         self._to_host = None if stream is None else torch.cuda.Stream(stream.device)
-        self.capacity_tokens = int(pool.size)
-        self._dtype: torch.dtype = pool.dtype  # the buffers of fp8 pools are of bytes
-        self.dtype = str(pool.dtype).removeprefix("torch.")
+        self.capacity_tokens = description.capacity_tokens
+        self._dtype = description.dtype
+        self.dtype = str(description.dtype).removeprefix("torch.")
         self.row_bytes = [buffer[0].numel() * buffer.element_size() for buffer in self.buffers]
 
     @property

@@ -19,18 +19,19 @@ from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
-from sglang_kevlar.kv.persistent import speculation
 from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
 from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.counters import CountersFile
+from sglang_kevlar.kv.replication.description import Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import block_tokens
 from sglang_kevlar.kv.replication.links import LOOPBACK, Links
 from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.kv.replication.pools import describe
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
 from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout, ShadowCounters, ShadowTarget, StoreAddress
@@ -323,15 +324,12 @@ def _make(
         raise ValueError("it needs SGLang's unified radix cache")
     if not scheduler.is_generation:
         raise ValueError("the model does not generate")
-    algorithm = scheduler.spec_algorithm
-    if not speculation.is_known(scheduler.server_args) or algorithm.name == "FROZEN_KV_MTP":
-        raise ValueError(f"the KV of this kind of {algorithm.name} draft model is not supported")
-    if scheduler.model_config.is_encoder_decoder:
-        raise ValueError("an encoder's KV is not keyed by tokens")
-    if plan.pp_size > 1 and (plan.attn_dp_size > 1 or not algorithm.is_none()):
+    if plan.pp_size > 1 and (plan.attn_dp_size > 1 or not scheduler.spec_algorithm.is_none()):
         raise ValueError("--pp-size with DP attention or speculative decoding is not supported")
-    pool, stream = scheduler.token_to_kv_pool_allocator.get_kvcache(), _stream_of_passes(scheduler, plan.pp_size)
-    rows = PoolRows(pool, stream, speculation.draft_pool(scheduler))
+    description = describe(scheduler)
+    if more := description.only(Slots.WINDOW, Slots.STATE).parts:
+        raise ValueError(f"a {more[0].name} is not supported")
+    rows = PoolRows(description, _stream_of_passes(scheduler, plan.pp_size))
     speculative = scheduler.step_tokens, kv_api.has_bigram_keys(scheduler.tree_cache)
     place = Place(plan, paths, group, epoch, rank, rows, _layout(scheduler, rows, plan), *speculative)
     if place.sharers > 1:
