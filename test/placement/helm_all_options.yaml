@@ -23,6 +23,7 @@ frontend: &pod
   topologySpreadConstraints: [{topologyKey: rack, maxSkew: 1, whenUnsatisfiable: DoNotSchedule}]
   priorityClassName: high
   runtimeClassName: nvidia
+  podSpec: {schedulerName: volcano, hostIPC: true}
 groups: *pod
 router: *pod
 serviceAccountName: serving

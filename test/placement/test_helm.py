@@ -55,8 +55,18 @@ def objects(*settings: str, values: Manifest = REQUIRED, chart: Path = CHART) ->
     return by_name(helm_template(values, *(f"--set={each}" for each in settings), release="chat", chart=chart))
 
 
+def pod_spec(workload: Manifest) -> Manifest:
+    return workload["spec"].get("template", workload)["spec"]
+
+
 def container(workload: Manifest) -> Manifest:
-    return workload["spec"]["template"]["spec"]["containers"][0]
+    return pod_spec(workload)["containers"][0]
+
+
+def environment(workload: Manifest) -> dict[str, str | None]:
+    variables = {variable["name"]: variable.get("value") for variable in container(workload)["env"]}
+    assert len(variables) == len(container(workload)["env"]), "server-side apply refuses a repeated name"
+    return variables
 
 
 @pytest.mark.parametrize("name", SOURCES)
@@ -90,6 +100,9 @@ def test_the_token_mode_overlay_equals_the_charts_token_mode() -> None:
         (f"fullnameOverride={'a' * 41}", "at most 40"),
         ("model.tpSize=2,model.ppSize=2,groups.gpus=2", "needs 4 GPUs"),
         (r"groups.resources.limits.nvidia\.com/gpu=2", "Set groups.gpus"),
+        ("groups.resources.requests.memory=1.5Gi,groups.resources.limits.memory=1600M", "exceeds its limit of 1600M"),
+        ("frontend.resources.requests.memory=9GB", "9GB is not a quantity"),
+        ("groups.podSpec.containers[0].name=groups", 'without an image. .* is named "group"'),
         ("groups.maxUnavailable=0", "both 0"),
         ("groups.autoscaling.enabled=true", "Set monitoring.serviceMonitor.enabled"),
         ("groups.autoscaling.enabled=true,groups.autoscaling.minReplicas=9", "exceeds maxReplicas"),
@@ -137,6 +150,7 @@ def test_groups_get_the_models_flags_and_gpus(gpus: str, limit: str | None) -> N
         ("groups.gpus=auto", ["--device=cuda"]),
         ("groups.gpuResource=nvidia.com/mig-3g.40gb", ["--device=cuda"]),
         ("groups.gpuResource=gpu.intel.com/xe", []),
+        ("groups.gpuResource=", ["--device=cuda"]),
         ("groups.gpus=0", []),
         ("model.args={--device=cpu}", ["--device=cpu"]),
         ("groups.extraArgs={--device,cpu}", ["--device"]),
@@ -146,6 +160,89 @@ def test_groups_get_the_models_flags_and_gpus(gpus: str, limit: str | None) -> N
 def test_a_group_with_gpus_requires_cuda_unless_the_values_give_a_device(setting: str, devices: list[str]) -> None:
     arguments = container(objects(AS_SERVER, setting)["Deployment/chat-group"])["args"]
     assert [each for each in arguments if each.startswith("--device")] == devices
+
+
+@pytest.mark.parametrize(
+    ("settings", "requests", "limits"),
+    [
+        ("", "cpu=8 memory=64Gi", "memory=64Gi gpu=1"),
+        ("model.tpSize=8", "cpu=32 memory=256Gi", "memory=512Gi gpu=8"),
+        ("model.tpSize=8,groups.gpuResource=", "cpu=32 memory=256Gi", "memory=512Gi"),
+        ("model.tpSize=8,groups.gpus=0", "cpu=8 memory=64Gi", "memory=64Gi"),
+        ("@requests.memory=256Gi", "cpu=8 memory=256Gi", "memory=256Gi gpu=1"),
+        ("@requests.memory=65G", "cpu=8 memory=65G", "memory=64Gi gpu=1"),
+        ("@limits.memory=0.05Ti,@limits.cpu=500m", "cpu=500m memory=0.05Ti", "cpu=500m memory=0.05Ti gpu=1"),
+        ("@requests.cpu=null,@limits=null", "memory=64Gi", "gpu=1"),
+        ("model.path=a/b,model.tpSize=2", "cpu=8 ephemeral-storage=40Gi memory=64Gi", "memory=128Gi gpu=2"),
+        ("model.path=a/b,model.cacheClaim=cache", "cpu=8 memory=64Gi", "memory=64Gi gpu=1"),
+    ],
+)
+def test_resources_follow_the_gpus_and_yield_to_given_values(settings: str, requests: str, limits: str) -> None:
+    found = objects("model.path=/models/model", settings.replace("@", "groups.resources."))
+    resources = container(found["Deployment/chat-group"])["resources"]
+    assert {
+        kind: " ".join(f"{name.removeprefix('nvidia.com/')}={value}" for name, value in entries.items())
+        for kind, entries in resources.items()
+    } == {"requests": requests, "limits": limits}
+
+
+@pytest.mark.parametrize(
+    ("setting", "fs_group"),
+    [("", 1000), ("podSecurityContext.fsGroup=7", 7), ("podSecurityContext.runAsUser=null", None)],
+)
+def test_pods_can_write_to_the_cache_claim(setting: str, fs_group: int | None) -> None:
+    found = objects(AS_SERVER, "model.cacheClaim=cache", setting)
+    for name in ("StatefulSet/chat-frontend", "Deployment/chat-group"):
+        assert pod_spec(found[name])["securityContext"].get("fsGroup") == fs_group
+
+
+def test_compiled_kernels_go_to_the_cache_claim_unless_the_values_name_a_folder() -> None:
+    def caches(*given: str) -> dict[str, str | None]:
+        values = REQUIRED | {"groups": {"extraEnv": [{"name": name, "value": "/own"} for name in given]}}
+        variables = environment(objects(AS_SERVER, "model.cacheClaim=cache", values=values)["Deployment/chat-group"])
+        return {name: value for name, value in variables.items() if name.endswith("CACHE_DIR")}
+
+    assert caches() == {
+        "SGLANG_CACHE_DIR": "/cache/kernels/nodes/$(NODE_NAME)",
+        "SGLANG_DG_CACHE_DIR": "/cache/kernels/deep_gemm",
+        "SGLANG_JIT_CACHE_DIR": "/cache/kernels/jit",
+        "TRITON_CACHE_DIR": "/cache/kernels/triton",
+    }
+    assert caches("TRITON_CACHE_DIR")["TRITON_CACHE_DIR"] == "/own"
+    assert caches("SGLANG_CACHE_DIR") == {"SGLANG_CACHE_DIR": "/own"}
+
+
+@pytest.mark.parametrize("level", ["podSecurityContext", "securityContext"])
+def test_every_pod_may_run_as_root(level: str) -> None:
+    found = objects(AS_SERVER, f"{level}.runAsUser=0")
+    for name in ("StatefulSet/chat-frontend", "Deployment/chat-group", "Pod/chat-test"):
+        effective = pod_spec(found[name])["securityContext"] | container(found[name])["securityContext"]
+        assert (effective["runAsUser"], effective["runAsNonRoot"]) == (0, False)
+
+
+def test_a_privileged_container_may_escalate_its_privileges() -> None:
+    given = "groups.podSpec.containers[0].name=group,groups.podSpec.containers[0].securityContext.privileged=true"
+    found = objects(AS_SERVER, given)
+    assert "allowPrivilegeEscalation" not in container(found["Deployment/chat-group"])["securityContext"]
+    assert container(found["StatefulSet/chat-frontend"])["securityContext"]["allowPrivilegeEscalation"] is False
+
+
+def test_pod_spec_is_merged_over_the_pod_of_its_part_alone() -> None:
+    own = {"securityContext": {"capabilities": {"add": ["IPC_LOCK"]}}, "env": [{"name": "POD_IP", "value": "10.0.0.1"}]}
+    given = {
+        "hostNetwork": True,
+        "enableServiceLinks": None,
+        "containers": [{"name": "agent", "image": "agent"}, {"name": "group", **own}],
+        "volumes": [{"name": "shm", "hostPath": {"path": "/dev/shm"}}],
+    }
+    before, after = (objects(AS_SERVER, values=REQUIRED | {"groups": {"podSpec": each}}) for each in ({}, given))
+    spec, group = pod_spec(before["Deployment/chat-group"]), container(before["Deployment/chat-group"])
+    group["securityContext"]["capabilities"]["add"] = ["IPC_LOCK"]
+    group["env"] = [own["env"][0] if variable["name"] == "POD_IP" else variable for variable in group["env"]]
+    spec["containers"].append(given["containers"][0])
+    spec.update(hostNetwork=True, dnsPolicy="ClusterFirstWithHostNet", volumes=given["volumes"])
+    del spec["enableServiceLinks"]
+    assert after == before
 
 
 @pytest.mark.parametrize(
@@ -165,6 +262,7 @@ def test_pod_options_reach_the_pod(part: str, workload: str) -> None:
     assert pod["affinity"].keys() == {"nodeAffinity", "podAntiAffinity"}
     assert pod["terminationGracePeriodSeconds"] > given["drainTimeoutSeconds"]
     fields = pod | container(found)
+    assert pod["schedulerName"] == given["podSpec"]["schedulerName"]
     for name in ("nodeSelector", "priorityClassName", "runtimeClassName", "topologySpreadConstraints", "envFrom"):
         assert fields[name] == given[name]
     for name in ("tolerations", "initContainers", "extraArgs", "extraEnv", "extraVolumes", "extraVolumeMounts"):
@@ -270,6 +368,16 @@ def test_default_pods_meet_the_restricted_security_level(client: Client, namespa
 @both_modes
 def test_the_api_server_accepts_all_options(client: Client, mode: str) -> None:
     assert "unknown field" not in install(client, mode, "-f", ALL_OPTIONS)
+
+
+def test_the_api_server_accepts_the_guides_values_for_a_gpu_cluster(client: Client, tmp_path: Path) -> None:
+    guide = (REPOSITORY / "docs/guides/kubernetes.md").read_text()
+    (values,) = re.findall(r"```yaml\n(groups:.*?)```", guide, re.DOTALL)
+    (file := tmp_path / "values.yaml").write_text(values)
+    settings = f"{AS_SERVER},frontend.resources.requests.memory=256Gi"
+    assert "unknown field" not in install(client, settings, "-f", file)
+    group = json.loads(client("kubectl", "get", "deployment", "chat-group", "-o=json"))
+    assert container(group)["resources"]["claims"] == [{"name": "gpus"}] and pod_spec(group)["resourceClaims"]
 
 
 def test_the_router_may_watch_pods_in_the_workers_namespace(client: Client, namespace: str) -> None:

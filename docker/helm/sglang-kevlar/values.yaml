@@ -28,7 +28,8 @@ model:
   path: ""
   # A PersistentVolumeClaim that all pods can read. It is mounted read-only at /models.
   existingClaim: ""
-  # A ReadWriteMany claim for downloads from the hub. Without it, each new container downloads the model again.
+  # A ReadWriteMany claim for downloads from the hub, and for compiled kernels. Without it, each new container
+  # downloads and compiles again. Pods then get their runAsUser as fsGroup, unless podSecurityContext has one.
   cacheClaim: ""
   # The Secret entry with a token for gated models.
   hfToken: {name: "", key: token}
@@ -45,9 +46,10 @@ frontend:
   # How long responses may take to finish when a pod is deleted. The grace period follows from it.
   drainTimeoutSeconds: 3600
   shmSize: 1Gi
+  # auto: 4 cores and 8Gi. An `auto` request is lowered to a given limit, and an `auto` limit raised to a given request.
   resources:
-    requests: {cpu: "4", memory: 8Gi}
-    limits: {memory: 8Gi}
+    requests: {cpu: auto, memory: auto}
+    limits: {memory: auto}
   # Flags of SGLang-Kevlar, such as [--hold-timeout=120].
   extraArgs: []
   # `groups` and `router` accept all of the following too.
@@ -67,12 +69,16 @@ frontend:
   topologySpreadConstraints: []
   priorityClassName: ""
   runtimeClassName: ""
+  # Any fields of the pod's spec, such as {schedulerName: volcano}. They are merged over what the chart renders, and
+  # null removes a field. The container is named frontend, group or router. docs/guides/kubernetes.md has the rules.
+  podSpec: {}
 
 # Each model replica is one pod.
 groups:
   replicas: 2
   # GPUs of each replica. auto: tpSize x ppSize. 0: run on the CPU.
   gpus: auto
+  # Empty if the GPUs come from `resources.claims` (Dynamic Resource Allocation).
   gpuResource: nvidia.com/gpu
   # With free GPUs for one more replica, 0 and 1 keep the full capacity during an upgrade.
   maxUnavailable: 1
@@ -81,8 +87,11 @@ groups:
   drainTimeoutSeconds: 3600
   shmSize: 8Gi
   resources:
-    requests: {cpu: "8", memory: 64Gi}
-    limits: {memory: 64Gi}
+    # auto: 4 cores and 32Gi per GPU, and at least 8 cores and 64Gi. If the pod downloads the model to its own disk,
+    # also 20Gi of ephemeral-storage per GPU; give the size of a model that is larger.
+    requests: {cpu: auto, memory: auto, ephemeral-storage: auto}
+    # auto: 64Gi per GPU. Replicated KV takes up to a quarter of what is free.
+    limits: {memory: auto}
   # Flags of `sglang-kevlar worker-group`, such as [--shadow-min-context=1024].
   extraArgs: []
   # A ScaledObject in place of `replicas`. Needs KEDA, and monitoring.serviceMonitor.
@@ -144,7 +153,8 @@ podDisruptionBudget:
 # An existing ServiceAccount for all pods. Default: routers get their own, and other pods use the namespace's default.
 serviceAccountName: ""
 
-# These two meet the Pod Security level `restricted`. Any uid works; null removes a field.
+# These two meet the Pod Security level `restricted`. null removes a field. Any uid works:
+# `runAsUser: 0` turns runAsNonRoot off, and `privileged` allows privilege escalation.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 1000

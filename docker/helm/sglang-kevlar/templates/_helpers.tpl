@@ -112,8 +112,10 @@ image: {{ $image.repository }}{{ with $image.tag }}:{{ . }}{{ end }}{{ with $ima
 {{- include "kevlar.optional" (list (dict "imagePullPolicy" $image.pullPolicy "envFrom" (index . 1).envFrom) 0) }}
 # So that `kubectl describe pod` shows why the container exited.
 terminationMessagePolicy: FallbackToLogsOnError
+{{- $security := mergeOverwrite (last .) ($values.securityContext | default dict) }}
+{{- include "kevlar.reconcileSecurity" $security }}
 securityContext:
-  {{- mergeOverwrite (last .) ($values.securityContext | default dict) | toYaml | nindent 2 }}
+  {{- toYaml $security | nindent 2 }}
 {{- end }}
 
 {{/*

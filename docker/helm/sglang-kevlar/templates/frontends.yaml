@@ -27,6 +27,17 @@ spec:
   selector:
     matchLabels: {{ $selector }}
   template:
+    {{- include "kevlar.podTemplate" (list . "frontend") }}
+{{- include "kevlar.disruptionBudget" (list . $name $selector) }}
+{{- end }}
+
+{{- define "kevlar.pod.frontend" }}
+{{- $pod := .Values.frontend }}
+{{- $name := printf "%s-frontend" (include "kevlar.name" .) }}
+{{- $selector := include "kevlar.httpSelector" . }}
+{{- $resources := deepCopy ($pod.resources | default dict) }}
+{{- $defaults := dict "requests" (dict "cpu" "4" "memory" "8Gi") "limits" (dict "memory" "8Gi") }}
+{{- include "kevlar.resolveResources" (list $resources $defaults) }}
     {{- include "kevlar.pod" (list . $pod $selector 100) | nindent 4 }}
       {{- if not $pod.topologySpreadConstraints }}
       topologySpreadConstraints:
@@ -78,7 +89,6 @@ spec:
             failureThreshold: 3
           {{- include "kevlar.preStop" . | nindent 10 }}
           resources:
-            {{- toYaml $pod.resources | nindent 12 }}
+            {{- toYaml $resources | nindent 12 }}
           {{- include "kevlar.volumes" (list . $pod $pod.shmSize) }}
-{{- include "kevlar.disruptionBudget" (list . $name $selector) }}
 {{- end }}

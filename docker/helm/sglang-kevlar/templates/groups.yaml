@@ -2,12 +2,7 @@
 {{- $pod := .Values.groups }}
 {{- $app := include "kevlar.name" . }}
 {{- $name := printf "%s-group" $app }}
-{{- $selector := printf "{app: %s, role: group}" $app }}
-{{- $resources := deepCopy ($pod.resources | default dict) }}
-{{- $gpus := ternary (mul .Values.model.tpSize .Values.model.ppSize) $pod.gpus (eq (toString $pod.gpus) "auto") }}
-{{- if int $gpus }}
-{{- $resources = merge $resources (dict "limits" (dict $pod.gpuResource (toString $gpus))) }}
-{{- end -}}
+{{- $selector := printf "{app: %s, role: group}" $app -}}
 apiVersion: apps/v1
 kind: Deployment
 {{ include "kevlar.metadata" (list . $name (dict "role" "group")) }}
@@ -28,9 +23,49 @@ spec:
   selector:
     matchLabels: {{ $selector }}
   template:
+    {{- include "kevlar.podTemplate" (list . "groups") }}
+{{- include "kevlar.disruptionBudget" (list . $name $selector) }}
+{{- if .Values.networkPolicy.enabled }}
+---
+# Only groups connect to groups, for KV cache replication.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+{{ include "kevlar.metadata" (list . $name) }}
+spec:
+  podSelector:
+    matchLabels: {{ $selector }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{ $selector }}
+{{- end }}
+{{- end }}
+
+{{- define "kevlar.pod.groups" }}
+{{- $pod := .Values.groups }}{{ $model := .Values.model }}
+{{- $app := include "kevlar.name" . }}
+{{- $selector := printf "{app: %s, role: group}" $app }}
+{{- $gpus := ternary (mul $model.tpSize $model.ppSize) $pod.gpus (eq (toString $pod.gpus) "auto") | int }}
+{{- $givenEnv := dict }}
+{{- range $pod.extraEnv }}{{ $_ := set $givenEnv .name true }}{{ end }}
+
+{{- $requests := dict "cpu" (max 8 (mul 4 $gpus) | toString) "memory" (max 64 (mul 32 $gpus) | printf "%dGi") }}
+{{- $isOnHub := regexMatch "^\\w[\\w.-]*(/[\\w.-]+)?$" ($model.path | default "") }}
+{{- $downloadsToNode := and $isOnHub (not (or $model.cacheClaim $givenEnv.HF_HOME $givenEnv.HF_HUB_CACHE)) }}
+{{- /* With a limit alone, Kubernetes requests that limit. */}}
+{{- if and $downloadsToNode (not (get (($pod.resources | default dict).limits | default dict) "ephemeral-storage")) }}
+  {{- $_ := set $requests "ephemeral-storage" (max 1 $gpus | mul 20 | printf "%dGi") }}
+{{- end }}
+{{- $resources := deepCopy ($pod.resources | default dict) }}
+{{- $defaults := dict "requests" $requests "limits" (dict "memory" (max 1 $gpus | mul 64 | printf "%dGi")) }}
+{{- include "kevlar.resolveResources" (list $resources $defaults) }}
+{{- if and $gpus $pod.gpuResource }}
+  {{- $_ := set $resources "limits" (set ($resources.limits | default dict) $pod.gpuResource (toString $gpus)) }}
+{{- end }}
     {{- include "kevlar.pod" (list . $pod $selector 100) | nindent 4 }}
       tolerations:
-        {{- if int $gpus }}
+        {{- if $gpus }}
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
         {{- end }}
         {{- include "kevlar.nodeLossTolerations" . | nindent 8 }}
@@ -48,9 +83,9 @@ spec:
             - --advertise=$(POD_IP)
             # How long the group keeps serving a frontend that has no other group.
             - --drain-timeout={{ int $pod.drainTimeoutSeconds }}
-            {{- $givenArgs := concat (.Values.model.args | default list) (.Values.frontend.extraArgs | default list) ($pod.extraArgs | default list) }}
-            {{- /* PyTorch calls AMD's GPUs cuda too. */}}
-            {{- if and (int $gpus) (regexMatch "^(nvidia|amd)\\.com/" $pod.gpuResource) (not (regexMatch "(?m)^--device(=|$)" (join "\n" $givenArgs))) }}
+            {{- $givenArgs := concat ($model.args | default list) (.Values.frontend.extraArgs | default list) ($pod.extraArgs | default list) }}
+            {{- /* PyTorch calls AMD's GPUs cuda too. Other vendors' devices are left to SGLang's detection. */}}
+            {{- if and $gpus (regexMatch "^$|^(nvidia|amd)\\.com/" $pod.gpuResource) (not (regexMatch "(?m)^--device(=|$)" (join "\n" $givenArgs))) }}
             # A pod that sees no GPU fails, instead of serving on the CPU.
             - --device=cuda
             {{- end }}
@@ -67,6 +102,16 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: SGLANG_KEVLAR_CLUSTER_KEY
               valueFrom: {secretKeyRef: {name: {{ include "kevlar.secretName" . }}, key: key}}
+            {{- if and $model.cacheClaim (not $givenEnv.SGLANG_CACHE_DIR) }}
+            {{- /* SGLang's folder also holds results that are valid on one host only, such as its test of P2P access. */}}
+            - {name: SGLANG_CACHE_DIR, value: /cache/kernels/nodes/$(NODE_NAME)}
+            {{- /* These caches name a kernel by a hash of its source and target, so all nodes share them. */}}
+            {{- range $name, $folder := dict "SGLANG_DG_CACHE_DIR" "deep_gemm" "SGLANG_JIT_CACHE_DIR" "jit" "TRITON_CACHE_DIR" "triton" }}
+            {{- if not (hasKey $givenEnv $name) }}
+            - {name: {{ $name }}, value: /cache/kernels/{{ $folder }}}
+            {{- end }}
+            {{- end }}
+            {{- end }}
             {{- include "kevlar.env" (list . $pod) }}
           readinessProbe:
             exec:
@@ -86,20 +131,4 @@ spec:
           resources:
             {{- toYaml $resources | nindent 12 }}
           {{- include "kevlar.volumes" (list . $pod $pod.shmSize) }}
-{{- include "kevlar.disruptionBudget" (list . $name $selector) }}
-{{- if .Values.networkPolicy.enabled }}
----
-# Only groups connect to groups, for KV cache replication.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-{{ include "kevlar.metadata" (list . $name) }}
-spec:
-  podSelector:
-    matchLabels: {{ $selector }}
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - podSelector:
-            matchLabels: {{ $selector }}
-{{- end }}
 {{- end }}

@@ -1,7 +1,6 @@
 {{- if eq .Values.mode "router" }}
 {{- $pod := .Values.router }}
 {{- $workers := $pod.workers }}
-{{- $relay := eq $pod.mode "relay" }}
 {{- $name := include "kevlar.app" . }}
 {{- $selector := include "kevlar.httpSelector" . -}}
 {{ include "kevlar.service" . }}
@@ -44,6 +43,15 @@ spec:
   selector:
     matchLabels: {{ $selector }}
   template:
+    {{- include "kevlar.podTemplate" (list . "router") }}
+{{- include "kevlar.disruptionBudget" (list . $name $selector) }}
+{{- end }}
+
+{{- define "kevlar.pod.router" }}
+{{- $pod := .Values.router }}
+{{- $workers := $pod.workers }}
+{{- $relay := eq $pod.mode "relay" }}
+{{- $selector := include "kevlar.httpSelector" . }}
     {{- include "kevlar.pod" (list . $pod $selector 1) | nindent 4 }}
       {{- include "kevlar.optional" (list (pick $pod "tolerations") 6) }}
       # preStop, --drain-timeout, and time to exit.
@@ -125,5 +133,4 @@ spec:
             limits: {memory: 4Gi}
             {{- end }}
           {{- include "kevlar.volumes" (list . $pod (ternary "" "1Gi" $relay)) }}
-{{- include "kevlar.disruptionBudget" (list . $name $selector) }}
 {{- end }}

@@ -1,5 +1,7 @@
 {{- $app := include "kevlar.app" . }}
-{{- $pod := ternary .Values.frontend .Values.router (eq .Values.mode "server") -}}
+{{- $pod := ternary .Values.frontend .Values.router (eq .Values.mode "server") }}
+{{- $security := deepCopy (.Values.podSecurityContext | default dict) }}
+{{- include "kevlar.reconcileSecurity" $security -}}
 # `helm test` generates some tokens through the Service.
 apiVersion: v1
 kind: Pod
@@ -11,7 +13,7 @@ metadata:
 spec:
   restartPolicy: Never
   automountServiceAccountToken: false
-  securityContext: {{ toJson .Values.podSecurityContext }}
+  securityContext: {{ toJson $security }}
   {{- include "kevlar.optional" (list (pick .Values "imagePullSecrets" "serviceAccountName") 2) }}
   {{- include "kevlar.optional" (list (pick $pod "nodeSelector" "tolerations") 2) }}
   containers:
