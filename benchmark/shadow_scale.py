@@ -45,6 +45,7 @@ def promotion_s(tokens: int) -> tuple[float, float]:
         store._index.add(key, parent, checksum(store.memory[0].data), b"", (None, None), False)
     pinned = iter(torch.ones(4, (64 << 20) // layout.block_bytes, layout.block_bytes, dtype=torch.uint8).unbind() * 99)
     rows = SimpleNamespace(token_bytes=layout.token_bytes, write=lambda *_: None)
+    rows.bytes_of = lambda tokens: tokens * layout.token_bytes
     rows.host_blocks = lambda count, _: next(pinned)[:count]  # torch reuses pinned memory too
     blocks = CommonBlocks(store, layout.block_bytes, False, 0, 1, lambda numbers: numbers)
     promoter = promotion.Promoter(blocks, rows, BLOCK, None, None, None, False, ShadowCounters())

@@ -58,7 +58,7 @@ def copies_run_beside_passes() -> None:
 def copies_are_read_too_early() -> None:
     """The sender does not wait for a copy."""
     init = pool_rows.Staged.__init__
-    pool_rows.Staged.__init__ = lambda self, rows, row_bytes, _=None: init(self, rows, row_bytes)  # type: ignore[method-assign]
+    pool_rows.Staged.__init__ = lambda self, rows, sizes, _=None, slots=1: init(self, rows, sizes, None, slots)  # type: ignore[method-assign]
 
 
 def writes_are_not_waited_for() -> None:

@@ -60,6 +60,9 @@ class Pool:
         self.kv = np.zeros((self.capacity_tokens, 2 * ROW), np.uint8)
         self.free = list(range(self.capacity_tokens))
 
+    def bytes_of(self, tokens: int) -> int:
+        return tokens * self.token_bytes
+
     def read(self, slots: torch.Tensor) -> Copied:
         return Copied(self.kv[slots.numpy()])
 

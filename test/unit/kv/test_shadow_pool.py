@@ -17,7 +17,9 @@ torchvision_shim.install()
 from sglang.srt.mem_cache import memory_pool  # noqa: E402
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool  # noqa: E402
 
+from kevlar_testing.real_geometry import Launches  # noqa: E402
 from sglang_kevlar.kv.replication.blocks import pack  # noqa: E402
+from sglang_kevlar.kv.replication.description import Description, Part, Slots  # noqa: E402
 from sglang_kevlar.kv.replication.keys import block_tokens  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
 from sglang_kevlar.kv.replication.pools import describe_pool  # noqa: E402
@@ -215,3 +217,57 @@ def test_the_copy_kernel_gets_tables_with_which_it_copies_what_torch_does(draft_
         rows.write(torch.arange(1, 59, 2), blocks, 19)
         results.append([blocks.tobytes(), *(raw(buffer).tobytes() for buffer in rows.buffers)])
     assert results[0] == results[1]
+
+
+def pages_and_tokens(layers: int = LAYERS) -> list[Part]:
+    """Pages of 8 tokens, whose bytes are no multiple of 8 tokens' words. The last rows are large and have gaps."""
+    tokens = [torch.randn(64, 2, 6) for _ in range(layers)]
+    pages = [torch.randn(8, 10) for _ in range(layers)]
+    large = [torch.randn(8, 3000)[:, :2400] for _ in range(layers)]
+    return [Part("KV", Slots.FULL, tokens), Part("index keys", Slots.FULL, pages + large, row_slots=8)]
+
+
+def odd_states() -> list[Part]:
+    buffers = [torch.randn(8, 3).to(torch.int8), torch.randn(8, 5).bfloat16(), torch.randn(8, 3, 5).transpose(1, 2)]
+    return [Part("state", Slots.STATE, [*buffers, torch.randn(8).double(), torch.randn(3, 8, 2).transpose(0, 1)])]
+
+
+def rows_of(parts: list[Part], has_kernel: bool) -> PoolRows:
+    rows = PoolRows(Description(parts, 64, torch.float32))
+    if has_kernel:
+        assert CopyKernel.fits(rows.buffers)
+        rows.kernel = CopyKernel(mock_kernel, rows.buffers, rows.row_slots)
+    return rows
+
+
+@pytest.mark.parametrize(
+    ("make", "page", "block", "has_kernel"),
+    [(pages_and_tokens, 8, 16, False), (pages_and_tokens, 8, 16, True), (odd_states, 1, 1, False)],
+)
+@pytest.mark.parametrize("skipped_pages", [0, 1])
+def test_rows_of_pages_and_of_states_make_the_round_trip(make, page, block, has_kernel, skipped_pages):
+    source, target = rows_of(make(), has_kernel), rows_of(make(), has_kernel)
+    origin, destination = [5, 2, 7, 1], [3, 6, 1, 4][skipped_pages:]
+    expected = [buffer.clone() for buffer in target.buffers]
+    for ours, theirs, row_slots in zip(expected, source.buffers, source.row_slots, strict=True):
+        ours[slots_of(destination, page // row_slots)] = theirs[slots_of(origin[skipped_pages:], page // row_slots)]
+
+    staged, blocks = source.read(slots_of(origin, page)), source.host_blocks(4 * page // block, block).numpy()
+    for number in range(len(blocks)):
+        pack(staged.read(number * block, block), block, blocks[number : number + 1])
+    target.write(slots_of(destination, page), blocks, skipped_pages * page)
+
+    assert blocks.size == source.bytes_of(4 * page) == sum(source.buffer_bytes(4 * page))
+    assert all(map(torch.equal, target.buffers, expected))
+
+
+def test_launches_of_a_copy_of_pages_do_not_grow_with_the_layers():
+    counts = []
+    for layers in (2, 20):
+        rows, launches = rows_of(pages_and_tokens(layers), has_kernel=False), Launches()
+        rows.kernel = CopyKernel(launches.mock_kernel, rows.buffers, rows.row_slots)
+        with launches:
+            rows.read(torch.arange(32))
+            rows.write(torch.arange(32), rows.host_blocks(2, 16), 0)
+        counts.append(launches.count)
+    assert counts[0] == counts[1]

@@ -358,7 +358,7 @@ def test_the_rest_of_a_partly_cached_block_is_written_so_that_the_next_round_can
     monkeypatch.setattr(insertion.kv_api, "matched_slots", lambda *_: torch.arange(6))
     monkeypatch.setattr(insertion, "evict_from_tree_cache", lambda *_: None)
     tree, counters = Mock(**{"match_prefix.return_value.host_hit_length": 0}), ShadowCounters()
-    rows, allocator = Mock(token_bytes=1), Mock(alloc=torch.arange)
+    rows, allocator = Mock(bytes_of=int), Mock(alloc=torch.arange)
     promoter = Promoter(Mock(), rows, 16, None, tree, allocator, False, counters)
     promoter._insert(PromoteReq(array("q", range(16)), None, None, 0, [b"key"]), 1, [torch.zeros(1, 16)])
     assert counters.promoted_tokens == 10 and len(tree.insert.call_args.args[0].value) == 16

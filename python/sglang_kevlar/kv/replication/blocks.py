@@ -1,6 +1,7 @@
 """The byte layout of a KV block, in a shadow store and in transit.
 
-A block is its tokens' rows from the pool's first buffer, followed by those from the second buffer, and so on.
+A block is its tokens' rows from the pool's first buffer, followed by those from the second buffer, and so on. A
+row belongs to one token or to one page.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ class Rows(Protocol):
 
 
 def by_width(memory: np.ndarray, row_bytes: Sequence[int]) -> list[np.ndarray]:
-    """View ``memory`` as uint8 (buffers, tokens, row bytes), once for each run of buffers with equal row size.
+    """View ``memory`` as uint8 (buffers, rows, row bytes), once for each run of buffers with equal row size.
 
-    ``row_bytes`` has the bytes per token of each buffer. A model has dozens of buffers, and copying each one separately
-    takes twice as long.
+    ``row_bytes`` has the bytes per token, or per page, of each buffer. A model has dozens of buffers, and copying each
+    one separately takes twice as long.
     """
-    tokens = len(memory) // sum(row_bytes)
+    rows = len(memory) // sum(row_bytes)
     runs, at = [], 0
     for size, run in groupby(row_bytes):
         buffers = len(list(run))
-        end = at + buffers * tokens * size
-        runs.append(memory[at:end].reshape(buffers, tokens, size))
+        end = at + buffers * rows * size
+        runs.append(memory[at:end].reshape(buffers, rows, size))
         at = end
     return runs
 
@@ -42,8 +43,7 @@ def pack(rows: Sequence[np.ndarray], block_tokens: int, out: np.ndarray) -> None
     """Lay ``rows`` (`Rows.read`) out as blocks. ``out``: uint8 (blocks, block bytes)."""
     column = 0
     for run in rows:
-        buffers, _, row = run.shape
-        width = buffers * block_tokens * row
-        tokens = run.reshape(buffers, len(out), block_tokens, row)
-        out[:, column : column + width].reshape(len(out), buffers, block_tokens, row)[...] = tokens.swapaxes(0, 1)
+        blocks = run.reshape(len(run), len(out), -1).swapaxes(0, 1)
+        width = blocks[0].size
+        out[:, column : column + width].reshape(blocks.shape)[...] = blocks
         column += width

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -12,7 +13,7 @@ import torch
 
 from sglang_kevlar.kv.replication import copy_kernel
 from sglang_kevlar.kv.replication.blocks import by_width
-from sglang_kevlar.kv.replication.copy_kernel import CopyKernel
+from sglang_kevlar.kv.replication.copy_kernel import CopyKernel, rows_of
 from sglang_kevlar.kv.replication.description import Description
 from sglang_kevlar.upstream import contract
 
@@ -22,11 +23,13 @@ logger = logging.getLogger(__name__)
 class Staged:
     """KV rows in host memory, or in transit to it, ordered by buffer of the pool."""
 
-    def __init__(self, rows: torch.Tensor, row_bytes: Sequence[int], arrived: Any = None) -> None:
-        """``rows`` is flat uint8, ``row_bytes`` the bytes per token of each buffer, and ``arrived`` a CUDA event."""
+    def __init__(self, rows: torch.Tensor, row_bytes: Sequence[int], arrived: Any = None, row_slots: int = 1) -> None:
+        """``rows`` is flat uint8, ``row_bytes`` the bytes of ``row_slots`` tokens in each buffer, and ``arrived`` a
+        CUDA event."""
         self._rows = rows
         self._row_bytes = row_bytes
         self._arrived = arrived
+        self._row_slots = row_slots
 
     def read(self, first: int, tokens: int) -> list[np.ndarray]:
         """Implements `blocks.Rows`. Blocks until the device-to-host copy has completed."""
@@ -35,49 +38,80 @@ class Staged:
             torch.cuda.set_device(self._arrived.device)
             self._arrived.synchronize()
             self._arrived = None
-        return [run[:, first : first + tokens] for run in by_width(self._rows.numpy(), self._row_bytes)]
+        rows = slice(first // self._row_slots, (first + tokens) // self._row_slots)
+        return [run[:, rows] for run in by_width(self._rows.numpy(), self._row_bytes)]
 
 
 class _ByBuffer:
     """Does what `CopyKernel` does, with operations of torch on each buffer."""
 
-    def __init__(self, buffers: Sequence[torch.Tensor], row_bytes: Sequence[int]) -> None:
-        self._buffers, self._row_bytes = buffers, row_bytes
+    def __init__(self, buffers: Sequence[torch.Tensor], row_bytes: Sequence[int], row_slots: Sequence[int]) -> None:
+        self._buffers = list(zip(buffers, row_bytes, row_slots, strict=True))
+        self._row_slots = set(row_slots)
 
-    def read(self, slots: torch.Tensor, rows: torch.Tensor) -> None:
-        tokens = len(slots)
-        for buffer, part in zip(self._buffers, rows.split([tokens * row for row in self._row_bytes]), strict=True):
-            torch.index_select(buffer, 0, slots, out=part.view(buffer.dtype).view(tokens, *buffer.shape[1:]))
+    def read(self, slots: torch.Tensor, staged: torch.Tensor) -> None:
+        rows, at = {each: rows_of(slots, each) for each in self._row_slots}, 0
+        for buffer, row_bytes, row_slots in self._buffers:
+            count = len(slots) // row_slots
+            part = staged[at : at + count * row_bytes]
+            if at % buffer.element_size():
+                part.copy_(buffer.index_select(0, rows[row_slots]).reshape(-1).view(torch.uint8))
+            else:
+                out = part.view(buffer.dtype).view(count, *buffer.shape[1:])
+                torch.index_select(buffer, 0, rows[row_slots], out=out)
+            at += len(part)
 
-    def write(self, slots: torch.Tensor, blocks: torch.Tensor, skip: int) -> None:
-        block_tokens, column = blocks.shape[1] // sum(self._row_bytes), 0
-        for buffer, row in zip(self._buffers, self._row_bytes, strict=True):
-            part = blocks[:, column : column + block_tokens * row].reshape(-1, row)[skip:]
-            buffer.index_copy_(0, slots, part.view(buffer.dtype).view(len(part), *buffer.shape[1:]))
-            column += block_tokens * row
+    def write(self, slots: torch.Tensor, blocks: torch.Tensor, block_tokens: int, skip: int) -> None:
+        rows, column = {each: rows_of(slots, each) for each in self._row_slots}, 0
+        for buffer, row_bytes, row_slots in self._buffers:
+            width = block_tokens // row_slots * row_bytes
+            part = blocks[:, column : column + width].reshape(-1)[skip // row_slots * row_bytes :]
+            if part.storage_offset() % buffer.element_size():
+                part = part.clone()
+            buffer.index_copy_(0, rows[row_slots], part.view(buffer.dtype).view(-1, *buffer.shape[1:]))
+            column += width
 
 
 class PoolRows:
-    """Byte-level access to parts of a pool that have the same slots."""
+    """Byte-level access to parts of a pool that have the same slots.
+
+    If a part has a row for each page, all slots and numbers of tokens that a caller passes are whole pages.
+    """
 
     def __init__(self, description: Description, stream: Any = None) -> None:
         """``stream``: the CUDA stream that forward passes run in; None on a CPU."""
         #: whether all tensor-parallel ranks have the same KV
         self.replicated = description.is_shared
         self.buffers = description.buffers
+        #: for each buffer: the bytes of a row, and the slots that a row belongs to
+        self.row_bytes = [math.prod(buffer.shape[1:]) * buffer.element_size() for buffer in self.buffers]
+        self.row_slots = [part.row_slots for part in description.parts for _ in part.buffers]
+        #: the fewest slots that have whole rows in all buffers, and their bytes in each buffer
+        self._unit_slots = math.lcm(*self.row_slots)
+        self._unit_bytes = self.buffer_bytes(self._unit_slots)
+        self._by_buffer = _ByBuffer(self.buffers, self.row_bytes, self.row_slots)
         kernel = None if stream is None else copy_kernel.load()
         #: None if each buffer is copied by itself
-        self.kernel = CopyKernel(kernel, self.buffers) if kernel and CopyKernel.fits(self.buffers) else None
+        self.kernel = (
+            CopyKernel(kernel, self.buffers, self.row_slots) if kernel and CopyKernel.fits(self.buffers) else None
+        )
         self._stream = stream
         self._to_host = None if stream is None else torch.cuda.Stream(stream.device)
         self.capacity_tokens = description.capacity_tokens
         self._dtype = description.dtype
         self.dtype = str(description.dtype).removeprefix("torch.")
-        self.row_bytes = [buffer[0].numel() * buffer.element_size() for buffer in self.buffers]
+
+    def buffer_bytes(self, tokens: int) -> list[int]:
+        """The bytes of ``tokens`` tokens in each buffer."""
+        return [tokens // slots * size for size, slots in zip(self.row_bytes, self.row_slots, strict=True)]
+
+    def bytes_of(self, tokens: int) -> int:
+        return tokens // self._unit_slots * sum(self._unit_bytes)
 
     @property
     def token_bytes(self) -> int:
-        return sum(self.row_bytes)
+        """For estimates. The bytes of a page need not be a multiple of its tokens."""
+        return sum(self._unit_bytes) // self._unit_slots
 
     def read(self, slots: torch.Tensor) -> Staged | None:
         """Copy the rows of ``slots`` (n,), after the forward passes already launched and before the next one.
@@ -95,10 +129,10 @@ class PoolRows:
     def _read(self, slots: torch.Tensor) -> Staged:
         slots = slots.long()
         with self._in_forward_order(slots):
-            rows = torch.empty(len(slots) * self.token_bytes, dtype=torch.uint8, device=slots.device)
+            rows = torch.empty(self.bytes_of(len(slots)), dtype=torch.uint8, device=slots.device)
             self._copier().read(slots, rows)
         if self._to_host is None:
-            return Staged(rows, self.row_bytes)
+            return Staged(rows, self._unit_bytes, None, self._unit_slots)
         # The next pass has to wait until the rows are read, but not until they are on the host.
         self._to_host.wait_stream(self._stream)
         rows.record_stream(self._to_host)
@@ -107,7 +141,7 @@ class PoolRows:
             host.copy_(rows, non_blocking=True)
             arrived = torch.cuda.Event(blocking=True)  # the waiting thread sleeps instead of spinning
             arrived.record()
-        return Staged(host, self.row_bytes, arrived)
+        return Staged(host, self._unit_bytes, arrived, self._unit_slots)
 
     def write(self, slots: torch.Tensor, blocks: np.ndarray | torch.Tensor, skip: int) -> None:
         """Write the rows of consecutive blocks, less their first ``skip`` tokens, to ``slots`` (n,), int64.
@@ -117,9 +151,10 @@ class PoolRows:
         host = (
             torch.from_numpy(np.require(blocks, requirements=["C", "W"])) if isinstance(blocks, np.ndarray) else blocks
         )
+        block_tokens = host.shape[1] // sum(self._unit_bytes) * self._unit_slots
         with self._in_forward_order(slots):
             data = host if self._stream is None else host.pin_memory().to(slots.device, non_blocking=True)
-            self._copier().write(slots, data, skip)
+            self._copier().write(slots, data, block_tokens, skip)
         if self._stream is not None:
             # Later work on the scheduler's stream must see these slots written.
             torch.cuda.current_stream().wait_stream(self._stream)
@@ -128,13 +163,13 @@ class PoolRows:
         """Memory for blocks that `write` need not pin again. Any thread may call this."""
         if self._stream is not None:
             torch.cuda.set_device(self._stream.device)
-        shape = count, block_tokens * self.token_bytes
+        shape = count, self.bytes_of(block_tokens)
         return torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=self._stream is not None)
 
     def _copier(self) -> CopyKernel | _ByBuffer:
         if self.kernel is not None and contract.holds("kv-copy-kernel"):
             return self.kernel
-        return _ByBuffer(self.buffers, self.row_bytes)
+        return self._by_buffer
 
     def distance(self, one: np.ndarray, other: np.ndarray) -> float:
         """The distance of two blocks (uint8), relative to the norm of the first. NaN if any value is NaN."""

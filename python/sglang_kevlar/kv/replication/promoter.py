@@ -69,7 +69,7 @@ class Promoter:
         self._standby = standby
         self._counters = counters
         self.payoff = Payoff()
-        self._piece_blocks = max(1, WRITE_BYTES // (rows.token_bytes * block))
+        self._piece_blocks = max(1, WRITE_BYTES // rows.bytes_of(block))
         self._threads = ThreadPoolExecutor(STAGING_THREADS, "kevlar-promote")
         #: the round that the threads are staging, and when it began
         self._round: list[_Staging] = []

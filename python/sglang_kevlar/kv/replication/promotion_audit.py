@@ -70,7 +70,7 @@ class Auditor:
     def expect(self, promote: PromoteReq, held: Sequence[int], blocks: CommonBlocks) -> None:
         """Remember the stored KV of the request to audit. ``held``: the positions of its blocks in ``blocks``."""
         assert promote.audited is not None
-        count = min(len(held), max(1, AUDIT_BYTES // (self._rows.token_bytes * self._block)))
+        count = min(len(held), max(1, AUDIT_BYTES // self._rows.bytes_of(self._block)))
         end = (promote.first + len(held)) * self._block
         begin = end - count * self._block
         self._expected = _Expected(promote.audited, begin, end, blocks.read(held[-count:]))

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import msgspec
 
-SHADOW_VERSION = 9
+SHADOW_VERSION = 10
 #: the capacity of a store that has not named any, in blocks
 UNLIMITED = 1 << 60
 
@@ -34,16 +34,17 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     kv_dtype: str
     page_size: int
     block_tokens: int
-    #: bytes of one token in each buffer of the KV pool, in order
+    #: bytes of one page in each buffer of the KV pool, in order
     rows: list[int]
 
     @property
     def token_bytes(self) -> int:
-        return sum(self.rows)
+        """For estimates. The bytes of a page need not be a multiple of its tokens."""
+        return sum(self.rows) // self.page_size
 
     @property
     def block_bytes(self) -> int:
-        return self.token_bytes * self.block_tokens
+        return sum(self.rows) * self.block_tokens // self.page_size
 
 
 class ShadowTarget(msgspec.Struct, frozen=True):

@@ -387,5 +387,5 @@ def _layout(scheduler: Scheduler, rows: PoolRows, plan: LaunchPlan) -> Layout:
         kv_dtype=rows.dtype,
         page_size=scheduler.page_size,
         block_tokens=block_tokens(scheduler.page_size),
-        rows=rows.row_bytes,
+        rows=rows.buffer_bytes(scheduler.page_size),
     )

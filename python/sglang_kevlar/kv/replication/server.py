@@ -256,7 +256,7 @@ class ShadowServer:
         digests = 0 if session.transport.authentic else blocks
         if not blocks or len(parcel.checksums) != blocks or len(parcel.digests) != digests or not inside:
             raise TransportError(f"parcel {parcel.sequence} is inconsistent")
-        token_bytes = size // self._layout.token_bytes * array("q").itemsize
+        token_bytes = blocks * self._layout.block_tokens * array("q").itemsize
         if len(parcel.tokens) != token_bytes or not belong(parcel.keys, parcel.parent, parcel.tokens):
             raise TransportError(f"the tokens of parcel {parcel.sequence} do not match its keys")
         try:
