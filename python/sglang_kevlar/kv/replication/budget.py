@@ -18,9 +18,14 @@ DISPLACE_FACTOR = 2
 
 
 class StoreBudget:
-    def __init__(self, on_displaced: Callable[[bytes], None]) -> None:
-        """``on_displaced`` gets the id of each request that is no longer covered."""
+    def __init__(self, on_displaced: Callable[[bytes], None], reserved: int = 0, has_rows: bool = True) -> None:
+        """``on_displaced`` gets the id of each request that is no longer covered.
+
+        ``reserved``: the blocks for the checkpoints of each covered request. Without ``has_rows``, the store has only
+        those, because another rank sends the rows.
+        """
         self._on_displaced = on_displaced
+        self._reserved, self._has_rows = reserved, has_rows
         #: by request: the keys of its covered blocks
         self._covered: dict[bytes, list[bytes]] = {}
         #: How many covered requests have each block. A block that is here has its parent here.
@@ -36,10 +41,10 @@ class StoreBudget:
                 return 0
             self._left_out.discard(request)
         covered = self._covered.setdefault(request, [])
-        if new := keys[len(covered) : capacity]:
+        if new := keys[len(covered) : max(0, capacity - self._reserved) if self._has_rows else None]:
             covered += new
             self._users.update(new)
-        while len(self._users) > capacity:
+        while self._blocks(len(self._users), len(self._covered)) > capacity:
             shortest = min(self._covered, key=lambda each: len(self._covered[each]))
             self.release(shortest)
             self._left_out.add(shortest)
@@ -48,18 +53,21 @@ class StoreBudget:
 
     def _admits(self, request: bytes, keys: Sequence[bytes], capacity: int) -> bool:
         limit = int(capacity * (1 - HEADROOM))
-        if not self._covered or self.fits(keys, limit):
+        if (not self._covered and self._reserved <= capacity) or self.fits(keys, limit):
             return True
         if request in self._left_out:
             return False
         short = (each for each in self._covered.values() if DISPLACE_FACTOR * len(each) <= len(keys))
         own_blocks = (len(each) - bisect_left(each, True, key=lambda key: self._users[key] == 1) for each in short)
-        return self.fits(keys, limit + sum(own_blocks))
+        return self.fits(keys, limit + sum(self._blocks(rows, 1) for rows in own_blocks))
 
     def fits(self, keys: Sequence[bytes], capacity: int) -> bool:
         """Whether the store can keep these blocks beside those of all covered requests."""
         shared = bisect_left(keys, True, key=lambda key: key not in self._users)
-        return len(self._users) + len(keys) - shared <= capacity
+        return self._blocks(len(self._users) + len(keys) - shared, len(self._covered) + 1) <= capacity
+
+    def _blocks(self, rows: int, requests: int) -> int:
+        return rows * self._has_rows + requests * self._reserved
 
     def is_left_out(self, request: bytes) -> bool:
         return request in self._left_out

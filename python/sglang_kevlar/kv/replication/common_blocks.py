@@ -65,6 +65,12 @@ class CommonBlocks:
             if self._store is not None:
                 self._store.unpin(keys[: len(own)])
 
+    def first_held(self, keys: Sequence[bytes | None]) -> int | None:
+        """A collective call. The index of the first key that all stores hold, and for which no rank passes None."""
+        own = [key is not None and (self._store is None or key in self._store) for key in keys]
+        common = np.flatnonzero(self._least(np.array(own, np.int64)))
+        return int(common[0]) if len(common) else None
+
     def read(self, slots: Sequence[int]) -> np.ndarray:
         """A copy of blocks: uint8 (blocks, block bytes)."""
         assert self._memory is not None

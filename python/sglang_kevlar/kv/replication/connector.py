@@ -59,11 +59,15 @@ class ReplicationConnector(KVConnector):
         self._scheduler, self.promoter = scheduler, promoter
         self._speeds_file = incarnation.paths.promotion_speeds(incarnation.group, self._rank)
         promoter.payoff.checked = read_json_if_exists(self._speeds_file, Speeds) or Speeds()
+        promoter.follow_speeds()
         if self.shadow is not None:
+            self.shadow.follow_payoff()
             persistent.restores_lazily = False  # promotions are for what the radix tree lacks
         return True
 
     def self_checks(self) -> Mapping[str, Check]:
+        if self.promoter.checkpoints is not None:
+            return {}
         check = partial(ReplicationCheck, self._scheduler, self.shadow, self.promoter)
         # The kernel comes first. If it fails, the others copy layer by layer.
         kernel: dict[str, Check] = {"kv-copy-kernel": lambda: check().promotion()} if self.promoter.rows.kernel else {}

@@ -20,6 +20,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.kv.persistent.insertion import cached_slots
 from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
 from sglang_kevlar.kv.replication.budget import StoreBudget
+from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
 from sglang_kevlar.kv.replication.copy_kernel import to_device
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
@@ -58,10 +59,13 @@ class Exporter:
         counters: ShadowCounters,
         step_tokens: int = 1,
         is_bigram: bool = False,
+        checkpoints: CheckpointSender | None = None,
+        sends_rows: bool = True,
     ) -> None:
         """``block``: tokens per block. ``req_to_token``: slots by request row and position. ``min_context``: requests
         with fewer tokens are not replicated. ``step_tokens``: the most that a request gains in a decode step.
-        ``is_bigram``: see `kv_api.has_bigram_keys`.
+        ``is_bigram``: see `kv_api.has_bigram_keys`. ``checkpoints``: None for a model that needs none.
+        ``sends_rows``: False if another rank has the same rows, and sends them.
         """
         self._rows = rows
         self._block = block
@@ -71,7 +75,8 @@ class Exporter:
         self.min_context = max(min_context, block)
         self._interval_steps = max(1, DECODE_INTERVAL_STEPS // step_tokens)
         self._is_bigram = is_bigram
-        self._budget = StoreBudget(sender.ended)
+        self._checkpoints, self._sends_rows = checkpoints, sends_rows
+        self._budget = StoreBudget(self._end, checkpoints.reserved_blocks if checkpoints else 0, sends_rows)
         self._counters = counters
         #: the name of the weights; empty while they change
         self.content = ""
@@ -121,6 +126,9 @@ class Exporter:
             return
         started = time.thread_time()
         if (link := self._current_link()) is not None:
+            # Checkpoints go first, because SGLang soon overwrites them.
+            if self._checkpoints is not None:
+                self._export_checkpoints(self._checkpoints, batch, link)
             if batch.forward_mode.is_decode():
                 self._decode_steps += 1
                 behind = self._has_backlog and self._free_blocks() >= self._sender.min_free_blocks
@@ -185,13 +193,9 @@ class Exporter:
         # Longest first: they would cost most to recompute.
         for blocks, req, sequence in sorted(self._with_new_blocks(with_kv, link), key=itemgetter(0), reverse=True):
             sequence.follow(link)
-            # The whole prompt must fit into the store, even if only its first chunk has KV yet.
-            self._read_tokens(sequence, req, max(blocks, len(req.origin_input_ids) // block))
-            sequence.chain.grow_to(sequence.tokens)
-            keys = sequence.chain.keys
-            blocks = min(blocks, self._budget.cover(sequence.request, keys, link.capacity))
-            if not blocks:
-                sequence.sent = 0
+            blocks, keys = self._cover(sequence, req, blocks, link), sequence.chain.keys
+            if not blocks or not self._sends_rows:
+                sequence.sent = blocks
             elif sequence.is_whole_at_target():
                 first = link.missing(keys, sequence.sent, queued, blocks)
                 last = min(blocks, first + free)
@@ -207,10 +211,43 @@ class Exporter:
         self._is_decoding |= batch.forward_mode.is_decode()
         if batch.forward_mode.is_decode() or not self._is_decoding:
             sequences = (req.__dict__.get("kevlar_sequence") for req, _ in with_kv)
-            sent = sum(each.sent for each in sequences if each and each.link is link and each.content == self.content)
+            followed = (each for each in sequences if each and each.link is link and each.content == self.content)
             self._counters.running_tokens = sum(map(itemgetter(1), with_kv))
-            self._counters.covered_tokens = max(0, sent * block - waiting_tokens)
+            self._counters.covered_tokens = max(0, sum(map(self._resumable_tokens, followed)) - waiting_tokens)
         return lag > 0
+
+    def _export_checkpoints(self, checkpoints: CheckpointSender, batch: ScheduleBatch, link: ShadowLink) -> None:
+        if clock.monotonic() < self._not_before:
+            return
+        is_decoding = batch.forward_mode.is_decode()
+        for req, with_kv in self._with_kv(batch):
+            sequence = req.__dict__.get("kevlar_sequence")
+            if sequence is None or sequence.content != self.content or not req.kv.holds_kv:
+                continue
+            position = checkpoints.take_due(req, sequence.request, link, with_kv, is_decoding)
+            blocks = -(-position // self._block)
+            if position >= self.min_context and self._cover(sequence, req, blocks, link) == blocks:
+                checkpoints.begin(req, sequence, position)
+            if not checkpoints.advance(req, sequence.request):
+                self._not_before = clock.monotonic() + NO_MEMORY_PAUSE_S
+                return
+
+    def _cover(self, sequence: SentSequence, req: Req, blocks: int, link: ShadowLink) -> int:
+        """Name the request's first ``blocks`` blocks. Returns how many of them the target can keep."""
+        # The whole prompt must fit into the store, even if only its first chunk has KV yet.
+        self._read_tokens(sequence, req, max(blocks, len(req.origin_input_ids) // self._block))
+        sequence.chain.grow_to(sequence.tokens)
+        return min(blocks, self._budget.cover(sequence.request, sequence.chain.keys, link.capacity))
+
+    def _resumable_tokens(self, sequence: SentSequence) -> int:
+        tokens = sequence.sent * self._block
+        return tokens if self._checkpoints is None else self._checkpoints.resumable_tokens(sequence.request, tokens)
+
+    def _end(self, request: bytes) -> None:
+        """The target need no longer protect the request's blocks from eviction."""
+        self._sender.ended(request)
+        if self._checkpoints is not None:
+            self._checkpoints.end(request)
 
     def _with_new_blocks(self, with_kv: list[tuple[Req, int]], link: ShadowLink) -> list[tuple[int, Req, SentSequence]]:
         """The requests of which the target lacks a full block, each after its number of blocks."""
@@ -261,11 +298,13 @@ class Exporter:
     # -- finished requests
 
     def _finish(self, req: Req, sequence: SentSequence) -> None:
-        self._sender.ended(sequence.request)
-        sequence.runs, was_left_out = False, self._budget.is_left_out(sequence.request)
-        self._budget.release(sequence.request)
         # The last token was sampled and never an input: it has no KV.
         total = len(req.origin_input_ids) + len(req.output_ids) - 1
+        if self._checkpoints is not None:  # rows after the last checkpoint are of no use
+            total = self._checkpoints.resumable_tokens(sequence.request, total) if self._sends_rows else 0
+        self._end(sequence.request)
+        sequence.runs, was_left_out = False, self._budget.is_left_out(sequence.request)
+        self._budget.release(sequence.request)
         if total < self.min_context or sequence.content != self.content or was_left_out:
             return
         self._read_tokens(sequence, req, total // self._block)
@@ -287,9 +326,10 @@ class Exporter:
         link = self._sender.link
         if link is not self._link:
             self._link = link
-            self._behind = deque() if link is None else self._finished.copy()
+            # Only a running request has checkpoints that can be read.
+            self._behind = deque() if link is None or self._checkpoints else self._finished.copy()
         while self._vanished:
-            self._sender.ended(request := self._vanished.popleft())
+            self._end(request := self._vanished.popleft())
             self._budget.release(request)
         return link
 

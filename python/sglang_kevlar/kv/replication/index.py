@@ -113,6 +113,16 @@ class StoreIndex:
             self._blocks[leaf].live -= 1
             self._use(self.path(leaf))
 
+    def discard(self, request: bytes) -> list[bytes]:
+        """End a request, and remove those of its blocks that nothing else needs. Returns their keys."""
+        key, dropped = self._leaves.get(request), []
+        self.end_live(request)
+        while key is not None and (block := self._blocks[key]).idle:
+            self._drop(key)
+            dropped.append(key)
+            key = block.parent
+        return dropped
+
     def running(self) -> list[tuple[bytes, bytes, int]]:
         """For each running request its id, its last block and the number of its blocks; the longest comes first."""
         found = [(request, leaf, self._blocks[leaf].depth + 1) for request, leaf in self._leaves.items()]

@@ -17,6 +17,7 @@ from hashlib import blake2b
 KEY_BYTES = 16
 #: minimum tokens per block; larger pages make larger blocks
 MIN_BLOCK_TOKENS = 16
+CHECKPOINT_SUFFIX = b"\0checkpoint"
 
 
 def block_tokens(page_size: int) -> int:
@@ -56,6 +57,31 @@ def belong(keys: Sequence[bytes], parent: bytes | None, tokens: bytes) -> bool:
     if parent is None:
         parent, keys, tokens = keys[0], keys[1:], tokens[width:]
     return keys_behind(parent, tokens, width) == list(keys)
+
+
+def checkpoint_root(keys: Sequence[bytes], position: int, block: int) -> bytes:
+    """The key of the first block of the checkpoint after ``position`` tokens of a sequence with these ``keys``.
+
+    A prefill may leave a checkpoint within a block. The key is not hashed again, because a lookup tries many positions.
+    """
+    number, offset = divmod(position - 1, block)
+    return keys[number][:-2] + (int.from_bytes(keys[number][-2:]) ^ (offset + 1)).to_bytes(2)
+
+
+def checkpoint_keys(keys: Sequence[bytes], position: int, block: int, blocks: int) -> list[bytes]:
+    """In the store, a checkpoint is a sequence of its own, so a rank can have it without the rows before it."""
+    root, tokens = checkpoint_root(keys, position, block), checkpoint_tokens((blocks - 1) * block)
+    return [root, *keys_behind(root, tokens.tobytes(), block * tokens.itemsize)]
+
+
+def checkpoint_tokens(count: int) -> array[int]:
+    """What stands for the tokens of a checkpoint's blocks. No prompt has these."""
+    return array("q", [-1]) * count
+
+
+def checkpoint_name(request: bytes, position: int) -> bytes:
+    """The store protects a checkpoint from eviction as it does a running request of this name."""
+    return b"%s\0%d%s" % (request, position, CHECKPOINT_SUFFIX)
 
 
 class KeyChain:

@@ -109,6 +109,8 @@ class SentSequence:
         self.content = content
         self.origin = origin
         self.runs = True
+        #: whether the blocks hold a checkpoint, and so count as no tokens
+        self.is_checkpoint = False
         self.tokens: array[int] = array("q")
         #: once it has finished, and only if the radix tree has pairs as keys: the token after `tokens`
         self.next_token: array[int] = array("q")

@@ -11,16 +11,18 @@ KV is in the pool already.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from array import array
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, NamedTuple
 
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES, Context
 from sglang_kevlar.kv.persistent.request_context import context_of
+from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS
 from sglang_kevlar.kv.replication.index import Origin
-from sglang_kevlar.kv.replication.keys import KeyChain, keys_behind, root_key
+from sglang_kevlar.kv.replication.keys import KeyChain, checkpoint_keys, checkpoint_root, keys_behind, root_key
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.store import ShadowStore
 
@@ -47,6 +49,9 @@ class PromoteReq:
     audited: str | None = None
     #: whether the radix tree has pairs of tokens as keys (`kv_api.has_bigram_keys`)
     is_bigram: bool = False
+    #: Positions within these blocks, the last first. The ranks insert the first checkpoint that they all have, and the
+    #: rows up to it.
+    checkpoints: tuple[int, ...] = ()
 
     @property
     def key(self) -> RadixKey:
@@ -58,6 +63,15 @@ class PromoteRoundReq:
     """Tells all ranks to insert the blocks of the last round, and to stage these (`kv.replication.promotion_queue`)."""
 
     orders: list[PromoteReq]
+
+
+class CheckpointShape(NamedTuple):
+    blocks: int
+    window_tokens: int
+    #: Positions are multiples of this.
+    page_size: int
+    #: the last tokens of a context, which SGLang computes in any case
+    tail_tokens: int = 1
 
 
 class Lookups:
@@ -72,8 +86,13 @@ class Lookups:
         audit: Callable[[], bool],
         counters: ShadowCounters,
         is_bigram: bool = False,
+        checkpoint: CheckpointShape | None = None,
     ) -> None:
-        """A block has ``block`` tokens and ``block_bytes`` bytes of KV. ``audit`` decides whether to audit a hit."""
+        """A block has ``block`` tokens and ``block_bytes`` bytes of KV. ``audit`` decides whether to audit a hit.
+
+        ``checkpoint``: None for a model that needs none.
+        """
+        self._checkpoint = checkpoint
         self._store = store
         self._counters = counters
         self._tree = tree
@@ -92,6 +111,16 @@ class Lookups:
         if not len(self._store) or not content or (context := context_of(message)) is None:
             return None
         origin, tokens = context
+        if self._checkpoint is None:
+            promote = self._find_rows(content, origin, tokens)
+        else:
+            promote = self._find_checkpoints(self._checkpoint, content, origin, tokens)
+        if promote is None:
+            return None
+        self._counters.hits += 1
+        return dataclasses.replace(promote, audited=message.rid) if audits and self._audit() else promote
+
+    def _find_rows(self, content: str, origin: Origin, tokens: array[int]) -> PromoteReq | None:
         # The last token is computed in any case, for its logits.
         usable = (len(tokens) - 1) // self._block
         first = self._cached_blocks(tokens, origin)
@@ -103,9 +132,30 @@ class Lookups:
         if chain.keys[first] not in self._store:
             return None
         chain.grow(tokens[(first + 1) * self._block : usable * self._block])
-        self._counters.hits += 1
-        promote = self._promotion(tokens, origin, first, chain.keys[first:])
-        return dataclasses.replace(promote, audited=message.rid) if audits and self._audit() else promote
+        return self._promotion(tokens, origin, first, chain.keys[first:])
+
+    def _find_checkpoints(
+        self, shape: CheckpointShape, content: str, origin: Origin, tokens: array[int]
+    ) -> PromoteReq | None:
+        """Cached rows do not show that the radix tree has a checkpoint. Only all ranks together can ask for that."""
+        self._counters.lookups += 1
+        if not (first_key := self.names_of(content, origin, tokens[: self._block])) or first_key[0] not in self._store:
+            return None
+        keys = self.names_of(content, origin, tokens)
+        last = min(self._store.count(keys) * self._block, len(tokens) - shape.tail_tokens)
+        positions = range(last - last % shape.page_size, 0, -shape.page_size)
+        begun = (each for each in positions if checkpoint_root(keys, each, self._block) in self._store)
+        whole = (each for each in begun if checkpoint_keys(keys, each, self._block, shape.blocks)[-1] in self._store)
+        if not (found := tuple(itertools.islice(whole, KEPT_CHECKPOINTS))):
+            return None
+        first, end = min(self._cached_blocks(tokens, origin), self._tail(found)), -(-found[0] // self._block)
+        context = tokens[: found[0] + self._is_bigram]
+        return PromoteReq(context, *origin, first, keys[first:end], is_bigram=self._is_bigram, checkpoints=found)
+
+    def _tail(self, checkpoints: tuple[int, ...]) -> int:
+        """The first block whose rows must be inserted together with one of these checkpoints."""
+        assert self._checkpoint is not None
+        return max(0, checkpoints[-1] - max(1, self._checkpoint.window_tokens)) // self._block
 
     def stored_tokens(self, message: Any, content: str) -> int:
         """How much of a request's context the store has."""
@@ -114,15 +164,25 @@ class Lookups:
         return self._store.count(self.names_of(content, *context)) * self._block
 
     def next_part(self, order: PromoteReq, coming: Collection[bytes], blocks: int) -> PromoteReq | None:
-        """The first ``blocks`` blocks of an order that are neither cached nor ``coming``."""
-        begin = self._cached_blocks(order.tokens, (order.extra_key, order.cache_salt)) - order.first
-        while 0 <= begin < len(order.keys) and order.keys[begin] in coming:
+        """The first ``blocks`` blocks of an order that are neither cached nor ``coming``.
+
+        The last part of an order with checkpoints has those, and the rows that cannot be inserted before them.
+        """
+        end = self._tail(order.checkpoints) - order.first if order.checkpoints else len(order.keys)
+        begin = min(end, self._cached_blocks(order.tokens, (order.extra_key, order.cache_salt)) - order.first)
+        while 0 <= begin < end and order.keys[begin] in coming:
             begin += 1
-        if not 0 <= begin < len(order.keys):
+        if begin < 0 or begin == len(order.keys):
             return None
-        first, keys = order.first + begin, order.keys[begin : begin + blocks]
+        if begin == end:
+            return dataclasses.replace(order, first=order.first + begin, keys=order.keys[begin:])
+        first, keys = order.first + begin, order.keys[begin : min(end, begin + blocks)]
         tokens = order.tokens[: (first + len(keys)) * self._block + self._is_bigram]
-        return dataclasses.replace(order, tokens=tokens, first=first, keys=keys)
+        return dataclasses.replace(order, tokens=tokens, first=first, keys=keys, checkpoints=())
+
+    def blocks_of(self, order: PromoteReq) -> int:
+        """How many blocks a rank copies for an order, at most."""
+        return len(order.keys) + (self._checkpoint.blocks if self._checkpoint and order.checkpoints else 0)
 
     def ahead(self, content: str, spare_tokens: int) -> list[PromoteReq]:
         """A bounded part of the running requests' KV that is not in the pool yet, longest request first."""

@@ -42,5 +42,5 @@ class LoopbackSender:
         self.link.known.update(parcel.keys)
         sequence.sent = last
 
-    def ended(self, request: bytes) -> None:
+    def ended(self, request: bytes, discard: bool = False) -> None:
         pass

@@ -1,7 +1,7 @@
 """Whether promotion is faster than a prefill, by times that were measured on this hardware. Reads no clock.
 
 A promotion costs the same for each token, and a prefill more as the context grows. So short contexts of a small model
-may be cheaper to recompute.
+may be cheaper to recompute, and so may all contexts that are small beside their checkpoint.
 """
 
 from __future__ import annotations
@@ -18,6 +18,10 @@ MIN_PREFILL_TOKENS = 512
 SAMPLES = 16
 #: After this long the self-check's time counts again, so that one slow failover does not prevent all later ones.
 SAMPLE_LIFETIME_S = 600.0
+#: Checkpoints are taken as often as they need no more than so many times the bandwidth of the rows,
+CHECKPOINT_TRAFFIC = 2
+#: and more often if a failover would otherwise prefill for longer than this, or more than so many tokens.
+MAX_RECOMPUTE_S, MAX_INTERVAL_TOKENS = 0.25, 4096
 
 
 class Speeds(msgspec.Struct, frozen=True):
@@ -33,10 +37,24 @@ def prefill_cost(cached: int, new: int) -> float:
     return new * (1 + (cached + new / 2) / ATTENTION_PARITY_TOKENS)
 
 
+def checkpoint_interval(size_tokens: int, grid_tokens: int, prefill_s: float) -> int:
+    """The tokens between two checkpoints of a request: ``grid_tokens`` times a power of two.
+
+    A checkpoint is as large as the rows of ``size_tokens`` tokens. ``prefill_s``: as in `Speeds`.
+    """
+    limit = min(MAX_INTERVAL_TOKENS, MAX_RECOMPUTE_S / prefill_s if prefill_s else math.inf)
+    interval = grid_tokens
+    while interval * CHECKPOINT_TRAFFIC < size_tokens and 2 * interval <= limit:
+        interval *= 2
+    return interval
+
+
 class Payoff:
     """Takes the best recent time of each, because a slow sample has usually waited for something else."""
 
-    def __init__(self) -> None:
+    def __init__(self, checkpoint_tokens: int = 0) -> None:
+        """A checkpoint takes as long to promote as the rows of ``checkpoint_tokens`` tokens."""
+        self._checkpoint_tokens = checkpoint_tokens
         self.checked = Speeds()
         self._prefills: deque[float] = deque(maxlen=SAMPLES)
         self._promotions: deque[float] = deque(maxlen=SAMPLES)
@@ -62,4 +80,7 @@ class Payoff:
         speeds = self.speeds(now)
         if not speeds.prefill_s:
             return 0
-        return max(0, math.ceil(2 * ATTENTION_PARITY_TOKENS * (speeds.promotion_s / speeds.prefill_s - 1)))
+        # The root of: prefill_cost(0, n) == ratio * (n + checkpoint_tokens)
+        ratio, parity = speeds.promotion_s / speeds.prefill_s, ATTENTION_PARITY_TOKENS
+        root = math.sqrt((ratio - 1) ** 2 + 2 * ratio * self._checkpoint_tokens / parity)
+        return math.ceil(parity * (ratio - 1 + root))

@@ -32,14 +32,18 @@ class Staged:
         self._row_slots = row_slots
 
     def read(self, first: int, tokens: int) -> list[np.ndarray]:
-        """Implements `blocks.Rows`. Blocks until the device-to-host copy has completed."""
+        """Implements `blocks.Rows`."""
+        rows = slice(first // self._row_slots, (first + tokens) // self._row_slots)
+        return [run[:, rows] for run in by_width(self.flat(), self._row_bytes)]
+
+    def flat(self) -> np.ndarray:
+        """All bytes. Blocks until the device-to-host copy has completed."""
         if self._arrived is not None:
             # A new thread defaults to device 0, where CUDA would create a context just for this wait.
             torch.cuda.set_device(self._arrived.device)
             self._arrived.synchronize()
             self._arrived = None
-        rows = slice(first // self._row_slots, (first + tokens) // self._row_slots)
-        return [run[:, rows] for run in by_width(self._rows.numpy(), self._row_bytes)]
+        return self._rows.numpy()
 
 
 class _ByBuffer:
@@ -65,7 +69,8 @@ class _ByBuffer:
         rows, column = {each: rows_of(slots, each) for each in self._row_slots}, 0
         for buffer, row_bytes, row_slots in self._buffers:
             width = block_tokens // row_slots * row_bytes
-            part = blocks[:, column : column + width].reshape(-1)[skip // row_slots * row_bytes :]
+            part = blocks[:, column : column + width].reshape(-1)
+            part = part[skip // row_slots * row_bytes : (skip + len(slots)) // row_slots * row_bytes]
             if part.storage_offset() % buffer.element_size():
                 part = part.clone()
             buffer.index_copy_(0, rows[row_slots], part.view(buffer.dtype).view(-1, *buffer.shape[1:]))
@@ -80,6 +85,7 @@ class PoolRows:
 
     def __init__(self, description: Description, stream: Any = None) -> None:
         """``stream``: the CUDA stream that forward passes run in; None on a CPU."""
+        self.description = description
         #: whether all tensor-parallel ranks have the same KV
         self.replicated = description.is_shared
         self.buffers = description.buffers
@@ -144,7 +150,7 @@ class PoolRows:
         return Staged(host, self._unit_bytes, arrived, self._unit_slots)
 
     def write(self, slots: torch.Tensor, blocks: np.ndarray | torch.Tensor, skip: int) -> None:
-        """Write the rows of consecutive blocks, less their first ``skip`` tokens, to ``slots`` (n,), int64.
+        """Write the rows of consecutive blocks, from token ``skip`` on, to ``slots`` (n,), int64.
 
         ``blocks``: uint8 (blocks, block bytes).
         """

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, NamedTuple
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -13,11 +14,17 @@ import torch
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.persistent.insertion import insert_copies
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks, Reserved
+from sglang_kevlar.kv.replication.keys import checkpoint_keys
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.payoff import Payoff
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promotion_audit import Auditor
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
+from sglang_kevlar.worker.collectives import min_over_ranks
+
+if TYPE_CHECKING:
+    from sglang_kevlar.kv.replication.checkpoints import Checkpoints
+    from sglang_kevlar.kv.replication.description import Description
 
 #: bytes written to the pool at once
 WRITE_BYTES = 64 << 20
@@ -36,10 +43,34 @@ class _Piece(NamedTuple):
     done_at: float
 
 
-class _Staging(NamedTuple):
-    order: PromoteReq
+class _Copy(NamedTuple):
+    """Consecutive blocks that the threads are copying out of the store."""
+
+    source: CommonBlocks
     reserved: Reserved
     pieces: list[Future[_Piece]]
+
+    def finish(self) -> int:
+        """A collective call. Waits for the threads, and returns how many leading blocks every rank has intact."""
+        intact = 0
+        for piece in [future.result() for future in self.pieces]:
+            intact += piece.intact
+            if piece.intact < len(piece.blocks):
+                break
+        return self.source.release(self.reserved, intact)
+
+
+class _Staging(NamedTuple):
+    #: with one checkpoint at most
+    order: PromoteReq
+    rows: _Copy
+    checkpoint: _Copy | None = None
+    #: the memory that the checkpoint is copied to
+    checkpoint_blocks: torch.Tensor | None = None
+
+    @property
+    def pieces(self) -> list[Future[_Piece]]:
+        return self.rows.pieces + (self.checkpoint.pieces if self.checkpoint else [])
 
 
 class Promoter:
@@ -55,25 +86,40 @@ class Promoter:
         allocator: Any,
         standby: bool,
         counters: ShadowCounters,
+        checkpoints: Checkpoints | None = None,
+        checkpoint_blocks: CommonBlocks | None = None,
     ) -> None:
         """``blocks``: the stored blocks. ``block``: tokens per block.
 
         ``standby``: the group serves only after another has failed, so promoting ahead may evict its cached KV.
+        ``checkpoints``: None for a model that needs none. ``checkpoint_blocks``: where those are stored, if the ranks
+        share their rows and not their checkpoints.
         """
         self.auditor = Auditor(rows, block, req_to_token, counters)
-        self._blocks = blocks
-        self.rows = rows
+        self._blocks, self._checkpoint_blocks = blocks, checkpoint_blocks or blocks
+        self.rows, self.checkpoints = rows, checkpoints
         self._block = block
         self._tree = tree
-        self._allocator = allocator
+        self._allocator = allocator if checkpoints is None else checkpoints.full_allocator
         self._standby = standby
         self._counters = counters
-        self.payoff = Payoff()
+        self.payoff = Payoff(0 if checkpoints is None else checkpoints.blocks * block)
         self._piece_blocks = max(1, WRITE_BYTES // rows.bytes_of(block))
         self._threads = ThreadPoolExecutor(STAGING_THREADS, "kevlar-promote")
         #: the round that the threads are staging, and when it began
         self._round: list[_Staging] = []
         self._round_began_at = 0.0
+
+    @property
+    def description(self) -> Description:
+        """All parts of a context."""
+        return self.rows.description if self.checkpoints is None else self.checkpoints.description
+
+    def follow_speeds(self) -> None:
+        """A collective call, after `Payoff.checked` has changed. All ranks need the same checkpoint interval."""
+        if self.checkpoints is not None:
+            (prefill_ns,) = min_over_ranks(np.array([self.payoff.checked.prefill_s * 1e9], np.int64))
+            self.checkpoints.follow_prefill(prefill_ns / 1e9)
 
     def spare_tokens(self) -> int:
         """How many tokens may be promoted ahead."""
@@ -83,6 +129,10 @@ class Promoter:
         return max(0, available - int(self.rows.capacity_tokens * RESERVED_SHARE))
 
     def apply(self, promote: PromoteReq) -> None:
+        if promote.checkpoints and promote.audited is None:
+            if (staging := self._stage(promote)) is not None:
+                self._finish(staging)
+            return
         with self._blocks.held(promote.keys) as held:
             if held and promote.audited is not None:
                 self.auditor.expect(promote, held, self._blocks)
@@ -97,34 +147,63 @@ class Promoter:
     def next_round(self, orders: Sequence[PromoteReq]) -> None:
         """Begin to stage ``orders``, and meanwhile insert the last round."""
         last, began_at, self._round_began_at = self._round, self._round_began_at, clock.monotonic()
-        self._round = [*map(self._stage, orders)]
-        staged_at, blocks = began_at, 0
-        for order, reserved, futures in last:
-            pieces, intact = [future.result() for future in futures], 0
-            for piece in pieces:
-                intact, staged_at = intact + piece.intact, max(staged_at, piece.done_at)
-                if piece.intact < len(piece.blocks):
-                    break
-            if common := self._blocks.release(reserved, intact):
-                self._insert(order, common, (piece.blocks for piece in pieces))
-            blocks += common
+        self._round = [*filter(None, map(self._stage, orders))]
+        blocks = sum(map(self._finish, last))
         if blocks >= self._piece_blocks * STAGING_THREADS:  # a smaller round is mostly overhead
-            now = clock.monotonic()
+            now, staged_at = clock.monotonic(), max(piece.result().done_at for each in last for piece in each.pieces)
             self.payoff.on_promotion(blocks * self._block, max(staged_at - began_at, now - self._round_began_at), now)
 
-    def _stage(self, order: PromoteReq) -> _Staging:
-        reserved = self._blocks.reserve(order.keys)
-        each = min(self._piece_blocks, math.ceil(len(order.keys) / STAGING_THREADS))
+    def _stage(self, order: PromoteReq) -> _Staging | None:
+        """None if the order has no checkpoint that is needed and that all ranks have."""
+        if self.checkpoints is None or not order.checkpoints:
+            return _Staging(order, self._copy(self._blocks, order.keys))
+        resumable, start = self.checkpoints.resumable_tokens(order.key), order.first * self._block
+        keys = [
+            checkpoint_keys(order.keys, position - start, self._block, self.checkpoints.blocks)
+            for position in order.checkpoints
+        ]
+        last_keys = [own[-1] if at > resumable else None for at, own in zip(order.checkpoints, keys, strict=True)]
+        if (chosen := self._checkpoint_blocks.first_held(last_keys)) is None:
+            return None
+        position = order.checkpoints[chosen]
+        order = replace(order, keys=order.keys[: math.ceil((position - start) / self._block)], checkpoints=(position,))
+        memory = self.rows.host_blocks(self.checkpoints.blocks, self._block)
+        rows = self._copy(self._blocks, order.keys)
+        return _Staging(order, rows, self._copy(self._checkpoint_blocks, keys[chosen], memory), memory)
+
+    def _copy(self, source: CommonBlocks, keys: Sequence[bytes], memory: torch.Tensor | None = None) -> _Copy:
+        """A collective call. Without ``memory``, each thread pins its own."""
+        reserved = source.reserve(keys)
+        each = min(self._piece_blocks, math.ceil(len(keys) / STAGING_THREADS))
 
         def copy(first: int) -> _Piece:
-            blocks = self.rows.host_blocks(min(each, len(reserved.slots) - first), self._block)
-            return _Piece(blocks, self._blocks.copy(reserved, first, blocks.numpy()), clock.monotonic())
+            count = min(each, len(reserved.slots) - first)
+            blocks = self.rows.host_blocks(count, self._block) if memory is None else memory[first : first + count]
+            return _Piece(blocks, source.copy(reserved, first, blocks.numpy()), clock.monotonic())
 
         firsts = range(0, len(reserved.slots), each)
-        return _Staging(order, reserved, [self._threads.submit(copy, first) for first in firsts])
+        return _Copy(source, reserved, [self._threads.submit(copy, first) for first in firsts])
 
-    def _insert(self, promote: PromoteReq, blocks: int, pieces: Iterable[np.ndarray | torch.Tensor]) -> None:
-        """Insert the first ``blocks`` blocks of an order. ``pieces``: their bytes, in consecutive parts."""
+    def _finish(self, staging: _Staging) -> int:
+        """A collective call. Inserts what all ranks have staged, and returns the number of those blocks."""
+        order, rows, checkpoint, memory = staging
+        row_blocks, checkpoint_blocks = rows.finish(), 0 if checkpoint is None else checkpoint.finish()
+        is_whole = memory is None or (row_blocks, checkpoint_blocks) == (len(order.keys), len(memory))
+        if row_blocks and is_whole:
+            self._insert(order, row_blocks, (piece.result().blocks for piece in rows.pieces), memory)
+        return row_blocks + checkpoint_blocks
+
+    def _insert(
+        self,
+        promote: PromoteReq,
+        blocks: int,
+        pieces: Iterable[np.ndarray | torch.Tensor],
+        checkpoint: torch.Tensor | None = None,
+    ) -> None:
+        """Insert the first ``blocks`` blocks of an order. ``pieces``: their bytes, in consecutive parts.
+
+        With ``checkpoint``, the rows end at the order's checkpoint, and these are its bytes.
+        """
         cached = promote.first * self._block
 
         def write(have: int, slots: torch.Tensor) -> int:
@@ -133,14 +212,17 @@ class Promoter:
             for piece in pieces:
                 count = min(len(piece) * self._block - skip, len(slots) - at)
                 if count > 0:
-                    self.rows.write(slots[at : at + count], piece[: (skip + count) // self._block], skip)
+                    self.rows.write(slots[at : at + count], piece[: math.ceil((skip + count) / self._block)], skip)
                     at += count
                 skip = max(0, skip - len(piece) * self._block)
             assert at == len(slots)
             return at
 
-        key = promote.key[: cached + blocks * self._block]
-        # Even the rest of one block is written, because the next round can only continue after a whole block.
-        copied = insert_copies(self._tree, self._allocator, key, cached, 1, write)
+        key = promote.key[: cached + blocks * self._block if checkpoint is None else promote.checkpoints[0]]
+        if self.checkpoints is not None:
+            copied = self.checkpoints.insert(key, cached, write, checkpoint)
+        else:
+            # Even the rest of one block is written, because the next round can only continue after a whole block.
+            copied = insert_copies(self._tree, self._allocator, key, cached, 1, write)
         self._counters.promoted_tokens += copied
         self._counters.promoted_ahead_tokens += copied if promote.ahead else 0

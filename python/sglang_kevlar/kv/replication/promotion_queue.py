@@ -16,7 +16,8 @@ from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq, PromoteRoun
 
 #: So much KV is promoted within a step, which takes less time than waiting for the next one.
 INLINE_BYTES = 16 << 20
-#: Of each rank. Two rounds are in pinned memory at a time, and one delays a decode step by 13 ms at 20 GB/s.
+#: Of each rank. Two rounds are in pinned memory at a time, and one delays a decode step by 13 ms at 20 GB/s. A round
+#: may exceed this by one checkpoint and its rows, because a checkpoint enters the radix tree whole.
 ROUND_BYTES = 256 << 20
 
 
@@ -35,8 +36,8 @@ class PromotionQueue:
         self._round_blocks = max(1, ROUND_BYTES // block_bytes)
         self._inline_blocks = self._inline_left = INLINE_BYTES // block_bytes
         self._held: deque[_Held] = deque()
-        #: the blocks of the round that the ranks are staging
-        self._staging: set[bytes] = set()
+        #: the round that the ranks are staging
+        self._staging: list[PromoteReq] = []
 
     def __bool__(self) -> bool:
         return bool(self._held or self._staging)
@@ -45,12 +46,12 @@ class PromotionQueue:
         """A request has arrived. Like the other methods, this returns the messages to broadcast now."""
         if order is not None and order.audited is not None:
             return [order, request]
-        if self._held or (order is not None and len(order.keys) > self._inline_left):
+        if self._held or (order is not None and self._lookups.blocks_of(order) > self._inline_left):
             self._held.append(_Held(request, order))
             return []
         if order is None:
             return [request]
-        self._inline_left -= len(order.keys)
+        self._inline_left -= self._lookups.blocks_of(order)
         return [order, request]
 
     def end_step(self) -> list[Any]:
@@ -60,16 +61,14 @@ class PromotionQueue:
         complete = []
         while self._held and self._held[0].order is None:
             complete.append(self._held.popleft().request)
-        orders: list[PromoteReq] = []
-        coming, self._staging = self._staging, set()
+        coming, free = {key for order in self._staging for key in _certain_keys(order)}, self._round_blocks
+        self._staging = []
         for held in self._held:
-            if (free := self._round_blocks - len(self._staging)) <= 0:
-                break
-            if (order := self._take(held, coming, free)) is not None:
-                orders.append(order)
-                coming.update(order.keys)
-                self._staging.update(order.keys)
-        return [PromoteRoundReq(orders), *complete]
+            while free > 0 and (order := self._take(held, coming, free)) is not None:
+                self._staging.append(order)
+                coming.update(_certain_keys(order))
+                free -= self._lookups.blocks_of(order)
+        return [PromoteRoundReq(self._staging), *complete]
 
     def _take(self, held: _Held, coming: set[bytes], blocks: int) -> PromoteReq | None:
         whole, held.order = held.order, None
@@ -92,5 +91,10 @@ class PromotionQueue:
     def release_all(self) -> list[Any]:
         """A control request follows. It must find all earlier requests in the scheduler, and no block pinned."""
         last_round = [PromoteRoundReq([])] if self._staging else []
-        self._staging = set()
+        self._staging = []
         return [*last_round, *self.release("")]
+
+
+def _certain_keys(order: PromoteReq) -> list[bytes]:
+    """The blocks on which later orders may build. With a checkpoint, the ranks insert only the rows before it."""
+    return [] if order.checkpoints else order.keys

@@ -36,6 +36,8 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     block_tokens: int
     #: bytes of one page in each buffer of the KV pool, in order
     rows: list[int]
+    #: bytes of each segment of a checkpoint; empty for a model without sliding windows and recurrent states
+    checkpoint: list[int] = []
 
     @property
     def token_bytes(self) -> int:
@@ -109,6 +111,8 @@ class EndedMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ended"):
     session: str
     sequence: int
     request: bytes
+    #: whether the blocks are dropped at once, because they are a checkpoint that a newer one replaces
+    discard: bool = False
 
 
 class ForgetMessage(msgspec.Struct, frozen=True, kw_only=True, tag="forget"):
@@ -169,7 +173,8 @@ FromStore = AcceptMessage | RefuseMessage | AckMessage | ResyncMessage
 class ShadowCounters(msgspec.Struct, kw_only=True):
     """Counters of one rank, as source and as store. The rank writes them to a file about twice a second."""
 
-    #: number of ranks that these counters cover; ranks with the same KV share one shadow
+    #: Number of ranks whose rows these counters cover: ranks with the same rows share one shadow. 0 for a rank that
+    #: replicates only its checkpoints.
     ranks: int = 1
     #: name and epoch of the group that this rank replicates to
     to: tuple[str, int] | None = None
@@ -209,3 +214,6 @@ class ShadowCounters(msgspec.Struct, kw_only=True):
     #: of the last decode batch that was exported: its tokens with KV, and those that the other group has
     running_tokens: int = 0
     covered_tokens: int = 0
+    #: the size of one checkpoint, and the tokens between two of a request; 0 for a model that needs none
+    checkpoint_bytes: int = 0
+    checkpoint_interval_tokens: int = 0

@@ -22,13 +22,15 @@ from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
 from sglang_kevlar.kv.replication import common_blocks
+from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS, CheckpointSender
+from sglang_kevlar.kv.replication.checkpoints import Checkpoints
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.counters import CountersFile
 from sglang_kevlar.kv.replication.description import Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import block_tokens
 from sglang_kevlar.kv.replication.links import LOOPBACK, Links
-from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq
+from sglang_kevlar.kv.replication.lookup import CheckpointShape, Lookups, PromoteReq
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.pools import describe
@@ -73,6 +75,7 @@ class Place:
     #: see `Exporter`
     step_tokens: int = 1
     is_bigram: bool = False
+    checkpoints: Checkpoints | None = None
 
     @property
     def stage(self) -> int:
@@ -80,12 +83,17 @@ class Place:
 
     @property
     def storing_rank(self) -> int:
-        """The rank that sends and stores this rank's KV: the first of those whose KV is identical (MLA)."""
+        """The rank that sends and stores this rank's rows: the first of those whose rows are identical (MLA)."""
         return self.rank - self.rank % self.sharers
 
     @property
+    def shares_only_rows(self) -> bool:
+        """Whether ranks with the same rows each have their own checkpoints, and so a store for those."""
+        return self.sharers > 1 and self.checkpoints is not None and not self.checkpoints.is_shared
+
+    @property
     def sharers(self) -> int:
-        """How many ranks have the same KV as this one, itself included."""
+        """How many ranks have the same rows as this one, itself included."""
         return self.plan.tp_size // self.plan.attn_dp_size if self.rows.replicated else 1
 
     @property
@@ -94,9 +102,15 @@ class Place:
         if given_gib is None:
             stores = plan.kevlar.worker_groups * math.ceil(len(plan.ranks) / self.sharers)
             size = HOST_MEMORY_SHARE * plan.free_memory / stores
+            if self.shares_only_rows:  # half for the store with the rows, and half for all the others
+                size /= 2 if self.rank == self.storing_rank else 2 * (self.sharers - 1)
         else:
             size = given_gib * 2**30
-        return min(int(size) // self.layout.block_bytes, self.rows.capacity_tokens // self.layout.block_tokens)
+        # No more than the source can have running.
+        needed = self.rows.capacity_tokens // self.layout.block_tokens if self.rank == self.storing_rank else 0
+        if self.checkpoints is not None:
+            needed += KEPT_CHECKPOINTS * self.checkpoints.blocks * self.checkpoints.max_requests
+        return min(int(size) // self.layout.block_bytes, needed)
 
 
 class RankShadow:
@@ -111,13 +125,18 @@ class RankShadow:
     ) -> None:
         args, paths, layout = place.plan.kevlar, place.paths, place.layout
         at = group, epoch, rank = place.group, place.epoch, place.rank
-        capacity = place.store_blocks
+        capacity, checkpoints, has_rows = place.store_blocks, place.checkpoints, rank == place.storing_rank
         if capacity < 1:
             raise ValueError("--shadow-memory is too small for a single block")
+        if checkpoints is not None and capacity < KEPT_CHECKPOINTS * checkpoints.blocks + has_rows:
+            needed_gib = KEPT_CHECKPOINTS * checkpoints.blocks * layout.block_bytes / 2**30
+            raise ValueError(f"--shadow-memory is too small for one request's checkpoints, of {needed_gib:.3g} GiB")
         self._rank = rank
         self._only_other_launches = _reads_peer_pools(peers, place.plan)
         self.counters = ShadowCounters(
-            ranks=place.sharers, token_bytes=layout.token_bytes, store_capacity_tokens=capacity * layout.block_tokens
+            ranks=place.sharers if has_rows else 0,
+            token_bytes=layout.token_bytes,
+            store_capacity_tokens=capacity * layout.block_tokens,
         )
         network = self._network = Network(keys.load(args.cluster_key_file))
         #: where ranks of other hosts reach the store; empty if they cannot
@@ -132,7 +151,7 @@ class RankShadow:
         except TransportError:
             network.close()  # this process continues without replication
             raise
-        self.store = ShadowStore(capacity, layout.block_bytes, shared=place.sharers > 1)
+        self.store = ShadowStore(capacity, layout.block_bytes, shared=place.sharers > 1 and has_rows)
         ports.append(Port(listen(paths.channel(group, epoch, f"shadow{rank}")), [links.near]))
         #: the name of the weights; empty while they change
         self.content = ""
@@ -149,8 +168,15 @@ class RankShadow:
             scheduler.tree_cache,
             step_tokens=place.step_tokens,
             is_bigram=place.is_bigram,
+            sends_rows=has_rows,
         )
-        self.exporter = self._make_exporter(self._sender, args.shadow_min_context, self.counters)
+        self._checkpoints = checkpoints
+        sent = shape = None
+        if checkpoints is not None:
+            sent = CheckpointSender(checkpoints, layout.block_tokens, self._sender)
+            tail = max(1, scheduler.tree_cache.window_reprefill_tail_tokens())
+            shape = CheckpointShape(checkpoints.blocks, checkpoints.window_tokens, layout.page_size, tail)
+        self.exporter = self._make_exporter(self._sender, args.shadow_min_context, self.counters, checkpoints=sent)
         report = CountersFile(paths.shadow_counters(group, epoch, rank), self.counters)
         self._server = ShadowServer(ports, layout, self.store, self.counters, report)
         self.promoter = _promoter(scheduler, place, self.store, self.counters)
@@ -162,6 +188,7 @@ class RankShadow:
             lambda: self.promoter.auditor.choose(args.shadow_audit),
             self.counters,
             place.is_bigram,
+            shape,
         )
         self.promotions = PromotionQueue(self.lookups, layout.block_bytes, self.promoter.is_round_staged)
         self._given_min_context = self.exporter.min_context
@@ -171,6 +198,8 @@ class RankShadow:
         self.awaited = KvPrefetcher(self.lookups)
         #: the earliest monotonic time for the next promotion ahead; never if it would delay other DP ranks
         self._ahead_at = math.inf if args.shadow_audit or place.plan.attn_dp_size > 1 else 0.0
+        if checkpoints is not None:
+            self.counters.checkpoint_bytes = checkpoints.blocks * layout.block_bytes
         self._server.start()
         self._sender.start()
 
@@ -182,9 +211,11 @@ class RankShadow:
 
     @contextmanager
     def replicating_to_itself(self, content: str) -> Iterator[None]:
-        """For the self-check."""
-        serving = self.exporter
-        self.exporter = self._make_exporter(LoopbackSender(self.store, self._layout), 0, ShadowCounters())
+        """For the self-check. Contexts of any length are replicated, with checkpoints at the shortest interval."""
+        serving, sender, sent = self.exporter, LoopbackSender(self.store, self._layout), None
+        if (checkpoints := self._checkpoints) is not None:
+            sent = CheckpointSender(checkpoints, self._layout.block_tokens, sender, checkpoints.grid_tokens)
+        self.exporter = self._make_exporter(sender, 0, ShadowCounters(), checkpoints=sent)
         self.exporter.set_content(content)
         try:
             yield
@@ -251,9 +282,12 @@ class RankShadow:
 
     def follow_payoff(self) -> None:
         """Do not send contexts that the target, which is like this rank, would recompute."""
+        interval = 0 if self._checkpoints is None else self._checkpoints.interval_tokens
+        self.counters.checkpoint_interval_tokens = interval
         if not self._hands_off:
             even = self.promoter.payoff.min_context(clock.monotonic())
-            self.exporter.min_context = max(self._given_min_context, even)
+            # A failover may recompute one checkpoint interval in any case.
+            self.exporter.min_context = max(self._given_min_context, even, interval)
 
     def promotions_ahead(self) -> list[PromoteReq]:
         """First rank only, when the group has nothing else to do."""
@@ -290,8 +324,8 @@ def start(
 ) -> tuple[RankShadow | None, Promoter | None]:
     """Start replication on this rank. ``faults`` damages the KV that is sent.
 
-    A rank whose KV another rank sends and stores gets only a promoter. If replication is not possible, both results are
-    None: requests are then recomputed after a failover, and the log says why.
+    A rank whose rows and checkpoints another rank sends and stores gets only a promoter. If replication is not
+    possible, both results are None: requests are then recomputed after a failover, and the log says why.
     """
     alone = plan.kevlar.worker_groups == 1 or _reads_peer_pools(peers, plan)
     if plan.kevlar.shadow_memory == 0 or (alone and plan.kevlar.advertise is None):
@@ -327,16 +361,18 @@ def _make(
     if plan.pp_size > 1 and (plan.attn_dp_size > 1 or not scheduler.spec_algorithm.is_none()):
         raise ValueError("--pp-size with DP attention or speculative decoding is not supported")
     description = describe(scheduler)
-    if more := description.only(Slots.WINDOW, Slots.STATE).parts:
-        raise ValueError(f"a {more[0].name} is not supported")
-    rows = PoolRows(description, _stream_of_passes(scheduler, plan.pp_size))
+    stream = _stream_of_passes(scheduler, plan.pp_size)
+    rows, checkpoints = PoolRows(description.only(Slots.FULL), stream), None
+    if description.only(Slots.WINDOW, Slots.STATE).parts:
+        checkpoints = Checkpoints(scheduler, description, stream, rows.bytes_of(block_tokens(scheduler.page_size)))
     speculative = scheduler.step_tokens, kv_api.has_bigram_keys(scheduler.tree_cache)
-    place = Place(plan, paths, group, epoch, rank, rows, _layout(scheduler, rows, plan), *speculative)
+    layout = _layout(scheduler, rows, checkpoints, plan)
+    place = Place(plan, paths, group, epoch, rank, rows, layout, *speculative, checkpoints)
     if place.sharers > 1:
         if plan.node is not None and len(plan.ranks) % place.sharers:
             raise ValueError("tensor-parallel ranks with the same KV (MLA) share one store, and are on several hosts")
         common_blocks.check()
-    if place.storing_rank != rank:
+    if place.storing_rank != rank and not place.shares_only_rows:
         return None, _promoter(scheduler, place, None, ShadowCounters())
     shadow = RankShadow(scheduler, place, faults, peers)
     return shadow, shadow.promoter
@@ -362,8 +398,9 @@ def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:
 
 def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, counters: ShadowCounters) -> Promoter:
     args, plan = place.plan.kevlar, place.plan
+    size, ranks = place.layout.block_bytes, (place.stage, plan.pp_size, min_over_dp_rank)
     return Promoter(
-        CommonBlocks(store, place.layout.block_bytes, place.sharers > 1, place.stage, plan.pp_size, min_over_dp_rank),
+        CommonBlocks(store if place.rank == place.storing_rank else None, size, place.sharers > 1, *ranks),
         place.rows,
         place.layout.block_tokens,
         scheduler.req_to_token_pool.req_to_token,
@@ -371,10 +408,12 @@ def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, cou
         scheduler.token_to_kv_pool_allocator,
         standby=place.group >= args.worker_groups - args.standby_groups,
         counters=counters,
+        checkpoints=place.checkpoints,
+        checkpoint_blocks=CommonBlocks(store, size, False, *ranks) if place.shares_only_rows else None,
     )
 
 
-def _layout(scheduler: Scheduler, rows: PoolRows, plan: LaunchPlan) -> Layout:
+def _layout(scheduler: Scheduler, rows: PoolRows, checkpoints: Checkpoints | None, plan: LaunchPlan) -> Layout:
     parallel = get_parallel()
     args = scheduler.server_args
     # On other hosts, the same model may have another path.
@@ -388,4 +427,5 @@ def _layout(scheduler: Scheduler, rows: PoolRows, plan: LaunchPlan) -> Layout:
         page_size=scheduler.page_size,
         block_tokens=block_tokens(scheduler.page_size),
         rows=rows.buffer_bytes(scheduler.page_size),
+        checkpoint=[] if checkpoints is None else checkpoints.segment_bytes,
     )

@@ -196,11 +196,11 @@ class ShadowSender:
         if len(self._queue) <= len(starts):  # else the thread gets to these after an earlier item
             self._notify()
 
-    def ended(self, request: bytes) -> None:
-        """Tell the target that a request has finished, if the target considers it running."""
+    def ended(self, request: bytes, discard: bool = False) -> None:
+        """Tell the target that a request has finished, if the target considers it running. See `EndedMessage`."""
         if (link := self.link) is not None and request in link.running:
             link.running.remove(request)
-            self._queue.append((link, partial(EndedMessage, request=request)))
+            self._queue.append((link, partial(EndedMessage, request=request, discard=discard)))
             self._notify()
 
     def flushed(self) -> None:
@@ -406,7 +406,8 @@ class ShadowSender:
         keys = sequence_state.chain.keys[piece.start : piece.end]
         tokens = sequence_state.tokens[piece.start * width : piece.end * width]
         size = len(keys) * self._layout.block_bytes
-        if (offset := self.link.send(size, len(tokens), self._sent_sequence, piece.at)) is None:
+        counted = 0 if sequence_state.is_checkpoint else len(tokens)
+        if (offset := self.link.send(size, counted, self._sent_sequence, piece.at)) is None:
             return False
         out = self._window.bytes[offset : offset + size].reshape(len(keys), -1)
         pack(piece.rows.read(piece.first, len(tokens)), width, out)
@@ -430,7 +431,7 @@ class ShadowSender:
             ),
             payload,
         )
-        self._counters.sent_tokens += len(tokens)
+        self._counters.sent_tokens += counted
         self._counters.sent_bytes += size
         if self._bandwidth:
             self._not_before = clock.monotonic() + size / self._bandwidth

@@ -243,7 +243,7 @@ class ShadowServer:
         if isinstance(message, ParcelMessage):
             self._take(session, message, payload)
         elif isinstance(message, EndedMessage):
-            self._store.end(session.name + message.request)
+            self._store.end(session.name + message.request, message.discard)
             session.running.discard(message.request)
         elif isinstance(message, ForgetMessage):
             self._store.clear()

@@ -48,27 +48,30 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
     if not ranks:
         return None
     linked = sum(rank.ranks for rank in ranks) == count and all(rank.linked for rank in ranks)
+    every, ranks = ranks, [rank for rank in ranks if rank.ranks] or ranks  # those that have rows
     leaders = [ranks[0], *(rank for rank in ranks[1:] if rank.lookups)]  # the first rank of each DP rank
-    running = sum(rank.running_tokens for rank in ranks)
-    coverage = sum(rank.covered_tokens for rank in ranks) / running if running else 1.0
+    running = sum(rank.running_tokens for rank in every)
+    coverage = sum(rank.covered_tokens for rank in every) / running if running else 1.0
     return {
         "coverage": round(min(1.0, coverage), 3) if linked else 0.0,
         "to": _target_label(ranks[0].to) if linked else None,
         "lag_tokens": max(rank.lag_tokens for rank in ranks),
-        "lag_ms": max(rank.lag_ms for rank in ranks),
-        "lag_bytes": sum(rank.lag_tokens * rank.token_bytes for rank in ranks),
+        "lag_ms": max(rank.lag_ms for rank in every),
+        "lag_bytes": sum(rank.lag_tokens * rank.token_bytes for rank in every),
         "shadowed_tokens": min(rank.shadowed_tokens for rank in ranks),
         "sent_tokens": min(rank.sent_tokens for rank in ranks),
-        "sent_bytes": sum(rank.sent_bytes for rank in ranks),
+        "sent_bytes": sum(rank.sent_bytes for rank in every),
         "saved_tokens": min(rank.saved_tokens for rank in ranks),
         "dropped_tokens": max(rank.dropped_tokens for rank in ranks),
-        "resyncs": sum(rank.resyncs for rank in ranks),
-        "scheduler_cpu_s": round(max(rank.scheduler_cpu_s for rank in ranks), 3),
+        "resyncs": sum(rank.resyncs for rank in every),
+        "scheduler_cpu_s": round(max(rank.scheduler_cpu_s for rank in every), 3),
+        "checkpoint_bytes": sum(rank.checkpoint_bytes for rank in every),
+        "checkpoint_interval_tokens": ranks[0].checkpoint_interval_tokens,
         "store": {
             "tokens": min(rank.store_tokens for rank in ranks),
             "capacity_tokens": min(rank.store_capacity_tokens for rank in ranks),
             "evicted_tokens": max(rank.evicted_tokens for rank in ranks),
-            "rejected_frames": sum(rank.rejected_frames for rank in ranks),
+            "rejected_frames": sum(rank.rejected_frames for rank in every),
             "lookups": sum(rank.lookups for rank in leaders),
             "hits": sum(rank.hits for rank in leaders),
             "promoted_tokens": sum(rank.promoted_tokens for rank in leaders),

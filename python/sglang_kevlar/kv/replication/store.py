@@ -15,6 +15,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from sglang_kevlar.kv.replication.index import Origin, StoreIndex
+from sglang_kevlar.kv.replication.keys import CHECKPOINT_SUFFIX
 from sglang_kevlar.kv.replication.protocol import ParcelMessage
 from sglang_kevlar.kv.transport import TransportError, checksum, digest
 
@@ -119,7 +120,7 @@ class ShadowStore:
     def running(self) -> list[tuple[bytes, bytes, int]]:
         """The sources' running requests as (id, last block, block count), the longest first."""
         with self._lock:
-            return self._index.running()
+            return [each for each in self._index.running() if not each[0].endswith(CHECKPOINT_SUFFIX)]
 
     def sequence(self, key: bytes) -> tuple[list[bytes], array[int], Origin] | None:
         """Keys and tokens of all blocks up to ``key``; None when it is not held any more."""
@@ -136,9 +137,12 @@ class ShadowStore:
             dropped, self._dropped = self._dropped, []
         return dropped
 
-    def end(self, request: bytes) -> None:
+    def end(self, request: bytes, discard: bool = False) -> None:
         with self._lock:
-            self._index.end_live(request)
+            if discard:
+                self._dropped += self._index.discard(request)
+            else:
+                self._index.end_live(request)
 
     def end_all(self, source: bytes) -> None:
         """Mark all requests whose id starts with ``source`` as finished."""

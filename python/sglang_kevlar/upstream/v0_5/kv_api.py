@@ -61,3 +61,7 @@ def weight_cache_loader() -> Any:
     from sglang.srt.weight_cache.ipc_loader import IpcModelLoader
 
     return IpcModelLoader
+
+
+def state_grid(page_size: int) -> int:
+    raise ValueError("recurrent states need SGLang 1.0")

@@ -77,3 +77,10 @@ def weight_cache_loader() -> Any:
     from sglang.srt.weight_cache.ipc_loader import WeightCacheModelLoader
 
     return WeightCacheModelLoader
+
+
+def state_grid(page_size: int) -> int:
+    """The interval in tokens at which SGLang snapshots the recurrent state of a decoding request."""
+    from sglang.srt.runtime_context import mamba_track_grid
+
+    return int(mamba_track_grid(page_size))
