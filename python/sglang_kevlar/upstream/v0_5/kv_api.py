@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 EVICTIONS = ("evict", "evict_for_alloc")
 #: In 0.5.21, a chunked prefill that skips insertion does not advance.
 CAN_SKIP_INSERTION = not IS_0_5_21
+DESCRIBES_POOLS = False
 
 
 def cached_prefix(req: Any) -> int:

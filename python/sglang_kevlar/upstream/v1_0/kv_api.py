@@ -11,6 +11,8 @@ if TYPE_CHECKING:
 EVICTIONS = ("evict", "evict_for_alloc", "evict_pool_shortfalls", "evict_until", "reclaim_jointly")
 #: whether `fields_to_skip_insertion` works, also for a chunked prefill
 CAN_SKIP_INSERTION = True
+#: whether pools other than those of plain attention describe their buffers (``get_device_pool_infos``)
+DESCRIBES_POOLS = True
 
 
 def cached_prefix(req: Any) -> int:
