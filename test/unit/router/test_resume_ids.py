@@ -176,6 +176,48 @@ def test_eos_delivered_before_its_finish_reason_ends_the_choice():
     assert "".join(choice["text"] for choice in choices if choice["index"] == 0) == "ab"
 
 
+class SamplingWorker(ScriptedWorker):
+    """Continues a prompt that ends with ``delivered``, and samples a wrong last token if it has to repeat that text."""
+
+    def __init__(self, delivered: bytes, rest: bytes) -> None:
+        super().__init__("")
+        self._delivered, self._rest = PROMPT.encode() + delivered, rest
+
+    def events(self, path, body):
+        is_whole = body.get("input_ids") == list(self._delivered)
+        self.tokens = [*(self._delivered if is_whole else self._delivered[:-1] + b"?"), *self._rest, EOS]
+        return super().events(path, body)
+
+
+def ids_ahead_of_text(text: str, tokens: bytes, **meta: int) -> bytes:
+    """The event of a busy worker, which has appended later tokens to ``output_ids`` before it sent the event."""
+    counts = {"prompt_tokens": len(PROMPT), "completion_tokens": len(text), **meta}
+    return sse.encode({"text": text, "output_ids": [*tokens], "meta_info": {"id": "g", "finish_reason": None} | counts})
+
+
+@pytest.mark.parametrize("tokens", [b"ab", b"abc"])
+def test_sampled_ids_ahead_of_their_text_stay_if_their_replay_differs(tokens):
+    client = resumed(SamplingWorker(tokens, b"yz"), GENERATE, generate(), [ids_ahead_of_text("a", tokens)])
+    last = client.events[-1]
+    assert (last["text"], last["output_ids"]) == (tokens.decode() + "yz", [*tokens, *b"yz", EOS])
+    assert not client.approximate
+
+
+def test_a_sampled_eos_ahead_of_its_finish_reason_is_never_continued():
+    tokens = bytes([*b"ab", EOS])
+    with pytest.raises(CannotResumeError, match="differed"):
+        resumed(SamplingWorker(tokens, b"yz"), GENERATE, generate(), [ids_ahead_of_text("a", tokens)])
+
+
+@pytest.mark.parametrize(("reasoning_tokens", "is_reasoning"), [(1, False), (2, True)])
+def test_ids_ahead_of_the_reasoning_count_do_not_end_the_reasoning(reasoning_tokens, is_reasoning):
+    worker = ScriptedWorker("abcde", reasoning_parser="qwen3")
+    ahead = ids_ahead_of_text("ab", b"abc", reasoning_tokens=reasoning_tokens)
+    client = resumed(worker, GENERATE, generate(require_reasoning=True), [ahead])
+    assert client.events[-1]["text"] == "abcde"
+    assert ("require_reasoning" in worker.bodies[-1], bool(client.approximate)) == (is_reasoning, is_reasoning)
+
+
 def test_a_prompt_that_the_worker_tokenizes_differently_is_replayed():
     worker = ScriptedWorker("abc")
     first_event = worker.events(GENERATE, generate())[0].replace(b'"prompt_tokens":2', b'"prompt_tokens":3')

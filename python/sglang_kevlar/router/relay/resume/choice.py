@@ -74,8 +74,8 @@ class Choice(ABC):
         self.prompt_tokens: int | None = None
         self.text = ""
         self.tokens: list[int] = []
-        #: With several choices, SGLang may put tokens into an event that belong to the next one, and may have ended
-        #: the choice. This counts them; None if the events do not say whether there are any.
+        #: A busy SGLang may put tokens into an event that belong to the next one, and may have ended the choice. This
+        #: counts them; None if the events do not say whether there are any, or if their replay has differed.
         self.unconfirmed_tokens: int | None = 0
         #: how many of the first tokens are reasoning; None unless the worker tracks reasoning for this request
         self.reasoning_tokens: int | None = None
@@ -87,6 +87,10 @@ class Choice(ABC):
         self.redirects = 0
         #: why the choice may differ from a failure-free one; empty while it is exact
         self.approximate = ""
+
+    @property
+    def confirmed_tokens(self) -> int:
+        return len(self.tokens) - (self.unconfirmed_tokens or 0)
 
     def add(self, output: Output) -> None:
         """Record an output that the client receives."""

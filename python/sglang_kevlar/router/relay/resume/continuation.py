@@ -73,6 +73,8 @@ class Continuation:
                 self._must_replay = True
             except ReplayDivergedError:
                 choice.has_diverged = True
+                if choice.unconfirmed_tokens:  # the client has their ids, so the choice continues after them
+                    choice.unconfirmed_tokens = None
                 if self._next_offset() <= offset:
                     raise
 
@@ -84,7 +86,7 @@ class Continuation:
         is_inexact = choice.traits.inexact_parameter or inexact_fields(fields, facts, self._is_reasoning)
         if self._must_replay or (is_inexact and may_replay):
             return 0
-        offset = len(choice.tokens) - (choice.unconfirmed_tokens or 0)
+        offset = choice.confirmed_tokens
         if (limit := choice.params.get(choice.max_tokens_field)) is not None:
             offset = min(offset, int(limit) - 1)  # only a worker's event says why the choice has finished
         if choice.prompt_tokens is not None and (longest := facts.info.get("max_req_input_len")):
@@ -163,7 +165,7 @@ class Continuation:
 
     def _mark_if_approximate(self, offset: int, why: str) -> None:
         choice = self._choice
-        if not why and self._is_reasoning and offset == len(choice.tokens):
+        if not why and self._is_reasoning and offset == choice.confirmed_tokens:
             why = "require_reasoning: an end marker at the failover is not counted"
         if why and not choice.approximate:
             self._client.mark_approximate(why)

@@ -149,6 +149,8 @@ class GenerateChoice(Choice):
         if "kevlar" in meta:  # it had migrated before its first token
             self._recomputed_tokens = meta["kevlar"].get("recomputed_tokens")
         self.unconfirmed_tokens = max(0, len(self.tokens) - meta.get("completion_tokens", len(self.tokens)))
+        if self.reasoning_tokens == self.confirmed_tokens:  # the event's counts leave out the unconfirmed tokens
+            self.reasoning_tokens = len(self.tokens)
 
     def _record(self, output: Output, event: Json) -> None:
         meta = event["meta_info"]

@@ -56,7 +56,10 @@ class Segment:
         if not self._is_clean or self.may_have_stopped or (kind == "length" and not self._is_last):
             self.held = new if self.held is None else self.held.followed_by(new)
             return None
-        text, self._unsent_text = self._text.new_part(self._unsent_text + output.text), ""
+        self._unsent_text += output.text
+        if not self._tokens.has_caught_up:  # delivering text now would confirm tokens that may still differ
+            return None
+        text, self._unsent_text = self._text.new_part(self._unsent_text), ""
         if kind is not None and self._has_only_text and not self._text.has_caught_up:
             raise ReplayDivergedError
         return replace(new, text=text) if text or new.tokens or kind else None
