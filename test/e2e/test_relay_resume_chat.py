@@ -9,13 +9,17 @@ import asyncio
 import functools
 import json
 import re
+import time
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
+import httpx
 import pytest
 
-from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, worker  # noqa: F401
+from kevlar_testing.e2e.cut_streams import TIMEOUT_S, LiveWorker, cut_and_resume, resume_settings, worker  # noqa: F401
+from kevlar_testing.plugins import lockstep
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
 from sglang_kevlar.router.relay.resume import probe, sse
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSettings
 
@@ -108,7 +112,7 @@ def _bias_to_words(worker: LiveWorker) -> dict[str, int]:
 
 
 def chat(worker: LiveWorker, fields: dict[str, Any]) -> dict[str, Any]:
-    """A request for whole words, whose text has one tokenization however a busy worker joins tokens into events.
+    """A request for whole words, whose text has only one tokenization.
 
     Without the bias the tiny Llama also fills JSON values with whitespace.
     """
@@ -174,6 +178,29 @@ def test_the_probe_finds_the_reasoning_markers_and_runs_only_once(worker: LiveWo
     worker.requests.clear()
     asyncio.run(probe.probe(worker, settings))
     assert worker.requests == []
+
+
+def test_a_worker_that_stalls_during_a_tool_call_sends_the_same_events(worker: LiveWorker) -> None:
+    """The other tests compare two responses of this worker, so they rely on `event_per_step`."""
+    if worker.process is None:
+        pytest.skip(NOT_APPLICABLE + "the tests have not started this worker")
+    request = chat(worker, ONE_CALL)
+    expected = b"".join(worker.record(PATH, request))
+    last_step = lockstep.steps() + merged(expected)["usage"][0]["completion_tokens"]
+    with httpx.stream("POST", worker.url + PATH, json=request, timeout=TIMEOUT_S) as response:
+        chunks = response.iter_bytes()
+        received = next(chunks)  # the scheduler has the request
+        worker.process.suspend()
+        try:
+            deadline = time.monotonic() + TIMEOUT_S
+            while lockstep.steps() < last_step:
+                assert time.monotonic() < deadline, "the scheduler has not finished the response"
+                time.sleep(0.01)
+        finally:
+            worker.process.resume()
+        received += b"".join(chunks)
+    assert merged(received) == merged(expected)
+    assert received.count(b"\n\n") == expected.count(b"\n\n")
 
 
 @pytest.mark.parametrize("every", [0, pytest.param(1, marks=pytest.mark.slow)])

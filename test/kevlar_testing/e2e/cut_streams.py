@@ -16,8 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 import pytest
 
+from kevlar_testing.e2e import event_per_step
 from kevlar_testing.e2e.sglang_worker import USUAL, SglangWorker
 from kevlar_testing.ports import free_port
 from sglang_kevlar.router.relay.resume import routes
@@ -43,8 +45,10 @@ def resume_settings(**fields: Any) -> ResumeSettings:
 class LiveWorker:
     """`resume.stream.Worker` for the server at ``url``."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, process: psutil.Process | None = None) -> None:
         self.url = url
+        #: of the HTTP server; None if the tests have not started that server
+        self.process = process
         schema = httpx.get(f"{url}/openapi.json", timeout=TIMEOUT_S)
         info = httpx.get(f"{url}/server_info", timeout=TIMEOUT_S).raise_for_status().json()
         self.facts = facts_of(info, schema.json() if schema.is_success else None)
@@ -159,20 +163,24 @@ def cut_and_resume(
 
 @contextlib.contextmanager
 def started_worker(models: Path, log: Path, *flags: str, env: Mapping[str, str] = {}) -> Iterator[LiveWorker]:
-    """An unmodified SGLang server with the tiny Llama, a reasoning parser and a tool call parser."""
+    """An SGLang server with the tiny Llama, a reasoning parser, a tool call parser and `event_per_step`."""
     # With deterministic inference every request has a seed, so none would need the router's, or resume approximately.
     usual = [flag for flag in USUAL if flag != "--enable-deterministic-inference"]
+    env = {event_per_step.VARIABLE: "1", **env}
     server = SglangWorker(models / "llama-f32", free_port(), log, *FLAGS, *flags, env=env, usual=usual)
     try:
         server.wait_ready()
-        yield LiveWorker(server.url)
+        yield LiveWorker(server.url, server.process)
     finally:
         server.stop()
 
 
 @pytest.fixture(scope="module")
 def worker(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveWorker]:
-    """``KEVLAR_TEST_WORKER`` names the URL of a running server with `FLAGS`, for example of another SGLang release."""
+    """``KEVLAR_TEST_WORKER`` names the URL of a running server with `FLAGS`, for example of another SGLang release.
+
+    That server needs idle cores, because it lacks `event_per_step`.
+    """
     if url := os.environ.get("KEVLAR_TEST_WORKER"):
         yield LiveWorker(url)
         return

@@ -16,10 +16,12 @@ import sglang_kevlar.runtime.stock  # noqa: F401
 import sglang.launch_server
 import sglang.srt.entrypoints.http_server
 import sglang.srt.managers.scheduler
+import sglang.srt.managers.tokenizer_manager
 
 # isort: split
 import sglang.srt.managers.detokenizer_manager
 
+from kevlar_testing.e2e import event_per_step
 from kevlar_testing.plugins import lockstep
 
 
@@ -47,6 +49,8 @@ def main() -> None:
             os.dup2(log, 1)
             os.dup2(log, 2)
             os.environ.update(asked["environment"])
+            if event_per_step.VARIABLE in os.environ:
+                event_per_step.install(sglang.srt.managers.tokenizer_manager.TokenizerManager)
             sys.argv = ["sglang.launch_server", *asked["arguments"]]
             for name in ("sglang_kevlar.runtime.stock", "sglang.launch_server"):
                 sys.modules.pop(name)
