@@ -5,18 +5,25 @@ Equal tokens do not show that a state has arrived, so these tests compare logpro
 
 from __future__ import annotations
 
+import json
 import random
-from collections.abc import Iterator
+import shutil
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import httpx
 import pytest
+from safetensors.numpy import load_file, save_file
 
+from kevlar_testing.e2e import hybrid_drafts, speculation
 from kevlar_testing.e2e.cases import Answer, Case
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import start_on
-from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, flush, request, run_all, tokens, wait_linked
+from kevlar_testing.e2e.streams import Streams, start_on
+from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, flush, request, run_all, tokens, update, wait_linked
 from kevlar_testing.plugins.tiers import SEED
+from kevlar_testing.waiting import eventually
+from sglang_kevlar.config import keys
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
@@ -30,8 +37,12 @@ def serving(model: Path, tmp_path: Path, *flags: str, groups: int = 2, **env: st
         yield server
 
 
-def scored(length: int, new_tokens: int, seed: int, **fields: object) -> Case:
-    return request(tokens(length, seed), new_tokens, return_logprob=True, top_logprobs_num=4, **fields)
+def scored(length: int, new_tokens: int, seed: int) -> Case:
+    return scored_prompt(tokens(length, seed), new_tokens)
+
+
+def scored_prompt(prompt: list[int], new_tokens: int) -> Case:
+    return request(prompt, new_tokens, return_logprob=True, top_logprobs_num=4)
 
 
 def interval_of(server: Server) -> int:
@@ -59,7 +70,7 @@ def through_a_kill(server: Server, cases: list[Case], generated: int) -> list[An
     return answers
 
 
-def check_kills(server: Server, kills: int, requests: int = 3, tolerance: float = LOGPROB_TOLERANCE) -> None:
+def check_kills(server: Server, kills: int, requests: int = 3) -> None:
     """Contexts of at least four intervals, of which one passes a checkpoint while it decodes."""
     interval, chance = interval_of(server), random.Random(SEED)
     lengths = [5 * interval - 20, *(4 * interval + chance.randrange(interval) for _ in range(requests - 1))]
@@ -68,14 +79,183 @@ def check_kills(server: Server, kills: int, requests: int = 3, tolerance: float 
     for _ in range(kills):
         answers = through_a_kill(server, cases, chance.randrange(50, 150))
         difference = largest_difference(expected, answers)
-        assert difference <= tolerance
+        assert difference <= LOGPROB_TOLERANCE
         recomputed += [answer.recomputed for answer in answers]
         print(f"interval {interval}, recomputed {recomputed[-requests:]}, logprobs within {difference:.1e}")
     assert max(recomputed) <= interval + RECOMPUTED
 
 
-@pytest.mark.parametrize("kills", [1, pytest.param(4, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss", pytest.param("nemotron-h", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("family", "kills"),
+    [
+        ("qwen3.5", 1),
+        ("gpt-oss", 1),
+        *(pytest.param(family, 5, marks=pytest.mark.slow) for family in ("qwen3.5", "gpt-oss", "nemotron-h")),
+    ],
+)
 def test_a_failover_recomputes_one_interval_at_most(models: Path, tmp_path: Path, family: str, kills: int) -> None:
     with serving(models / f"{family}-f32", tmp_path) as server:
         check_kills(server, kills)
+
+
+#: Chunks of 200 tokens leave a state in the middle of a block.
+VARIANTS = {
+    "state, tp 2, odd chunks": ("qwen3.5", "--tp-size 2 --chunked-prefill-size 200"),
+    "state, page 64, lazy": ("nemotron-h", "--page-size 64 --mamba-radix-cache-strategy extra_buffer_lazy"),
+    "state, no overlap": ("qwen3.5", "--disable-overlap-schedule --mamba-radix-cache-strategy extra_buffer"),
+    "window, tp 2, odd chunks": ("gpt-oss", "--tp-size 2 --chunked-prefill-size 200"),
+    "window, page 128": ("gpt-oss", "--page-size 128 --chunked-prefill-size 512"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", VARIANTS)
+def test_checkpoints_work_with_other_flags(models: Path, tmp_path: Path, name: str) -> None:
+    family, flags = VARIANTS[name]
+    with serving(models / f"{family}-f32", tmp_path, *flags.split()) as server:
+        check_kills(server, 1)
+
+
+@pytest.mark.slow
+def test_states_work_with_mtp(models: Path, tmp_path: Path) -> None:
+    model = hybrid_drafts.with_mtp_layer(models / "qwen3.5-f32", tmp_path / "model")
+    flags = (*speculation.command_line(models, "NEXTN"), "--mamba-radix-cache-strategy", "extra_buffer")
+    with serving(model, tmp_path, *flags, KEVLAR_TEST_BROKEN="with_hybrid_drafts") as server:
+        check_kills(server, 1, requests=2)
+        sampled = httpx.post(f"{server.url}/generate", json=scored(50, 100, 0).body | {"stream": False}, timeout=120)
+        assert sampled.json()["meta_info"]["spec_verify_ct"] < 90, "hardly a draft was accepted"
+
+
+@pytest.mark.slow
+def test_windows_work_with_eagle(models: Path, tmp_path: Path) -> None:
+    with serving(models / "gpt-oss-f32", tmp_path, *speculation.command_line(models, "EAGLE")) as server:
+        check_kills(server, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss"])
+def test_a_checkpoint_may_exceed_the_staging_memory_and_a_round(models: Path, tmp_path: Path, family: str) -> None:
+    """Over TCP. The link is too slow for the bound on recomputed tokens, so the kill waits for the coverage."""
+    (key := tmp_path / "key").touch(0o600)
+    key.write_text(keys.generate())
+    flags = ("--shadow-transport", "tcp", "--cluster-key-file", str(key))
+    with serving(models / f"{family}-f32", tmp_path, *flags, KEVLAR_TEST_BROKEN="large_checkpoints") as server:
+        cases = [scored(4 * interval_of(server) + seed, 600, seed) for seed in range(2)]
+        expected = run_all(server, cases)
+        flush(server)
+        streams = start_on(server, 0, cases, 200)
+        server.kill(0)
+        answers = streams.answers()
+        assert largest_difference(expected, answers) <= LOGPROB_TOLERANCE
+        assert all(0 < answer.recomputed <= 2 * interval_of(server) for answer in answers)
+
+
+@pytest.mark.slow
+def test_ranks_store_shared_rows_once_and_each_their_own_state(models: Path, tmp_path: Path) -> None:
+    """No model with MLA and recurrent states runs on a CPU. With a single KV head, the ranks have equal rows too."""
+    model = Path(shutil.copytree(models / "qwen3.5-f32", tmp_path / "model"))
+    config, weights = json.loads((model / "config.json").read_text()), load_file(model / "model.safetensors")
+    (model / "config.json").write_text(json.dumps(config | {"num_key_value_heads": 1}))
+    halved = {name: each[: len(each) // 2] for name, each in weights.items() if "k_proj" in name or "v_proj" in name}
+    save_file(weights | {name: halved[name] for name in halved if "self_attn" in name}, model / "model.safetensors")
+    with serving(model, tmp_path, "--tp-size", "2", KEVLAR_TEST_BROKEN="shared_rows") as server:
+        check_kills(server, 1)
+        shadow = server.group(1)["shadow"]
+        rows_bytes = shadow["sent_tokens"] * 2 * config["head_dim"] * 4
+        assert rows_bytes and (shadow["sent_bytes"] - rows_bytes) % (shadow["checkpoint_bytes"] // 2) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss"])
+def test_checkpoints_work_in_bf16(models: Path, tmp_path: Path, family: str) -> None:
+    """A prefill rounds differently from decode steps, so this compares the first new token with a prefix hit's."""
+    with serving(models / f"{family}-bf16", tmp_path, "--dtype", "bfloat16") as server:
+        prompt = tokens(4 * interval_of(server), 1)
+        hit, promoted = after_a_hit_and_a_promotion(server, prompt, scored_prompt([*prompt, *tokens(40, 2)], 1))
+        assert promoted.cached == hit.cached == len(prompt)
+        assert largest_difference([hit], [promoted]) <= LOGPROB_TOLERANCE
+
+
+def after_a_hit_and_a_promotion(server: Server, prompt: list[int], follow_up: Case) -> tuple[Answer, Answer]:
+    """``follow_up`` on group 0, which has computed ``prompt``, and then on group 1."""
+    finish_on(server, 0, request(prompt, 30))
+    hit = finish_on(server, 0, follow_up)
+    return hit, finish_on(server, 1, follow_up)
+
+
+def finish_on(server: Server, group: int, case: Case) -> Answer:
+    """Run a request, and wait until its KV has arrived."""
+    before = server.group(group)["shadow"]["scheduler_cpu_s"]
+    (answer,) = start_on(server, group, [case], 1).answers()
+
+    def has_arrived(status: dict) -> bool:
+        shadow = status["groups"][group]["shadow"]
+        return shadow["scheduler_cpu_s"] > before and not shadow["lag_ms"] and not shadow["lag_tokens"]
+
+    server.wait(has_arrived, "replication", 60)
+    return answer
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss"])
+def test_checkpoints_of_zeros_fail_the_comparison(models: Path, tmp_path: Path, family: str) -> None:
+    flags = ("--disable-features", "self-check")
+    with serving(models / f"{family}-f32", tmp_path, *flags, KEVLAR_TEST_BROKEN="blank_checkpoints") as server:
+        prompt = tokens(4 * interval_of(server), 1)
+        hit, promoted = after_a_hit_and_a_promotion(server, prompt, scored_prompt([*prompt, *tokens(8, 2)], 1))
+        assert promoted.cached == len(prompt)
+        with pytest.raises(AssertionError):
+            assert largest_difference([hit], [promoted]) <= LOGPROB_TOLERANCE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss"])
+def test_a_short_context_and_a_second_kill_are_exact(models: Path, tmp_path: Path, family: str) -> None:
+    with serving(models / f"{family}-f32", tmp_path, groups=3) as server:
+        cases = [scored(10, 400, 0), scored(4 * interval_of(server) + 7, 400, 1)]
+        expected = run_all(server, cases)
+        flush(server)
+        streams = start_on(server, 0, cases, 20)
+        server.kill(0)
+        eventually(lambda: streams.moved() == len(cases), 120)
+        server.kill(max((1, 2), key=lambda group: server.group(group)["shadow"]["store"]["promoted_tokens"]))
+        answers = streams.answers()
+        assert max(answer.redirects for answer in answers) == 2
+        assert largest_difference(expected, answers) <= LOGPROB_TOLERANCE
+
+
+@pytest.mark.slow
+def test_a_checkpoint_serves_no_other_salt_and_no_request_after_a_flush_or_update(models: Path, tmp_path: Path) -> None:
+    """A discard of corrupt KV is a flush."""
+    with serving(model := models / "qwen3.5-f32", tmp_path) as server:
+
+        def cached_after(seed: int, change: Callable[[], None], salt: str = "ours") -> int:
+            prompt = tokens(2 * interval_of(server), seed)
+            finish_on(server, 0, request(prompt, 30, cache_salt="ours"))
+            change()
+            wait_linked(server)
+            return finish_on(server, 1, request([*prompt, *tokens(20, 0)], 1, cache_salt=salt)).cached
+
+        assert cached_after(1, lambda: None) == 2 * interval_of(server)
+        assert cached_after(2, lambda: None, salt="theirs") == 0
+        assert cached_after(3, lambda: flush(server)) == 0
+        assert cached_after(4, lambda: update(server, model)) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss"])
+def test_a_standby_promotes_rows_ahead_and_the_checkpoint_at_the_failover(
+    models: Path, tmp_path: Path, family: str
+) -> None:
+    with serving(models / f"{family}-f32", tmp_path, "--standby-groups", "1") as server:
+        cases = [scored(4 * interval_of(server) + seed, 900, seed) for seed in range(2)]
+        expected = run_all(server, cases)
+        flush(server)
+        before = server.group(1)["shadow"]["store"]["promoted_ahead_tokens"]
+        streams = Streams(server, cases)
+        server.wait(lambda s: s["groups"][1]["shadow"]["store"]["promoted_ahead_tokens"] > before, "promotion", 60)
+        streams.wait(50)
+        server.kill(0)
+        answers = streams.answers()
+        assert largest_difference(expected, answers) <= LOGPROB_TOLERANCE
+        assert all(0 < answer.recomputed <= interval_of(server) + RECOMPUTED for answer in answers)

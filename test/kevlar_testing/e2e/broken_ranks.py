@@ -9,14 +9,25 @@ import os
 import signal
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import torch
 
-from kevlar_testing.e2e import planted_faults
+from kevlar_testing.e2e import hybrid_drafts, planted_faults
 from sglang_cpu import pacing
-from sglang_kevlar.kv.replication import lookup, payoff, promoter, promotion_queue, self_check, sender
+from sglang_kevlar.kv.replication import (
+    checkpoints,
+    lookup,
+    payoff,
+    promoter,
+    promotion_queue,
+    rank,
+    self_check,
+    sender,
+)
+from sglang_kevlar.kv.replication.description import Description, Slots
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
@@ -147,6 +158,47 @@ def small_promotion_rounds() -> None:
     """Not broken: a context of a tiny model takes several rounds of several pieces, as one of a real model does."""
     promotion_queue.INLINE_BYTES, promotion_queue.ROUND_BYTES, promoter.WRITE_BYTES = 0, 48 << 10, 16 << 10
     payoff.SAMPLE_LIFETIME_S = 0  # such rounds may be slower than a prefill
+
+
+def large_checkpoints() -> None:
+    """Not broken: a tiny model's checkpoint has several segments, and exceeds the staging memory and a round."""
+    small_promotion_rounds()
+    checkpoints.SEGMENT_BYTES, promotion_queue.ROUND_BYTES = 4 << 10, 16 << 10
+    start = sender.ShadowSender.start
+
+    def start_small(self: sender.ShadowSender) -> None:
+        self.staged_bytes, self.min_free_blocks = 2 * self._layout.block_bytes, 1
+        start(self)
+
+    sender.ShadowSender.start = start_small  # type: ignore[method-assign]
+
+
+def blank_checkpoints() -> None:
+    """Every state and window is sent as zeros."""
+    read = checkpoints._SegmentBlocks.read
+    checkpoints._SegmentBlocks.read = lambda *args: [*map(np.zeros_like, read(*args))]  # type: ignore[method-assign]
+
+
+def shared_rows() -> None:
+    """Not broken for a model with one KV head, which all ranks compute: its rows are shared, as those of MLA are."""
+    describe = rank.describe
+
+    def describe_as_shared(scheduler: Any) -> Description:
+        found = describe(scheduler)
+        return replace(found, parts=[replace(part, is_shared=part.slots is Slots.FULL) for part in found.parts])
+
+    rank.describe = describe_as_shared
+
+
+def with_hybrid_drafts() -> None:
+    """Not broken: see `hybrid_drafts`."""
+    from sglang.srt.model_executor.model_runner import ModelRunner
+
+    def forward_with_kernels(*args: Any, **options: Any) -> Any:
+        hybrid_drafts.install()
+        return forward(*args, **options)
+
+    forward, ModelRunner.forward = ModelRunner.forward, forward_with_kernels
 
 
 def paced_copies() -> None:
