@@ -104,6 +104,8 @@ VARIANTS = {
     "state, page 64, lazy": ("nemotron-h", "--page-size 64 --mamba-radix-cache-strategy extra_buffer_lazy"),
     "state, no overlap": ("qwen3.5", "--disable-overlap-schedule --mamba-radix-cache-strategy extra_buffer"),
     "window, tp 2, odd chunks": ("gpt-oss", "--tp-size 2 --chunked-prefill-size 200"),
+    "state, DP attention": ("qwen3.5", "--tp-size 2 --dp-size 2 --enable-dp-attention"),
+    "window, HiCache": ("gpt-oss", "--enable-hierarchical-cache --page-size 16"),
     "window, page 128": ("gpt-oss", "--page-size 128 --chunked-prefill-size 512"),
 }
 

@@ -118,7 +118,7 @@ class Rank:
                 req.decode_batch_idx += 1
 
     def lookups(self, tail_tokens: int = 1) -> Lookups:
-        shape = CheckpointShape(self.checkpoints.blocks, self.checkpoints.window_tokens, 1, tail_tokens)
+        shape = CheckpointShape(self.checkpoints.blocks, self.checkpoints.window_tokens, tail_tokens)
         return Lookups(self.sender.store, BLOCK, BLOCK_BYTES, self.tree, lambda: False, self.counters, False, shape)
 
     def find(self, req: Any, content: str = "weights", tail_tokens: int = 1) -> PromoteReq | None:

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+
+from sglang_kevlar.kv.replication.keys import STEM_BYTES
 
 #: ``extra_key`` and ``cache_salt`` of a sequence
 Origin = tuple[str | None, str | None]
@@ -52,6 +54,8 @@ class StoreIndex:
         self._uses = 0
         #: the last block of each running request
         self._leaves: dict[bytes, bytes] = {}
+        #: the keys of the blocks without a parent, by their stems
+        self._roots: dict[bytes, set[bytes]] = {}
         self.evicted = 0
 
     def __len__(self) -> int:
@@ -62,6 +66,10 @@ class StoreIndex:
 
     def get(self, key: bytes) -> Block:
         return self._blocks[key]
+
+    def roots_like(self, key: bytes) -> Collection[bytes]:
+        """The first keys of sequences that have the stem of ``key``."""
+        return self._roots.get(key[:STEM_BYTES], ())
 
     def newest(self, count: int) -> list[bytes]:
         """Keys of the ``count`` blocks that were added last. Children come before their parents."""
@@ -92,6 +100,8 @@ class StoreIndex:
         if parent_block is not None:
             parent_block.children += 1
             depth = parent_block.depth + 1
+        else:
+            self._roots.setdefault(key[:STEM_BYTES], set()).add(key)
         self._blocks[key] = Block(slot, parent, depth, checksum, tokens, origin)
         self._use([key])
         return slot, evicted
@@ -248,3 +258,7 @@ class StoreIndex:
         if block.parent is not None:
             self._blocks[block.parent].children -= 1
             self._mark_evictable(block.parent)
+        elif len(roots := self._roots[key[:STEM_BYTES]]) > 1:
+            roots.remove(key)
+        else:
+            del self._roots[key[:STEM_BYTES]]

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 KEY_BYTES = 16
+#: the beginning that the key of a block has in common with the first keys of the checkpoints within that block
+STEM_BYTES = 14
 #: minimum tokens per block; larger pages make larger blocks
 MIN_BLOCK_TOKENS = 16
 CHECKPOINT_SUFFIX = b"\0checkpoint"
@@ -59,19 +61,22 @@ def belong(keys: Sequence[bytes], parent: bytes | None, tokens: bytes) -> bool:
     return keys_behind(parent, tokens, width) == list(keys)
 
 
-def checkpoint_root(keys: Sequence[bytes], position: int, block: int) -> bytes:
-    """The key of the first block of the checkpoint after ``position`` tokens of a sequence with these ``keys``.
+def checkpoint_keys(keys: Sequence[bytes], position: int, block: int, blocks: int) -> list[bytes]:
+    """The keys of the checkpoint after ``position`` tokens of a sequence that has these ``keys``.
 
-    A prefill may leave a checkpoint within a block. The key is not hashed again, because a lookup tries many positions.
+    In the store, a checkpoint is a sequence of its own, so a rank can have it without the rows before it. A prefill may
+    leave a checkpoint within a block. So its first key has the stem of that block's key, and the position in the rest.
     """
     number, offset = divmod(position - 1, block)
-    return keys[number][:-2] + (int.from_bytes(keys[number][-2:]) ^ (offset + 1)).to_bytes(2)
-
-
-def checkpoint_keys(keys: Sequence[bytes], position: int, block: int, blocks: int) -> list[bytes]:
-    """In the store, a checkpoint is a sequence of its own, so a rank can have it without the rows before it."""
-    root, tokens = checkpoint_root(keys, position, block), checkpoint_tokens((blocks - 1) * block)
+    stem, rest = keys[number][:STEM_BYTES], int.from_bytes(keys[number][STEM_BYTES:])
+    root = stem + (rest ^ (offset + 1)).to_bytes(KEY_BYTES - STEM_BYTES)
+    tokens = checkpoint_tokens((blocks - 1) * block)
     return [root, *keys_behind(root, tokens.tobytes(), block * tokens.itemsize)]
+
+
+def tokens_before(root: bytes, key: bytes) -> int:
+    """How many tokens of the block ``key`` precede the checkpoint that begins with ``root``; 0 for the block itself."""
+    return int.from_bytes(root) ^ int.from_bytes(key)
 
 
 def checkpoint_tokens(count: int) -> array[int]:

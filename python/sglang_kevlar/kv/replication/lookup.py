@@ -22,7 +22,7 @@ from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES, Context
 from sglang_kevlar.kv.persistent.request_context import context_of
 from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS
 from sglang_kevlar.kv.replication.index import Origin
-from sglang_kevlar.kv.replication.keys import KeyChain, checkpoint_keys, checkpoint_root, keys_behind, root_key
+from sglang_kevlar.kv.replication.keys import KeyChain, checkpoint_keys, keys_behind, root_key
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.store import ShadowStore
 
@@ -68,8 +68,6 @@ class PromoteRoundReq:
 class CheckpointShape(NamedTuple):
     blocks: int
     window_tokens: int
-    #: Positions are multiples of this.
-    page_size: int
     #: the last tokens of a context, which SGLang computes in any case
     tail_tokens: int = 1
 
@@ -142,9 +140,8 @@ class Lookups:
         if not (first_key := self.names_of(content, origin, tokens[: self._block])) or first_key[0] not in self._store:
             return None
         keys = self.names_of(content, origin, tokens)
-        last = min(self._store.count(keys) * self._block, len(tokens) - shape.tail_tokens)
-        positions = range(last - last % shape.page_size, 0, -shape.page_size)
-        begun = (each for each in positions if checkpoint_root(keys, each, self._block) in self._store)
+        stored = self._store.checkpoints(keys[: self._store.count(keys)], self._block)
+        begun = (each for each in stored if each <= len(tokens) - shape.tail_tokens)
         whole = (each for each in begun if checkpoint_keys(keys, each, self._block, shape.blocks)[-1] in self._store)
         if not (found := tuple(itertools.islice(whole, KEPT_CHECKPOINTS))):
             return None

@@ -175,7 +175,7 @@ class RankShadow:
         if checkpoints is not None:
             sent = CheckpointSender(checkpoints, layout.block_tokens, self._sender)
             tail = max(1, scheduler.tree_cache.window_reprefill_tail_tokens())
-            shape = CheckpointShape(checkpoints.blocks, checkpoints.window_tokens, layout.page_size, tail)
+            shape = CheckpointShape(checkpoints.blocks, checkpoints.window_tokens, tail)
         self.exporter = self._make_exporter(self._sender, args.shadow_min_context, self.counters, checkpoints=sent)
         report = CountersFile(paths.shadow_counters(group, epoch, rank), self.counters)
         self._server = ShadowServer(ports, layout, self.store, self.counters, report)

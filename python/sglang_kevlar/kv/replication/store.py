@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from sglang_kevlar.kv.replication.index import Origin, StoreIndex
-from sglang_kevlar.kv.replication.keys import CHECKPOINT_SUFFIX
+from sglang_kevlar.kv.replication.keys import CHECKPOINT_SUFFIX, tokens_before
 from sglang_kevlar.kv.replication.protocol import ParcelMessage
 from sglang_kevlar.kv.transport import TransportError, checksum, digest
 
@@ -158,6 +158,13 @@ class ShadowStore:
         """The length of the longest prefix of ``keys`` that the store holds."""
         with self._lock:
             return self._index.longest(keys)
+
+    def checkpoints(self, keys: Sequence[bytes], block: int) -> list[int]:
+        """The positions within the blocks ``keys`` whose checkpoints have begun to arrive, the last first."""
+        with self._lock:
+            roots = [(number, root) for number, key in enumerate(keys) for root in self._index.roots_like(key)]
+        offsets = [(number, tokens_before(root, keys[number])) for number, root in roots]
+        return sorted((number * block + offset for number, offset in offsets if 0 < offset <= block), reverse=True)
 
     def pin(self, keys: Sequence[bytes]) -> list[int]:
         """Pin the longest intact prefix of ``keys`` until `unpin`, and return its slots."""

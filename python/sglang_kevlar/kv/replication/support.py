@@ -26,6 +26,7 @@ POOLS = END_TO_END_POOLS | {
     "QSATokenToKVPool",
 }
 _STATE_POOLS = frozenset({"HybridLinearKVPool", "QSATokenToKVPool"})
+_CHECKPOINT_POOLS = _STATE_POOLS | {"SWAKVPool", "DeepSeekV4TokenToKVPool", "Ernie5_5TokenToKVPool"}
 
 #: values of ``--attention-backend``, and the classes that each of them builds
 BACKENDS = {
@@ -152,6 +153,9 @@ def _flag_refusals(setup: Setup) -> Iterator[str]:
         yield f"--speculative-algorithm {algorithm} is not supported"
     if flags.get("pp_size", 1) > 1 and (flags.get("attn_dp_size", 1) > 1 or algorithm):
         yield "--pp-size with DP attention or speculative decoding is not supported"
+    # The stages would have checkpoints of different sizes, which the ranks compare block by block.
+    if flags.get("pp_size", 1) > 1 and not _CHECKPOINT_POOLS.isdisjoint(setup.pools):
+        yield "--pp-size with sliding windows or recurrent states is not supported"
 
 
 def _pool_refusals(setup: Setup) -> Iterator[str]:
