@@ -23,6 +23,7 @@ from sglang_kevlar.devices.protocol import (
     node_id,
 )
 from sglang_kevlar.devices.quarantine import Quarantine
+from sglang_kevlar.devices.replica import Replica
 
 logger = logging.getLogger(__name__)
 
@@ -48,55 +49,15 @@ class Host:
     def is_present(self, now: float) -> bool:
         return now - self.heard_at < SILENT_AFTER_S
 
+    def runs(self, assignment: Assignment) -> bool:
+        return any(slot.is_ready and slot.assignment == assignment for slot in self.report.slots)
+
     def why_quarantined(self, device: DeviceReport) -> str:
         return self.quarantine.reason or (device.reason if device.is_quarantined else "")
 
     def name_of(self, device: DeviceReport) -> str:
         uuid, host = f" ({device.uuid})" if device.uuid else "", self.report.label
         return f"GPU {device.index}{uuid}" + (f" of {host}" if host else "")
-
-
-@dataclass(eq=False)
-class Replica:
-    home: Placement
-    domain: str
-    #: the worker group's name at home
-    name: str
-    #: its slot's position on each of its hosts
-    slot: int
-    #: Until then, some hosts may not have reported that they run this replica elsewhere.
-    known_at: float
-    assignment: Assignment = AT_HOME
-    #: None while it is ready
-    down_since: float | None = None
-    #: since when it needs other devices; None if it does not
-    broken_since: float | None = None
-    #: why it gets no other devices, or does not grow back
-    why_waiting: str = ""
-    #: whether it needs other devices, and all possibilities are exhausted
-    is_stuck: bool = False
-    failed_starts: dict[Layout, str] = field(default_factory=dict)
-    is_restore_ordered: bool = False
-    #: where it served before it was sent home; None once it is ready there
-    fallback: Placement | None = None
-    #: why it failed to start at home after that; it then stays away until an operator's order
-    why_home_failed: str = ""
-
-    @property
-    def placement(self) -> Placement | None:
-        return None if self.assignment.why_idle else self.assignment.placement or self.home
-
-    @property
-    def group_name(self) -> str:
-        return self.assignment.name or self.name
-
-    @property
-    def spans_hosts(self) -> bool:
-        return len(self.home.parts) > 1
-
-    @property
-    def host_ids(self) -> set[str]:
-        return {part.host for placement in (self.home, self.placement) if placement for part in placement.parts}
 
 
 class Inventory:
@@ -152,12 +113,12 @@ class Inventory:
         slots = sorted((slot for report in reports for slot in report.slots), key=lambda slot: not slot.is_ready)
         placed = [each for slot in slots if (each := slot.assignment).placement and each.placement.replica == key]
         if placed:
-            replica.assignment = placed[0]
+            replica.become_settled(placed[0])
             self._expect(placed[0].placement or replica.home, replica.domain)
         elif any(slot.home and slot.home.replica == key and slot.assignment != AT_HOME for slot in slots):
-            replica.assignment = Assignment(why_idle="it has lost devices")
+            replica.become_settled(Assignment(why_idle="it has lost devices"))
         else:
-            replica.assignment = AT_HOME
+            replica.become_settled(AT_HOME)
         failed = (each for report in reports for each in report.failed_starts if each.replica == key)
         replica.failed_starts = {each.layout: each.cause for each in failed}
 
@@ -178,6 +139,10 @@ class Inventory:
         hosts = self.hosts_of(replica.placement)
         slots = [slot for host in hosts for slot in host.report.slots[replica.slot : replica.slot + 1]]
         return slots if [slot.assignment for slot in slots] == [replica.assignment] * len(hosts) else []
+
+    def last_start_s(self, replica: Replica) -> float:
+        """How long the last start on the replica's hosts has taken; 0 if nothing has served there."""
+        return max((slot.start_s for host in replica.host_ids for slot in self.hosts[host].report.slots), default=0.0)
 
     def devices_in(self, placement: Placement | None) -> Iterator[tuple[Host, DeviceReport]]:
         for part in () if placement is None else placement.parts:
@@ -239,8 +204,8 @@ class Inventory:
                 "layout": None if replica.placement is None else str(replica.placement.layout),
                 "configured": str(self._layout),
                 "ready": bool(slots := self.slots_of(replica)) and all(slot.is_ready for slot in slots),
-                "displaced": replica.assignment != AT_HOME,
-                "reason": replica.why_waiting,
+                "displaced": replica.is_displaced,
+                "reason": str(replica.wait or ""),
             }
             for replica in sorted(replicas, key=lambda replica: replica.group_name)
         ]

@@ -73,7 +73,7 @@ class DeviceWorld:
         return [str(self.ready[name].layout) if name in self.ready else None for name in self.homes]
 
     def reason(self, name: str) -> str:
-        return self.pool.inventory.replicas[name].why_waiting
+        return str(self.pool.inventory.replicas[name].wait or "")
 
     def restart_frontend(self) -> None:
         self.pool = DevicePool(KevlarArgs(), self.layout)

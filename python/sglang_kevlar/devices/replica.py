@@ -1,0 +1,135 @@
+"""A frontend's record of one replica: where it runs, and in which state. Only its own methods change the state."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from sglang_kevlar.core.layout import Layout
+from sglang_kevlar.devices.protocol import AT_HOME, Assignment, Placement
+
+#: Each state describes the placement. Whether the replica's processes are ready there is `Replica.down_since`.
+State = Literal[
+    "settled",  # it runs or restarts where it is assigned, at home or elsewhere
+    "ordered",  # an operator lets it grow back at once, even if no other replica serves
+    "returning",  # it has left a placement that worked, and has not been ready at home yet
+    "broken",  # it needs other devices, and the search for them is not over
+    "stuck",  # it needs other devices, and nothing fits
+]
+
+
+class Obstacle(enum.Enum):
+    """Why a replica gets no other devices, or does not grow back. The values are for operators only."""
+
+    UNCHECKED_LAYOUTS = "the smaller layouts are not checked yet"
+    NOTHING_FITS = "{}"
+    HOME_FAILED = "it failed to start on its own GPUs ({}); run `ctl restore`"
+    NO_RESTARTS = "it can grow back, but {}"
+    ALONE = "it can grow back, but no other worker group serves; run `ctl restore`"
+
+
+class Wait(NamedTuple):
+    obstacle: Obstacle
+    detail: str = ""
+
+    def __str__(self) -> str:
+        return self.obstacle.value.format(self.detail)
+
+
+@dataclass(eq=False)
+class Replica:
+    home: Placement
+    domain: str
+    #: the worker group's name at home
+    name: str
+    #: its slot's position on each of its hosts
+    slot: int
+    #: Until then, some hosts may not have reported that they run this replica elsewhere.
+    known_at: float
+    state: State = "settled"
+    assignment: Assignment = AT_HOME
+    #: None while it is ready
+    down_since: float | None = None
+    #: meaningful only while it `needs_devices`
+    broken_since: float = 0.0
+    #: where it served last; None unless it is returning
+    previous: Placement | None = None
+    wait: Wait | None = None
+    #: the layouts that are not tried again until an operator's order
+    failed_starts: dict[Layout, str] = field(default_factory=dict)
+    #: why it failed to start at home after it had returned; it then stays away until an operator's order
+    why_home_failed: str = ""
+
+    @property
+    def placement(self) -> Placement | None:
+        return None if self.assignment.why_idle else self.assignment.placement or self.home
+
+    @property
+    def is_displaced(self) -> bool:
+        return self.assignment != AT_HOME
+
+    @property
+    def is_down(self) -> bool:
+        return self.down_since is not None
+
+    @property
+    def needs_devices(self) -> bool:
+        return self.state in ("broken", "stuck")
+
+    @property
+    def group_name(self) -> str:
+        return self.assignment.name or self.name
+
+    @property
+    def spans_hosts(self) -> bool:
+        return len(self.home.parts) > 1
+
+    @property
+    def host_ids(self) -> set[str]:
+        return {part.host for placement in (self.home, self.placement) if placement for part in placement.parts}
+
+    # ---- what its hosts report -----------------------------------------------------------------------------------
+
+    def on_ready(self) -> None:
+        self.down_since = None
+        if self.state == "returning":
+            self.become_settled(self.assignment)
+
+    def on_down(self, now: float) -> None:
+        self.down_since = now
+
+    def forget_failures(self) -> None:
+        self.failed_starts, self.why_home_failed = {}, ""
+
+    # ---- transitions ---------------------------------------------------------------------------------------------
+
+    def become_settled(self, assignment: Assignment) -> None:
+        self._enter("settled", assignment)
+
+    def become_ordered(self) -> None:
+        assert not self.needs_devices, self.state
+        self._enter("ordered", self.assignment)
+
+    def become_returning(self) -> None:
+        assert self.is_displaced and not self.is_down, self.state
+        self._enter("returning", AT_HOME, previous=self.placement)
+
+    def become_broken(self, now: float) -> None:
+        assert not self.needs_devices, self.state
+        self._enter("broken", self.assignment)
+        self.broken_since = now
+
+    def stay_broken(self, meanwhile: Assignment) -> None:
+        """A smaller layout may fit, once a host has checked it."""
+        assert self.needs_devices, self.state
+        self._enter("broken", meanwhile, wait=Wait(Obstacle.UNCHECKED_LAYOUTS))
+
+    def become_stuck(self, meanwhile: Assignment, wait: Wait) -> None:
+        assert self.needs_devices, self.state
+        self._enter("stuck", meanwhile, wait=wait)
+
+    def _enter(
+        self, state: State, assignment: Assignment, previous: Placement | None = None, wait: Wait | None = None
+    ) -> None:
+        self.state, self.assignment, self.previous, self.wait = state, assignment, previous, wait
