@@ -92,6 +92,8 @@ class DeviceArgs(msgspec.Struct, frozen=True, kw_only=True):
     argv: list[str]
     #: Directory of injected device faults. None unless faults may be injected.
     faults: str | None = None
+    #: By index, as of the launch. It lacks the devices whose driver gave none.
+    uuids: dict[int, str] = {}
 
 
 class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):

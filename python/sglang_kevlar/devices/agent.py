@@ -16,12 +16,13 @@ from sglang_kevlar.config.files import read_json, read_json_if_exists, write_ato
 from sglang_kevlar.config.plan import LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
 from sglang_kevlar.devices import group_plans
-from sglang_kevlar.devices.device_check import UNLISTED, DeviceCheck, Result
+from sglang_kevlar.devices.device_check import DeviceCheck, Result
 from sglang_kevlar.devices.device_health import REPEATED_FAILURES, DeviceHealth
 from sglang_kevlar.devices.protocol import (
     AT_HOME,
     BUSY_INTERVAL_S,
     CALM_INTERVAL_S,
+    WHY_REBOOT,
     Assignment,
     DeviceReport,
     GroupHealth,
@@ -37,6 +38,8 @@ from sglang_kevlar.runtime.supervisor.free_port import free_port
 from sglang_kevlar.upstream import saved_args
 
 POLL_INTERVAL_S = 0.25
+#: The bus is checked this often, after each failure of a group, and beside each test of a device.
+BUS_CHECK_INTERVAL_S = 60.0
 _IN_TRANSIT = Assignment(why_idle="it is about to start on other devices")
 
 
@@ -64,11 +67,16 @@ class DeviceAgent:
         reports = self._untested() if before is None else before.devices
         self._devices = {report.index: DeviceHealth(report, clock.monotonic()) for report in reports}
         self._slots = [self._slot(group, before) for group in range(launch.kevlar.worker_groups)]
-        self._checks: dict[int, DeviceCheck] = {}
+        #: by device index; the check of the bus has the key None
+        self._checks: dict[int | None, DeviceCheck] = {}
         #: Processes of finished tests that have not exited. Their devices get no further test meanwhile.
-        self._exiting: dict[int, Child] = {}
+        self._exiting: dict[int | None, Child] = {}
+        self._needs_reboot = before is not None and before.needs_reboot
+        self._next_bus_check = 0.0
         self._resolver = Resolver(paths)
-        self._orders = Orders(failed_starts=[] if before is None else before.failed_starts)
+        self._orders = Orders()
+        if before is not None:
+            self._orders = Orders(failed_starts=before.failed_starts, failed_placements=before.failed_placements)
         self._next_report = 0.0
         #: this node's address in the network of its group; empty until it is known
         self._host_address = ""
@@ -80,9 +88,11 @@ class DeviceAgent:
 
     def _untested(self) -> list[DeviceReport]:
         own = {index for indices in self._args.indices for index in indices}
-        is_spare_node = group_plans.home_of(self._launch, 0) is None
+        is_spare_node, uuids = group_plans.home_of(self._launch, 0) is None, self._args.uuids
         return [
-            DeviceReport(index=index, state="testing", is_spare=is_spare_node or index not in own)
+            DeviceReport(
+                index=index, uuid=uuids.get(index, ""), state="testing", is_spare=is_spare_node or index not in own
+            )
             for index in sorted(own.union(self._launch.kevlar.spare_gpus))
         ]
 
@@ -98,6 +108,7 @@ class DeviceAgent:
             self._read_health(slot)
         self._receive()
         self._test_devices(now)
+        self._check_bus(now)
         if self._orders.needs_layouts and self._launch.layout.ranks > 1:
             self._resolver.keep_running(now)
         sizes = [device.memory_bytes for device in self._devices.values() if device.memory_bytes]
@@ -114,14 +125,38 @@ class DeviceAgent:
         groups = {index: slot.health for slot in self._slots for index in slot.held}
         for index, device in self._devices.items():
             if (check := self._checks.get(index)) is not None:
-                if (result := check.poll(now)) is not None:
-                    self._exiting[index] = self._checks.pop(index).process
+                if (result := self._poll(index, now)) is not None:
                     device.on_result(result, check.began_at, now)
             elif device.is_test_due(groups.get(index), now) and index not in self._exiting:
-                if self._launch.on_device or self._args.faults is not None:
-                    self._checks[index] = DeviceCheck(self._args, index, device.report.uuid, now)
-                else:  # a node that computes on its CPU
+                if self._has_devices:
+                    self._checks[index], self._next_bus_check = DeviceCheck(self._args, index, now), now
+                else:
                     device.on_result(Result("passed"), now, now)
+
+    @property
+    def _has_devices(self) -> bool:
+        """False on a node that computes on its CPU."""
+        return self._launch.on_device or self._args.faults is not None
+
+    def _check_bus(self, now: float) -> None:
+        """The lost GPU may be a spare, or belong to another program, so that no group fails because of it yet."""
+        if None in self._checks:
+            if (result := self._poll(None, now)) is not None and result.is_confirmed != self._needs_reboot:
+                self._on_bus_changed(result)
+        elif now >= self._next_bus_check and None not in self._exiting:
+            self._next_bus_check = now + BUS_CHECK_INTERVAL_S
+            if self._has_devices and self._launch.layout.ranks > 1:
+                self._checks[None] = DeviceCheck(self._args, None, now)
+
+    def _on_bus_changed(self, result: Result) -> None:
+        if result.is_confirmed or result.verdict == "passed":  # a check that has crashed or hung says nothing
+            self._needs_reboot = result.is_confirmed
+            log(f"this host needs a reboot: {WHY_REBOOT}" if self._needs_reboot else "all GPUs are on the bus again")
+
+    def _poll(self, index: int | None, now: float) -> Result | None:
+        if (result := self._checks[index].poll(now)) is not None:
+            self._exiting[index] = self._checks.pop(index).process
+        return result
 
     def _log_changes(self, devices: list[DeviceReport]) -> None:
         before = {each.index for each in self._report.devices if each.is_quarantined} if self._report else set()
@@ -139,6 +174,8 @@ class DeviceAgent:
         if slot.health is None:
             slot.held = set(group_plans.devices_for(self._launch, slot.group, slot.assignment))
             saved_args.remove(self._paths.group_server_args(slot.group, slot.revision - 1))
+        elif health.failed_at != slot.health.failed_at:
+            self._next_bus_check = 0.0
         slot.health, slot.start_s = health, health.start_s
 
     def _move(self, slot: _Slot, wanted: Assignment, now: float) -> None:
@@ -157,13 +194,7 @@ class DeviceAgent:
         self._apply(slot, wanted, plan, refusal)
 
     def _plan(self, slot: _Slot, assignment: Assignment) -> LaunchPlan:
-        # A device that has not been tested since has shifted too.
-        unlisted = [index for index, device in self._devices.items() if device.report.reason == UNLISTED]
-        ordinals = {
-            index: min(device.ordinal, index - sum(other < index for other in unlisted))
-            for index, device in self._devices.items()
-        }
-        return group_plans.plan_for(self._launch, self._paths, slot.group, assignment, slot.revision + 1, ordinals)
+        return group_plans.plan_for(self._launch, self._paths, slot.group, assignment, slot.revision + 1)
 
     def _apply(self, slot: _Slot, assignment: Assignment, plan: LaunchPlan, refusal: str = "") -> None:
         write_atomically(self._paths.group_plan(slot.group), msgspec.json.encode(plan))
@@ -178,6 +209,10 @@ class DeviceAgent:
             return "its nodes do not reach each other"
         devices_work = all(each.report.state == "healthy" and each.tested_at > health.since for each in devices)
         return health.cause if health.failures >= REPEATED_FAILURES and devices_work else ""
+
+    def _has_passed_tests(self, slot: _Slot, since: float) -> bool:
+        devices = [self._devices[index] for index in slot.held]
+        return all(not each.report.is_quarantined and each.tested_at >= since for each in devices)
 
     # ---- frontends -----------------------------------------------------------------------------------------------
 
@@ -203,6 +238,8 @@ class DeviceAgent:
             slots=[self._slot_report(slot, now) for slot in self._slots],
             refusals=self._resolver.refusals,
             failed_starts=self._orders.failed_starts,
+            failed_placements=self._orders.failed_placements,
+            needs_reboot=self._needs_reboot,
         )
         if report != self._report:
             write_atomically(self._paths.device_report, msgspec.json.encode(report))
@@ -223,6 +260,8 @@ class DeviceAgent:
             is_ready=health.is_ready,
             has_failed=health.failures > 0 and not health.is_ready,
             why_unstartable=self._why_unstartable(slot, now),
+            faults=health.faults,
+            has_passed_tests=health.faults.count > 0 and self._has_passed_tests(slot, since=health.faults.first_at),
             start_s=slot.start_s,
         )
 

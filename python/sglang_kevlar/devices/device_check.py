@@ -1,7 +1,7 @@
 """Tests one device in a process of its own, because a broken GPU may crash or hang whoever touches it.
 
-The process creates a context, allocates memory, and computes a product whose result is known. It imports torch, but not
-SGLang.
+The process creates a context, allocates memory, and computes a product whose result is known. If that fails, it asks
+NVML why. It imports torch, but not SGLang. A check of the bus needs no torch either, and touches no device's memory.
 """
 
 from __future__ import annotations
@@ -15,40 +15,45 @@ from typing import Any, Literal
 import msgspec
 
 from sglang_kevlar.config.plan import DeviceArgs
-from sglang_kevlar.devices import faults
+from sglang_kevlar.devices.driver import DEVICE_ERRORS, DeviceMissingError, Driver
+from sglang_kevlar.devices.faults import open_driver
+from sglang_kevlar.devices.nvml import Condition
 from sglang_kevlar.runtime.processes.process import describe_exit, die_with_parent, end_process, spawn
 from sglang_kevlar.runtime.processes.status import StatusReader, StatusWriter
 
 MODULE = "sglang_kevlar.devices.device_check"
 #: how long the import of torch may take, which says nothing about the device, and how long the test may take
 IMPORT_TIMEOUT_S, TEST_TIMEOUT_S = 300.0, 60.0
-#: the reason for a device that has fallen off the bus
-UNLISTED = "the driver no longer lists it"
-_MATRIX_SIZE = 256
-#: in the errors of a device that another process has filled, or holds exclusively
+#: in the errors of a device that another process has filled, or holds exclusively, and of one that needs a reset
 _BUSY_MARKERS = ("out of memory", "busy or unavailable", "alloc_failed", "cublas_status_not_initialized")
+#: the conditions in which no start can succeed
+_REPAIRS: dict[Condition, str] = {
+    "needs reset": "it needs a reset (nvidia-smi --gpu-reset)",
+    "needs reboot": "its host needs a reboot",
+    "lost": "it has fallen off the bus, and its host needs a reboot",
+}
 
 
 class Result(msgspec.Struct, frozen=True):
     verdict: Literal["passed", "inconclusive", "failed", "corrupt"]
     reason: str = ""
-    uuid: str = ""
-    #: the device's index in new processes; it shifts when another GPU falls off the bus
-    ordinal: int | None = None
+    #: whether the driver itself says that the device is unusable
+    is_confirmed: bool = False
     memory_bytes: int = 0
 
 
 class DeviceCheck:
     """A test in progress."""
 
-    def __init__(self, devices: DeviceArgs, index: int, uuid: str, now: float) -> None:
-        """``uuid``: what an earlier test has found at this index, or "". Raises OSError."""
+    def __init__(self, devices: DeviceArgs, index: int | None, now: float) -> None:
+        """``index``: None checks the bus instead of a device. Raises OSError."""
         self.began_at = now
         self._status = StatusReader()
         self._deadline, self._has_imported = now + IMPORT_TIMEOUT_S, False
         self._found: dict[str, Any] = {}
-        command = [sys.executable, "-m", MODULE, devices.kind, str(index), str(self._status.writer), f"--uuid={uuid}"]
-        command += [f"--faults={devices.faults}"] if devices.faults else []
+        encoded = msgspec.json.encode(msgspec.structs.replace(devices, argv=[])).decode()  # flags may have keys
+        command = [sys.executable, "-m", MODULE, encoded, str(self._status.writer)]
+        command += [] if index is None else [f"--index={index}"]
         try:
             self.process = spawn("device test", command, pass_fds=[self._status.writer])
         except OSError:
@@ -75,55 +80,48 @@ class DeviceCheck:
         return msgspec.convert(self._found, Result)
 
 
-def _identify(kind: str, index: int, uuid: str) -> dict[str, Any]:
-    import torch
+def examine(driver: Driver, index: int | None) -> Result:
+    """The work of the process."""
+    if index is None:
+        is_lost = driver.has_lost_gpu()
+        return Result("failed" if is_lost else "passed", is_confirmed=is_lost)
+    memory_bytes = 0
+    try:
+        ordinal = driver.find(index)
+        memory_bytes = driver.memory_bytes(ordinal)
+        is_correct = driver.multiplies_correctly(ordinal)
+        result = Result("passed") if is_correct else Result("corrupt", "a matrix product has a wrong result")
+    except Exception as error:
+        result = _judge(error, driver.condition(index))
+    return msgspec.structs.replace(result, memory_bytes=memory_bytes)
 
-    if kind == "cpu":
-        return {"uuid": f"simulated-{index}", "ordinal": 0}
-    module = torch.get_device_module(kind)
-    count = module.device_count()
-    for ordinal in range(min(index, count - 1), -1, -1) if uuid else [index]:
-        properties = module.get_device_properties(ordinal)
-        found = f"GPU-{properties.uuid}" if hasattr(properties, "uuid") else ""
-        if uuid in ("", found):
-            return {"uuid": found, "ordinal": ordinal, "memory_bytes": properties.total_memory}
-    raise RuntimeError(UNLISTED)
 
-
-def _multiplies_correctly(kind: str, ordinal: int) -> bool:
-    import torch
-
-    # Small integers make the product exact in any order of summation, also with TF32.
-    left, right = torch.randint(-4, 5, (2, _MATRIX_SIZE, _MATRIX_SIZE)).float()
-    device = torch.device(kind, ordinal)
-    return bool(torch.equal((left.to(device) @ right.to(device)).cpu(), left @ right))
+def _judge(error: Exception, condition: Condition) -> Result:
+    """NVML only explains errors. It also recommends resets for GPUs that still work, and those stay in use."""
+    reason = str(error).strip().partition("\n")[0][:300] or type(error).__name__
+    if not isinstance(error, DEVICE_ERRORS):
+        return Result("inconclusive", reason)
+    if condition in _REPAIRS:
+        return Result("failed", f"{_REPAIRS[condition]}: {reason}", is_confirmed=True)
+    if not any(marker in reason.lower() for marker in _BUSY_MARKERS):
+        return Result("failed", reason, is_confirmed=isinstance(error, DeviceMissingError))
+    if condition == "idle":
+        return Result("failed", f"no process uses it, so it may need a reset: {reason}")
+    return Result("inconclusive", reason)
 
 
 def main() -> None:
     die_with_parent()
     parser = argparse.ArgumentParser()
-    parser.add_argument("kind")
-    parser.add_argument("index", type=int)
+    parser.add_argument("devices", type=lambda text: msgspec.json.decode(text, type=DeviceArgs))
     parser.add_argument("status_fd", type=int)
-    parser.add_argument("--uuid", default="")
-    parser.add_argument("--faults")
+    parser.add_argument("--index", type=int)
     args = parser.parse_args()
-    import torch  # noqa: F401  (before the time limit of the test begins)
-
+    if args.index is not None and args.devices.kind != "cpu":
+        import torch  # noqa: F401  (before the time limit of the test begins)
     status = StatusWriter(args.status_fd)
     status.send({})
-    try:
-        status.send(found := _identify(args.kind, args.index, args.uuid))
-        if faults.open_device(args.faults, args.index) and _multiplies_correctly(args.kind, found["ordinal"]):
-            status.send({"verdict": "passed"})
-        else:
-            status.send({"verdict": "corrupt", "reason": "a matrix product has a wrong result"})
-    except Exception as error:
-        reason = str(error).strip().partition("\n")[0][:300] or type(error).__name__
-        is_busy = any(marker in reason.lower() for marker in _BUSY_MARKERS)
-        # torch reports an index beyond the last device with an AssertionError.
-        blames_device = isinstance(error, RuntimeError | AssertionError) and not is_busy
-        status.send({"verdict": "failed" if blames_device else "inconclusive", "reason": reason})
+    status.send(msgspec.structs.asdict(examine(open_driver(args.devices), args.index)))
     end_process()
 
 

@@ -13,6 +13,9 @@ from sglang_kevlar.devices.planner import Device, Need, devices_of
 from sglang_kevlar.devices.protocol import DeviceReport, Placement
 from sglang_kevlar.devices.replica import Obstacle, Replica, Wait
 
+#: how many other placements a replica tries when it keeps failing at home
+MAX_TRIALS = 3
+
 
 @dataclass(frozen=True)
 class Domain:
@@ -28,18 +31,23 @@ class Domain:
         return [other for other in self.replicas if other not in replicas]
 
     def usable(self) -> dict[Device, DeviceReport]:
-        return self.inventory.usable(self.replicas[0].domain, self.now)
+        devices = self.inventory.usable(self.replicas[0].domain, self.now)
+        if not self.replicas[0].spans_hosts:
+            return devices  # see `_refusals`
+        return {key: each for key, each in devices.items() if not self.inventory.hosts[key[0]].report.needs_reboot}
 
     def idle(self, staying: Sequence[Replica]) -> set[Device]:
-        """The devices that work, and that none of ``staying`` has."""
-        return left_by(staying, self.usable())
+        """The devices that work, and that none of ``staying`` has or suspects."""
+        return left_by(staying, self.usable()).difference(*(replica.suspects for replica in staying))
 
     # ---- homes ---------------------------------------------------------------------------------------------------
 
     def has_healthy_home(self, replica: Replica) -> bool:
         """Whether the replica is displaced, although its own devices all work."""
         inventory, home = self.inventory, replica.home
-        if not replica.is_displaced or inventory.quarantined_in(home):
+        if not replica.is_displaced or replica.failed_placements:
+            return False
+        if inventory.quarantined_in(home) or inventory.has_no_nccl(home):
             return False
         is_present = all(host.is_present(self.now) for host in inventory.hosts_of(home))
         return is_present and all(device.state == "healthy" for _, device in inventory.devices_in(home))
@@ -82,6 +90,30 @@ class Domain:
                 return aside
         return self._place(replica, idle, better_layouts)
 
+    def next_trial(self, replica: Replica) -> Placement | Wait | None:
+        """Where a replica that keeps failing starts next; None if nothing is left to try.
+
+        Each trial leaves out as many suspects as its layout allows, so that each failure clears some of them. The last
+        trial leaves out all, if it can. Only hardware errors are worth a smaller layout: any other cause, such as a
+        storage outage, may pass during a trial, and would leave the replica small.
+        """
+        trials, suspects = len(replica.failed_placements) - 1, replica.suspects
+        if trials >= MAX_TRIALS or not suspects:
+            return None
+        refusals = self._refusals(replica)
+        if not any(each.faults.is_hardware for each in replica.failed_placements):
+            refusals |= dict.fromkeys(smaller_layouts(replica.home.layout), "no hardware error was reported")
+        others = self.without(replica)
+        idle, own = self.idle(others) - homes_of(filter(self.has_healthy_home, others)), devices_of(replica.home)
+        cleared = sorted(idle - suspects, key=lambda device: (device not in own, device))
+        choices = [[*cleared, *(device for device in sorted(suspects)[:-1] if device in idle)]]
+        if trials == MAX_TRIALS - 1:
+            choices.insert(0, cleared)
+        found = next(
+            filter(None, (planner.place_in_order(Need(replica.home, refusals), each) for each in choices)), None
+        )
+        return None if found is None else self._if_checked(replica, found)
+
     def _place(self, replica: Replica, idle: Collection[Device], layouts: Collection[Layout]) -> Placement | None:
         found = self.plan([replica], idle)[replica]
         return found if isinstance(found, Placement) and found.layout in layouts else None
@@ -94,7 +126,11 @@ class Domain:
         """A layout that no host has checked yet is not refused. See `_if_checked`."""
         checked, fixed = self._checked_layouts(replica) or {}, self.why_layouts_are_fixed
         refusals = {layout: fixed or checked.get(str(layout), "") for layout in smaller_layouts(replica.home.layout)}
-        return {layout: why for layout, why in refusals.items() if why} | replica.failed_starts
+        refusals = {layout: why for layout, why in refusals.items() if why} | replica.failed_starts
+        if not replica.spans_hosts and self.inventory.needs_reboot(replica.home):
+            layouts = (replica.home.layout, *smaller_layouts(replica.home.layout))
+            refusals |= {layout: str(Wait(Obstacle.NEEDS_REBOOT)) for layout in layouts if layout.ranks > 1}
+        return refusals
 
     def _if_checked(self, replica: Replica, found: Placement | str) -> Placement | Wait:
         if isinstance(found, str):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -48,10 +47,8 @@ def devices_for(launch: LaunchPlan, group: int, assignment: Assignment) -> tuple
     return home.devices if home is not None and assignment == AT_HOME else ()
 
 
-def plan_for(
-    launch: LaunchPlan, paths: Paths, group: int, assignment: Assignment, revision: int, ordinals: Mapping[int, int]
-) -> LaunchPlan:
-    """The plan of one group. ``ordinals``: the index that each device has in new processes."""
+def plan_for(launch: LaunchPlan, paths: Paths, group: int, assignment: Assignment, revision: int) -> LaunchPlan:
+    """The plan of one group."""
     assert launch.devices is not None
     plan = replace(launch, revision=revision)
     if assignment == AT_HOME:
@@ -72,5 +69,5 @@ def plan_for(
     gpu_ids, indices = list(launch.gpu_ids), list(launch.devices.indices)
     gpu_ids[group], indices[group] = [0] * layout.ranks, list(devices)
     if launch.on_device:
-        gpu_ids[group][plan.ranks.start : plan.ranks.stop] = [ordinals[index] for index in devices]
+        gpu_ids[group][plan.ranks.start : plan.ranks.stop] = devices
     return replace(plan, gpu_ids=gpu_ids, devices=replace(launch.devices, indices=indices))

@@ -121,6 +121,8 @@ class Inventory:
             replica.become_settled(AT_HOME)
         failed = (each for report in reports for each in report.failed_starts if each.replica == key)
         replica.failed_starts = {each.layout: each.cause for each in failed}
+        trials = ([each for each in report.failed_placements if each.placement.replica == key] for report in reports)
+        replica.failed_placements = max(trials, key=len, default=[])
 
     def forget_departed(self, now: float) -> None:
         recent = {key for key, host in self.hosts.items() if now - host.heard_at < FORGET_AFTER_S}
@@ -151,6 +153,13 @@ class Inventory:
 
     def quarantined_in(self, placement: Placement | None) -> list[str]:
         return [host.name_of(device) for host, device in self.devices_in(placement) if host.why_quarantined(device)]
+
+    def needs_reboot(self, placement: Placement | None) -> bool:
+        return any(host.report.needs_reboot for host in self.hosts_of(placement))
+
+    def has_no_nccl(self, placement: Placement) -> bool:
+        """Whether the placement needs NCCL on a host where that cannot start."""
+        return placement.layout.ranks > 1 and self.needs_reboot(placement)
 
     def usable(self, domain: str, now: float) -> dict[Device, DeviceReport]:
         return {

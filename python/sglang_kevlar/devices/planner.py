@@ -78,6 +78,11 @@ def _improve(
     return _place_best(need, layouts, devices)
 
 
+def place_in_order(need: Need, devices: Sequence[Device]) -> Placement | None:
+    """With the best layout that is allowed and fits, on the earliest of ``devices``."""
+    return _place_best(need, [need.home.layout, *smaller_layouts(need.home.layout)], devices)
+
+
 def without(devices: set[Device], placements: Sequence[Placement], whole_hosts: bool) -> set[Device]:
     """What placements leave of ``devices``. ``whole_hosts``: their hosts can run no second replica."""
     hosts = {part.host for placement in placements for part in placement.parts} if whole_hosts else ()

@@ -23,6 +23,7 @@ from sglang_kevlar.devices.protocol import (
     Assignment,
     Command,
     FailedStart,
+    Faults,
     HostReport,
     Orders,
     Placement,
@@ -40,6 +41,8 @@ MIN_NODE_GRACE_S = 6 * BUSY_INTERVAL_S
 SETTLE_TIMEOUT_S = 20.0
 #: how long requests that cannot migrate may delay a move, after the drain's grace period
 DRAIN_TIMEOUT_S = 60.0
+#: After this many faults in a row on devices that pass their tests, a replica tries others.
+MAX_FAULTS = 3
 
 _WITHOUT_DEVICES = Assignment(why_idle="it has lost devices; see `ctl devices`")
 _UNUSED = Assignment(why_idle="no worker group needs this node at present")
@@ -98,6 +101,7 @@ class DevicePool:
             without_remedy=[slot for slot, owner in enumerate(owners) if owner and not self._has_remedy(owner)],
             needs_layouts=any(self._may_need_layouts(replica, now) for replica in here),
             failed_starts=[FailedStart(one.home.replica, *each) for one in here for each in one.failed_starts.items()],
+            failed_placements=[each for replica in here for each in replica.failed_placements],
             commands=dict(host.commands),
         )
 
@@ -117,6 +121,8 @@ class DevicePool:
     def _may_need_layouts(self, replica: Replica, now: float) -> bool:
         if replica.needs_devices or replica in self.drains:
             return replica.state != "stuck"
+        if replica.is_down and any(slot.faults.is_hardware for slot in self.inventory.slots_of(replica)):
+            return True
         hosts = self.inventory.hosts_of(replica.placement)
         return any(host.report.slots and _absent_s(host, replica, now) > MIN_NODE_GRACE_S for host in hosts)
 
@@ -148,13 +154,22 @@ class DevicePool:
             raise ValueError("no worker group can get a better layout or its own devices now; see `ctl devices`")
         return names
 
+    def why_no_restart(self, group_name: str) -> str:
+        """Why a group that serves could not start again; empty if it could."""
+        for replica in self.inventory.replicas.values():
+            if replica.group_name == group_name and not replica.is_down and (placement := replica.placement):
+                return str(Wait(Obstacle.NEEDS_REBOOT)) if self.inventory.has_no_nccl(placement) else ""
+        return ""
+
     def _restore(self, replica: Replica, domain: Domain) -> bool:
         """Returns whether the replica will restart."""
-        had_failed = bool(replica.failed_starts)
+        had_failed = bool(replica.failed_starts or replica.failed_placements)
         replica.forget_failures()
         if replica.needs_devices:
             return had_failed
-        may_move = replica.is_displaced and (domain.better(replica) is not None or replica in domain.able_to_return())
+        if not replica.is_displaced or self.inventory.needs_reboot(replica.placement):
+            return False
+        may_move = domain.better(replica) is not None or replica in domain.able_to_return()
         if may_move:
             replica.become_ordered()
         return may_move
@@ -207,20 +222,30 @@ class DevicePool:
         # The agent of a serving group may have failed.
         is_connected = replica.group_name in self._server.connected and replica not in self.drains
         if slots and all(slot.is_ready for slot in slots) and (is_connected or present):
-            replica.on_ready()
+            replica.on_ready(now)
         elif is_connected or not replica.is_down:
             replica.on_down(now)
 
     def _record_failure(self, replica: Replica, domain: Domain) -> None:
-        slots, placement = self.inventory.slots_of(replica), replica.assignment.placement
-        if not slots or not all(slot.why_unstartable for slot in slots):
+        """Blame the devices or the layout of a replica that keeps failing, unless a test explains that."""
+        inventory, placement = self.inventory, replica.placement
+        if inventory.quarantined_in(replica.home):
+            replica.failed_placements = []
+        if placement is None or not (slots := inventory.slots_of(replica)) or inventory.has_no_nccl(placement):
             return
-        if placement is not None:
-            replica.failed_starts[placement.layout] = f"it failed to start: {slots[0].why_unstartable}"
-        elif (previous := replica.previous) is not None:
-            replica.why_home_failed = slots[0].why_unstartable
+        why_unstartable = slots[0].why_unstartable if all(slot.why_unstartable for slot in slots) else ""
+        tested = (slot.faults for slot in slots if slot.has_passed_tests and replica.is_down)
+        faults = max(tested, key=lambda faults: faults.count, default=Faults())
+        if inventory.quarantined_in(placement):
+            return
+        if why_unstartable and (previous := replica.previous) is not None:
+            replica.on_failing(faults if faults.count else Faults(cause=why_unstartable))
             if domain.idle(domain.without(replica)).issuperset(devices_of(previous)):
                 self._move(replica, previous)
+        elif _blames_devices(replica, faults):
+            replica.on_failing(faults)
+        elif why_unstartable and replica.is_displaced:
+            replica.failed_starts[placement.layout] = f"it failed to start: {why_unstartable}"
 
     # ---- nodes ---------------------------------------------------------------------------------------------------
 
@@ -259,14 +284,17 @@ class DevicePool:
                 replica.become_settled(replica.assignment)
         if not _broken(domain) or self._awaits_verdicts(domain):
             return
-        for replica in [replica for replica in _broken(domain) if domain.can_return(replica)]:
-            self._move(replica, replica.home)
+        for replica in _broken(domain):
+            if domain.can_return(replica):
+                self._move(replica, replica.home)
         # Devices to which their own replica can return are lent last. Two replicas might otherwise block each other.
         waits = self._place_broken(domain, lends_homes=False)
         if all(wait.obstacle is Obstacle.NOTHING_FITS for wait in waits.values()):
             waits = self._place_broken(domain, lends_homes=True)
         for replica, wait in waits.items():
             self._wait(replica, wait, domain.without(*waits))
+        for replica in [replica for replica in _broken(domain) if replica.failed_placements]:
+            self._try_other_devices(replica, domain)
 
     def _is_broken(self, replica: Replica, now: float) -> bool:
         placement = replica.placement
@@ -276,7 +304,11 @@ class DevicePool:
             return False  # the replica has probably been shut down
         if placement is None or (replica.is_displaced and placement.layout in replica.failed_starts):
             return True
-        return bool(self.inventory.quarantined_in(placement))
+        if self.inventory.has_no_nccl(placement):  # one start has to fail, in case this release of NCCL copes
+            slots = self.inventory.slots_of(replica)
+            if replica.needs_devices or any(slot.faults.failed_starts or slot.why_unstartable for slot in slots):
+                return True
+        return replica.has_failed_on(placement) or bool(self.inventory.quarantined_in(placement))
 
     def _is_barred(self, placement: Placement | None) -> bool:
         return any(device.is_barred for _, device in self.inventory.devices_in(placement))
@@ -290,38 +322,74 @@ class DevicePool:
 
     def _place_broken(self, domain: Domain, lends_homes: bool) -> dict[Replica, Wait]:
         """Returns the replicas that are still broken."""
-        staying = domain.without(*_broken(domain))
+        broken = [replica for replica in _broken(domain) if not replica.failed_placements]
+        staying = domain.without(*broken)
         reserved = set() if lends_homes else homes_of(filter(domain.has_healthy_home, staying))
         waits = {}
-        for replica, result in domain.plan(_broken(domain), domain.idle(staying) - reserved).items():
+        for replica, result in domain.plan(broken, domain.idle(staying) - reserved).items():
             if isinstance(result, Wait):
                 waits[replica] = result
             else:
                 self._move(replica, result)
         return waits
 
+    def _try_other_devices(self, replica: Replica, domain: Domain) -> None:
+        trial, faults = domain.next_trial(replica), replica.failed_placements[0].faults
+        if isinstance(trial, Placement):
+            self._move(replica, trial)
+        elif trial is not None:
+            replica.stay_broken(replica.assignment)
+        elif faults.is_hardware and faults.failed_starts > 1 and self._has_served():
+            self._give_up(replica, _WITHOUT_DEVICES, Wait(Obstacle.GAVE_UP, faults.cause))
+        else:
+            meanwhile = AT_HOME if self._may_retry_home(replica, domain.without(replica)) else _WITHOUT_DEVICES
+            self._give_up(replica, meanwhile, Wait(Obstacle.KEEPS_FAILING, faults.cause))
+
     def _wait(self, replica: Replica, wait: Wait, staying: Sequence[Replica]) -> None:
         """The replica has no other devices. It keeps trying its own, if it may."""
-        may_retry = is_left_by(staying, replica.home) and not self._is_barred(replica.home)
-        meanwhile = AT_HOME if may_retry else _WITHOUT_DEVICES
+        may_retry = self._may_retry_home(replica, staying)
         if wait.obstacle is Obstacle.UNCHECKED_LAYOUTS:
-            replica.stay_broken(meanwhile)
+            replica.stay_broken(AT_HOME if may_retry else _WITHOUT_DEVICES)
             return
-        lost = ", ".join(self.inventory.quarantined_in(replica.home)[:4])
-        cause = f"{lost} is quarantined" if lost else "another group has its devices"
-        wait = wait._replace(detail=f"{cause}, and {wait.detail}")
+        if lost := self.inventory.quarantined_in(replica.home):
+            cause = f"{', '.join(lost[:4])} is quarantined"
+        elif self.inventory.has_no_nccl(replica.home):
+            cause = "its host needs a reboot"
+        else:
+            cause = "another group has its devices"
+        is_futile = self._cannot_start(replica.home) and self._has_served()
+        meanwhile = AT_HOME if may_retry and not is_futile else _WITHOUT_DEVICES
+        self._give_up(replica, meanwhile, wait._replace(detail=f"{cause}, and {wait.detail}"))
+
+    def _give_up(self, replica: Replica, meanwhile: Assignment, wait: Wait) -> None:
         if wait != replica.wait:
             logger.error("Worker group %s waits for a repair: %s.", replica.group_name, wait)
         replica.become_stuck(meanwhile, wait)
+
+    def _may_retry_home(self, replica: Replica, staying: Sequence[Replica]) -> bool:
+        return is_left_by(staying, replica.home) and not self._is_barred(replica.home)
+
+    def _cannot_start(self, placement: Placement) -> bool:
+        """Whether the driver itself says so."""
+        devices = self.inventory.devices_in(placement)
+        return self.inventory.has_no_nccl(placement) or any(device.is_confirmed for _, device in devices)
+
+    def _has_served(self) -> bool:
+        """Until a first group has, no replica stops trying: its failed start has to end the launch with the error."""
+        return any(map(self.inventory.last_start_s, self.inventory.replicas.values()))
 
     # ---- displaced replicas --------------------------------------------------------------------------------------
 
     def _grow(self, replica: Replica, domain: Domain) -> None:
         """Move a displaced replica home, or to a better layout. Serving ones move one at a time."""
-        if replica.assignment.placement is None or replica.needs_devices:
+        if replica.needs_devices:
             return
-        if replica.why_home_failed:
-            replica.wait = Wait(Obstacle.HOME_FAILED, replica.why_home_failed)
+        if self.inventory.needs_reboot(replica.placement):
+            replica.wait = Wait(Obstacle.NEEDS_REBOOT)
+        elif replica.assignment.placement is None:
+            replica.wait = None
+        elif replica.failed_placements:
+            replica.wait = Wait(Obstacle.HOME_FAILED, replica.failed_placements[0].faults.cause)
         elif (target := domain.better(replica)) is None:
             self._swap_homes_if_ordered(replica, domain)
         else:
@@ -378,6 +446,17 @@ class DevicePool:
 
 def _broken(domain: Domain) -> list[Replica]:
     return [replica for replica in domain.replicas if replica.needs_devices]
+
+
+def _blames_devices(replica: Replica, faults: Faults) -> bool:
+    if not replica.is_displaced:
+        return faults.count >= MAX_FAULTS
+    assert replica.placement is not None
+    # Without a hardware error, a smaller layout has more likely failed for lack of memory.
+    is_trial = bool(replica.failed_placements) and (
+        faults.is_hardware or replica.placement.layout == replica.home.layout
+    )
+    return is_trial and (faults.count >= MAX_FAULTS or faults.count == faults.failed_starts > 0)
 
 
 def _absent_s(host: Host, replica: Replica, now: float) -> float:

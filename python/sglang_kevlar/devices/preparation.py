@@ -9,7 +9,7 @@ import msgspec
 from sglang_kevlar.config import cli, given_flags, group_count
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import DeviceArgs, KevlarArgs, LaunchPlan
-from sglang_kevlar.devices.faults import SIMULATED_DEVICES_ENVIRONMENT
+from sglang_kevlar.devices.faults import SIMULATED_DEVICES_ENVIRONMENT, open_driver
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
 
 AGENT = "sglang_kevlar.devices.agent"
@@ -47,6 +47,9 @@ class DevicesPreparation(PreparationPlugin):
             argv=[*argv, "--random-seed", str(launch.view.random_seed)],
             faults=simulated or (self._paths.device_faults if kevlar.allow_chaos and plan.on_device else None),
         )
+        if plan.on_device or simulated:
+            uuids = open_driver(devices).identify(sorted(set(kevlar.spare_gpus).union(*indices)))
+            devices = msgspec.structs.replace(devices, uuids=uuids)
         helpers = [*plan.helpers, AGENT] if kevlar.device_failover == "on" else plan.helpers
         why_idle = "it is a spare node" if plan.join is not None and plan.join.spare else ""
         return msgspec.structs.replace(plan, devices=devices, helpers=helpers, why_idle=why_idle)

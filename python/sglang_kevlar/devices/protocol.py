@@ -20,6 +20,8 @@ from sglang_kevlar.core.layout import Layout
 LOCAL_HOST = "local"
 #: the time between two reports of a host: while all its groups serve at home, and otherwise
 CALM_INTERVAL_S, BUSY_INTERVAL_S = 5.0, 0.5
+#: explains `HostReport.needs_reboot` to operators
+WHY_REBOOT = "a GPU has fallen off the bus, so NCCL can start no worker group of several ranks"
 
 
 class Part(msgspec.Struct, frozen=True):
@@ -62,6 +64,20 @@ def node_id(replica: str, node_rank: int) -> str:
     return f"{replica}/{node_rank}"
 
 
+class Faults(msgspec.Struct, frozen=True, kw_only=True):
+    """The epochs of one plan that have failed in a row by themselves: not by a kill, or by the loss of a peer."""
+
+    count: int = 0
+    #: how many of them never became ready
+    failed_starts: int = 0
+    #: whether CUDA has reported a hardware error in one of them
+    is_hardware: bool = False
+    #: of the last hardware error, or else of the last failure
+    cause: str = ""
+    #: when the first one failed, by the monotonic clock of its host
+    first_at: float = 0.0
+
+
 class GroupHealth(msgspec.Struct, frozen=True, kw_only=True):
     """From a supervisor to the agent of its host."""
 
@@ -76,6 +92,7 @@ class GroupHealth(msgspec.Struct, frozen=True, kw_only=True):
     failures: int = 0
     failed_at: float = 0.0
     cause: str = ""
+    faults: Faults = Faults()
     #: the duration of the last successful start with any plan; 0 before the first
     start_s: float = 0.0
 
@@ -90,17 +107,22 @@ class SlotReport(msgspec.Struct, frozen=True, kw_only=True):
     has_failed: bool = False
     #: why the assignment does not start although its devices on this host work; empty if that is not known
     why_unstartable: str = ""
+    faults: Faults = Faults()
+    #: whether its devices on this host have passed a test since the first of ``faults``
+    has_passed_tests: bool = False
     start_s: float = 0.0
 
 
 class DeviceReport(msgspec.Struct, frozen=True, kw_only=True):
     index: int
-    #: empty until a test has reached the device
+    #: empty if the driver gave none at launch
     uuid: str = ""
     #: "failed": a test has failed. The device is avoided, but a replica with no alternative keeps trying it, so that a
     #: wrong verdict costs nothing. "corrupt" (a test gave a wrong result) and "ordered" (by an operator): never used.
     state: Literal["healthy", "testing", "failed", "corrupt", "ordered"] = "healthy"
     reason: str = ""
+    #: whether the driver confirms "failed". No replica then keeps trying the device.
+    is_confirmed: bool = False
     is_spare: bool = False
     #: the id of the last `Command` that was carried out
     command: str = ""
@@ -120,6 +142,13 @@ class FailedStart(msgspec.Struct, frozen=True):
     cause: str
 
 
+class FailedPlacement(msgspec.Struct, frozen=True):
+    """A replica has kept failing on these devices, although they pass their tests."""
+
+    placement: Placement
+    faults: Faults
+
+
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     label: str = ""
@@ -133,6 +162,9 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     refusals: dict[str, str] | None = None
     #: those of the last orders, for a frontend that has restarted
     failed_starts: list[FailedStart] = []
+    failed_placements: list[FailedPlacement] = []
+    #: whether a GPU has fallen off the bus, so that no replica of several ranks can start here (`nvml.has_lost_gpu`)
+    needs_reboot: bool = False
     #: whether this host takes assignments from the receiving frontend
     obeys: bool = True
 
@@ -153,5 +185,6 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True):
     #: whether a smaller layout may be needed soon
     needs_layouts: bool = False
     failed_starts: list[FailedStart] = []
+    failed_placements: list[FailedPlacement] = []
     #: by device index
     commands: dict[int, Command] = {}

@@ -6,8 +6,10 @@ import enum
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
 from sglang_kevlar.core.layout import Layout
-from sglang_kevlar.devices.protocol import AT_HOME, Assignment, Placement
+from sglang_kevlar.devices.planner import Device, devices_of
+from sglang_kevlar.devices.protocol import AT_HOME, WHY_REBOOT, Assignment, FailedPlacement, Faults, Placement
 
 #: Each state describes the placement. Whether the replica's processes are ready there is `Replica.down_since`.
 State = Literal[
@@ -24,7 +26,10 @@ class Obstacle(enum.Enum):
 
     UNCHECKED_LAYOUTS = "the smaller layouts are not checked yet"
     NOTHING_FITS = "{}"
-    HOME_FAILED = "it failed to start on its own GPUs ({}); run `ctl restore`"
+    KEEPS_FAILING = "it keeps failing although its GPUs pass their tests, and no others are left to try: {}"
+    GAVE_UP = "it cannot start on its own GPUs ({}), and no others are left to try; run `ctl restore` after a repair"
+    HOME_FAILED = "it kept failing on its own GPUs ({}); run `ctl restore` after a repair"
+    NEEDS_REBOOT = f"its host needs a reboot: {WHY_REBOOT}"
     NO_RESTARTS = "it can grow back, but {}"
     ALONE = "it can grow back, but no other worker group serves; run `ctl restore`"
 
@@ -51,6 +56,8 @@ class Replica:
     assignment: Assignment = AT_HOME
     #: None while it is ready
     down_since: float | None = None
+    #: meaningful only while it is ready
+    ready_since: float = 0.0
     #: meaningful only while it `needs_devices`
     broken_since: float = 0.0
     #: where it served last; None unless it is returning
@@ -58,8 +65,8 @@ class Replica:
     wait: Wait | None = None
     #: the layouts that are not tried again until an operator's order
     failed_starts: dict[Layout, str] = field(default_factory=dict)
-    #: why it failed to start at home after it had returned; it then stays away until an operator's order
-    why_home_failed: str = ""
+    #: Where it has kept failing: at home first, and then in each trial. It returns only on an operator's order.
+    failed_placements: list[FailedPlacement] = field(default_factory=list)
 
     @property
     def placement(self) -> Placement | None:
@@ -89,18 +96,36 @@ class Replica:
     def host_ids(self) -> set[str]:
         return {part.host for placement in (self.home, self.placement) if placement for part in placement.parts}
 
+    @property
+    def suspects(self) -> set[Device]:
+        """The devices that all failed placements have in common."""
+        failed = [set(devices_of(each.placement)) for each in self.failed_placements]
+        return set.intersection(*failed) if failed else set()
+
+    def has_failed_on(self, placement: Placement) -> bool:
+        return any(each.placement == placement for each in self.failed_placements)
+
     # ---- what its hosts report -----------------------------------------------------------------------------------
 
-    def on_ready(self) -> None:
-        self.down_since = None
+    def on_ready(self, now: float) -> None:
+        if self.is_down:
+            self.down_since, self.ready_since = None, now
+        if not self.is_displaced and now - self.ready_since > UNRELATED_AFTER_S:
+            self.failed_placements = []
         if self.state == "returning":
             self.become_settled(self.assignment)
 
     def on_down(self, now: float) -> None:
         self.down_since = now
 
+    def on_failing(self, faults: Faults) -> None:
+        """It keeps failing where it is, and no test says why."""
+        assert self.placement is not None
+        if not self.has_failed_on(self.placement):
+            self.failed_placements.append(FailedPlacement(self.placement, faults))
+
     def forget_failures(self) -> None:
-        self.failed_starts, self.why_home_failed = {}, ""
+        self.failed_starts, self.failed_placements = {}, []
 
     # ---- transitions ---------------------------------------------------------------------------------------------
 

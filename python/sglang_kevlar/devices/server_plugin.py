@@ -119,6 +119,11 @@ class DevicesPlugin(ServerPlugin):
                 self._drained[drain.group_name] = channel.group
                 await manager.drain_group(channel.group, drain.grace_s)
 
+    def check_restart(self, group: int) -> None:
+        channel = self._frontend.failover.groups.channels.get(group)
+        if channel is not None and (why := self._pool.why_no_restart(channel.place.name)):
+            raise HTTPException(409, f"worker group {group} would not start again, because {why}")
+
     def add_routes(self, app: FastAPI) -> None:
         async def quarantine(device: str, reason: str = "") -> Response:
             why = " ".join(reason.split())[:MAX_REASON_LENGTH] or "ordered by an operator"

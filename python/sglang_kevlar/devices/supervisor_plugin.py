@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import re
 
 import msgspec
 
 from sglang_kevlar.config.files import read_json, read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
-from sglang_kevlar.devices.protocol import GroupHealth, Orders
+from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S, is_peer_loss
+from sglang_kevlar.devices.protocol import Faults, GroupHealth, Orders
 from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
 
 #: how long a group that has never started is retried while no frontend has judged its devices
 VERDICT_TIMEOUT_S = 180.0
+#: A hardware error is related to the last one for this long. A GPU may fail only at the peaks of its load.
+HARDWARE_UNRELATED_AFTER_S = 86_400.0
 _MAX_CAUSE_LENGTH = 300
+#: CUDA's texts for cudaErrorECCUncorrectable, cudaErrorNvlinkUncorrectable and cudaErrorContained
+_HARDWARE_ERROR = re.compile("uncorrectable (ECC|NVLink) error|over nvlink or a hardware error")
 
 
 class _Revision(msgspec.Struct):
@@ -51,7 +56,8 @@ class GroupHealthReporter(SupervisorPlugin):
             since=now if health.is_ready else health.since,
             failures=0 if end.planned else earlier + 1,
             failed_at=now,
-            cause=end.cause[:_MAX_CAUSE_LENGTH] or "unknown error",
+            cause=_cause_of(end),
+            faults=_faults_after(end, health, now),
         )
 
     def may_fix_failed_start(self) -> bool:
@@ -70,6 +76,26 @@ class GroupHealthReporter(SupervisorPlugin):
         self._health = msgspec.structs.replace(self._health, **changes)
         with contextlib.suppress(OSError):  # the disk is full; the group serves all the same
             write_atomically(self._file, msgspec.json.encode(self._health))
+
+
+def _cause_of(end: EpochEnd) -> str:
+    return end.cause[:_MAX_CAUSE_LENGTH] or "unknown error"
+
+
+def _faults_after(end: EpochEnd, health: GroupHealth, now: float) -> Faults:
+    earlier, is_hardware = health.faults, _HARDWARE_ERROR.search(end.cause) is not None
+    related_for_s = HARDWARE_UNRELATED_AFTER_S if is_hardware and earlier.is_hardware else UNRELATED_AFTER_S
+    if end.planned or (health.is_ready and now - health.since > related_for_s):
+        earlier = Faults()
+    if not end.by_itself or (is_peer_loss(end.cause) and not is_hardware):
+        return earlier
+    return Faults(
+        count=earlier.count + 1,
+        failed_starts=earlier.failed_starts + (not health.is_ready),
+        is_hardware=is_hardware or earlier.is_hardware,
+        cause=earlier.cause if earlier.is_hardware and not is_hardware else _cause_of(end),
+        first_at=earlier.first_at if earlier.count else now,
+    )
 
 
 def _release_persistent_memory(paths: Paths, group: int) -> None:

@@ -52,10 +52,13 @@ def serve(rank: Rank, in_place: bool) -> bool:
     preload()  # after a cold start, do this before the rank waits for its epoch
     register_wire_types(*wire_types())
     plan = rank.membership.plan
-    if plan.devices is not None and plan.devices.faults is not None:
-        from sglang_kevlar.devices.faults import open_device
+    if plan.devices is not None and (plan.devices.uuids or plan.devices.faults):
+        from sglang_kevlar.devices.faults import open_driver
 
-        open_device(plan.devices.faults, plan.devices.indices[rank.membership.group][rank.number - plan.ranks.start])
+        index = plan.devices.indices[rank.membership.group][rank.number - plan.ranks.start]
+        ordinal = open_driver(plan.devices).bind_rank(index, plan.layout.ranks)
+        if plan.on_device and index in plan.devices.uuids:
+            rank.gpu_id = ordinal
     weights = _start_weights(rank, files_first=in_place) if is_installed("weights") else None
     make_features = partial(_epoch_features, rank, weights)
     if plan.reforms and not in_place and is_installed("reform"):

@@ -84,6 +84,8 @@ class AdminMixin(frontend_api.TokenizerManager):
     async def restart_group(self, group: int) -> None:
         self.rolling.refuse_if_in_progress()
         epoch = self.admin.epoch_to_restart(group)
+        for plugin in self.plugins:
+            plugin.check_restart(group)
         if self.others is not None:
             # The other frontends must learn the cause before they see the group exit.
             await self.others.too("end_for_operator", group, epoch)

@@ -201,6 +201,9 @@ class ServerPlugin:
     async def prepare_group(self, channel: Channel) -> None:
         """A group has connected, and has got all earlier changes. It serves when this hook returns."""
 
+    def check_restart(self, group: int) -> None:
+        """Raise HTTPException to refuse a planned restart of a group."""
+
     def on_group_lost(self, group: int, epoch: int) -> None:
         """An epoch is fenced. Its requests migrate after this call."""
 

@@ -23,6 +23,9 @@ pytestmark = pytest.mark.gate
         (None, "passed", ""),
         ("dead", "failed", "uncorrectable ECC"),
         ("busy", "inconclusive", "busy or unavailable"),
+        ("reset", "failed", "it needs a reset"),
+        ("lost", "failed", "off the bus"),
+        ("link", "passed", ""),
         ("corrupt", "corrupt", "wrong result"),
         ("hung", "failed", "timed out"),
     ],
@@ -32,8 +35,9 @@ def test_a_test_tells_a_broken_device_from_a_busy_one(tmp_path, monkeypatch, fau
         faults.inject(tmp_path, 3, fault)
     if fault == "hung":
         monkeypatch.setattr(device_check, "TEST_TIMEOUT_S", 0.5)
-    devices = DeviceArgs(kind="cpu", indices=[[3]], layout=Layout(1, 1), argv=[], faults=str(tmp_path))
-    check = DeviceCheck(devices, 3, "", time.monotonic())
+    simulated = {"faults": str(tmp_path), "uuids": {3: "simulated-3"}}
+    devices = DeviceArgs(kind="cpu", indices=[[3]], layout=Layout(1, 1), argv=[], **simulated)
+    check = DeviceCheck(devices, 3, time.monotonic())
     result = eventually(lambda: check.poll(time.monotonic()), 200)
     eventually(lambda: check.process.reap() is not None)
     assert result.verdict == verdict and reason in result.reason
