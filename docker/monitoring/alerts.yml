@@ -108,7 +108,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Worker group {{ $labels.name }} of {{ $labels.instance }} is not back on its own GPUs after their repair"
-          description: The last serving group restarts only on an order, because its requests stall meanwhile. Run ctl restore.
+          description: ctl devices says why. The last serving group, and one that kept failing on its own GPUs, return only on an order. Run ctl restore.
 
       - alert: KevlarFeatureSwitchedOff
         expr: sglang_kevlar_feature_off{cause=~"self-check|crash|other groups|safe mode"} == 1

@@ -35,11 +35,11 @@ class Host(Server):
         flags = ("--next-epoch", "off", "--hold-timeout", "600", *flags)
         super().__init__(model, tmp_path / "log", *flags, groups=groups, env=env)
 
-    def lose(self, *indices: int) -> None:
+    def lose(self, *indices: int, fault: faults.DeviceFault = "dead") -> None:
         """Only for groups on their own devices."""
         ranks = [pid for group in self.status()["groups"] for pid in group["pids"]["ranks"]]
         for index in indices:
-            faults.inject(self.faults, index)
+            faults.inject(self.faults, index, fault)
         for number in (signal.SIGSTOP, signal.SIGKILL):
             for index in indices:
                 os.kill(ranks[index], number)
@@ -152,6 +152,28 @@ def test_a_spare_replaces_the_gpu_that_a_chaos_run_breaks(models: Path, tmp_path
         run_chaos(server, "dead-gpu", tmp_path / "out", timeout=600)
         wait_for_layouts(server, "TP1", "TP1")
         assert server.users() in (["0", None, "1"], [None, "1", "0"])
+
+
+@pytest.mark.slow
+def test_a_gpu_off_the_bus_leaves_one_rank_and_a_healthy_replica_that_must_not_restart(models: Path, tmp_path: Path):
+    with Host(models / "llama-f32", tmp_path, "--tp-size", "2", groups=2) as server:
+        baseline = run_all(server, CASES)
+        through(server, baseline, lambda: server.lose(0, fault="lost"))
+        wait_for_layouts(server, "TP1", "TP2")
+        assert "no longer lists GPU 0" in server.log.read_text() and server.users() == [None, "0", "1", "1"]
+        refused = ctl(server, "restart", "1")
+        assert refused.returncode and "its host needs a reboot" in refused.stderr
+        assert_same(baseline, run_all(server, CASES))
+        assert server.group(1)["epoch"] == 1
+
+
+@pytest.mark.slow
+def test_a_replica_with_a_broken_link_moves_to_the_spares(models: Path, tmp_path: Path):
+    with Host(models / "llama-f32", tmp_path, "--tp-size", "2", "--spare-gpus", "2", "3", groups=1) as server:
+        through(server, run_all(server, CASES), lambda: server.lose(1, fault="link"))
+        wait_for_layouts(server, "TP2")
+        assert server.users() == [None, None, "0", "0"] and server.group(0)["epoch"] <= 7
+        assert "NVLink" in server.status()["layouts"][0]["reason"]
 
 
 @pytest.mark.slow

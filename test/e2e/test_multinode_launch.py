@@ -96,7 +96,10 @@ def test_a_lost_host_rejoins_and_a_third_host_serves_meanwhile(world: World, mod
         assert time.monotonic() - began < 60
         world.nodes[1].stop()
         world.nodes[1] = world.node(1)
-        world.first.wait(lambda s: sum(g["state"] == "ready" for g in s["groups"]) == 2, "the lost host")
+        world.first.wait(
+            lambda s: all(each["ready"] and not each["displaced"] for each in s["layouts"]), "the lost host"
+        )
+        world.first.wait(lambda s: sum(g["state"] == "ready" for g in s["groups"]) == 2, "both groups")
     finally:
         third.stop()
     assert "leaked" not in third.log.read_text()

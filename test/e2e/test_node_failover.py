@@ -12,7 +12,7 @@ import pytest
 from kevlar_testing.e2e.device_loss import CASES, PACE, through, wait_for_layouts
 from kevlar_testing.e2e.joined import Cluster, Joined
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import start_on
+from kevlar_testing.e2e.streams import Streams, start_on
 from kevlar_testing.e2e.token_requests import assert_same, run_all
 from kevlar_testing.net.hosts import Hosts, unavailable
 from kevlar_testing.ports import free_port
@@ -24,10 +24,11 @@ pytestmark = [pytest.mark.skipif(bool(reason := unavailable()), reason=str(reaso
 class Pipelines:
     """Node ``a2`` is the third stage of group ``a``."""
 
-    def __init__(self, hosts: Hosts, model: Path, directory: Path, stages: int, grace: str) -> None:
+    def __init__(self, hosts: Hosts, model: Path, directory: Path, stages: int, grace: str | None) -> None:
         self.hosts, self._stages, self._port = hosts, stages, free_port()
         self._cluster = Cluster(directory, hosts["front"])
-        flags = (*self._cluster.listen, "--pp-size", str(stages), "--node-grace", grace, "--hold-timeout", "600")
+        flags = (*self._cluster.listen, "--pp-size", str(stages), "--hold-timeout", "600")
+        flags += () if grace is None else ("--node-grace", grace)
         flags += ("--lease", "10")  # many processes start at once
         self.server = Server(model, directory / "log", *flags, groups=0, host=hosts["front"], env=PACE)
         self.nodes: dict[str, Joined] = {}
@@ -51,7 +52,7 @@ class Pipelines:
 
 
 @contextlib.contextmanager
-def pipelines(model: Path, directory: Path, groups: str, stages: int, grace: str = "10") -> Iterator[Pipelines]:
+def pipelines(model: Path, directory: Path, groups: str, stages: int, grace: str | None = "10") -> Iterator[Pipelines]:
     names = [f"{group}{rank}" for group in groups for rank in range(stages)]
     with Hosts("front", "spare", *names) as hosts:
         world = Pipelines(hosts, model, directory, stages, grace)
@@ -106,3 +107,19 @@ def test_a_node_that_returns_within_the_grace_time_causes_one_restart(models: Pa
         through(server, baseline, lambda: (world.power_off("a1"), world.start("a1")))
         wait_for_layouts(server, "PP2", at_home=True)
         assert server.group(0)["epoch"] == epoch + 1 and "restarts as" not in server.log.read_text()
+
+
+@pytest.mark.slow
+def test_the_survivor_serves_during_the_grace_time_and_grows_back_when_its_node_returns(models: Path, tmp_path: Path):
+    with pipelines(models / "llama-f32", tmp_path, "a", 2, grace=None) as world:
+        server, baseline = world.server, run_all(world.server, CASES)
+        with server.network():
+            streams = Streams(server, CASES, silence=600)
+            streams.wait(5)
+        world.hosts["a1"].down()
+        server.wait(lambda s: "without a1" in s["layouts"][0]["reason"] and s["layouts"][0]["ready"], "smaller layout")
+        world.hosts["a1"].up()
+        assert_same(baseline, streams.answers())
+        wait_for_layouts(server, "PP2", at_home=True)
+        assert_same(baseline, run_all(server, CASES))
+        assert "is quarantined" not in server.log.read_text()

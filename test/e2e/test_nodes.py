@@ -29,7 +29,8 @@ pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := unavailable())
 FRONT, NODES = "front", ("n0", "n1")
 TIMEOUT_S = 90.0
 HANG_TIMEOUT = 5
-FLAGS = ("--hold-timeout", "120", "--hang-timeout", str(HANG_TIMEOUT))
+#: With --node-grace the group waits for a lost node. `test_node_failover.py` tests what else it can do.
+FLAGS = ("--hold-timeout", "120", "--hang-timeout", str(HANG_TIMEOUT), "--node-grace", "120")
 CASES = [
     native(f"count {count}", prompt=f"for i in range({count}):", sampling={"max_new_tokens": 300}) for count in range(3)
 ]

@@ -5,15 +5,18 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
+from types import SimpleNamespace
 
 import pytest
 
 from kevlar_testing.plugins.tiers import SEED
 from kevlar_testing.sim.device_world import DeviceWorld
 from sglang_kevlar.core.layout import Layout
+from sglang_kevlar.core.routing import GroupLoad
 from sglang_kevlar.devices import inventory
 from sglang_kevlar.devices.device_check import Result
 from sglang_kevlar.devices.planner import devices_of
+from sglang_kevlar.devices.pool import indispensable
 from sglang_kevlar.devices.protocol import HostReport, Orders
 
 pytestmark = pytest.mark.gate
@@ -27,16 +30,118 @@ def serving(*arguments, **options) -> DeviceWorld:
     return world
 
 
+def quarantined(world: DeviceWorld) -> list[str]:
+    return [each["host"] for each in world.pool.inventory.status(world.now)["devices"] if each["reason"]]
+
+
+@pytest.mark.parametrize("lost", ["a/0", "a/2"])
+def test_the_survivors_start_when_the_lease_of_their_node_ends(lost):
+    world = serving(PP4, 2, nodes=4, start_s=20)
+    world.hosts[lost].is_up = False
+    world.run(3)
+    assert not world.attempts["PP3"]
+    world.run(2)
+    assert world.attempts["PP3"] == 1 and f"without {lost}" in world.reason("a")
+    assert world.run(22) == ["PP3", "PP4"] and not quarantined(world)
+
+
 @pytest.mark.parametrize(("start_s", "grace_s"), [(10, 60), (200, 200)])
-def test_the_grace_time_is_the_last_start_and_at_least_a_minute(start_s, grace_s):
-    world = serving(PP4, 2, nodes=4, start_s=start_s)
+def test_quarantine_and_spares_wait_for_the_last_start_and_at_least_a_minute(start_s, grace_s):
+    world = serving(PP4, 2, nodes=4, spares=1, start_s=start_s)
     world.hosts["a/0"].is_up = False
     world.run(grace_s - 1)
-    assert not world.attempts["PP3"]
-    assert world.run(start_s + 6) == ["PP3", "PP4"]
+    assert not quarantined(world) and world.attempts == {"PP4": 2, "PP3": 1}
+    assert world.run(2 * start_s + 15) == ["PP4", "PP4"] and quarantined(world) == ["a/0"]
     world.reboot("a/0")
     world.run(start_s + 10)
-    assert world.ready == world.homes and world.starts == {"a": 3, "b": 1}
+    assert world.ready == world.homes and world.starts == {"a": 4, "b": 1}
+
+
+def test_a_given_grace_time_rules():
+    world = serving(PP4, 1, nodes=4, node_grace=30)
+    world.hosts["a/1"].is_up = False
+    world.run(29)
+    assert not world.attempts["PP3"] and world.run(18) == ["PP3"]
+
+
+def test_a_node_that_returns_before_the_smaller_layout_serves_costs_one_restart_and_no_failed_start():
+    world = serving(PP4, 1, nodes=4, start_s=40)
+    for absences in (1, 2):
+        world.hosts["a/1"].is_up = False
+        world.run(30)
+        world.reboot("a/1")
+        assert world.run(44) == ["PP4"] and world.starts == {"a": 1 + absences}
+        assert world.attempts["PP3"] == absences
+
+
+@pytest.mark.parametrize(("absent_s", "expected"), [(50, "PP4"), (70, "PP3")])
+def test_a_lone_replica_grows_back_by_itself_only_if_its_node_returns_within_the_grace_time(absent_s, expected):
+    world = serving(PP4, 1, nodes=4)
+    world.hosts["a/1"].is_up = False
+    assert world.run(absent_s) == ["PP3"]
+    world.reboot("a/1")
+    assert world.run(700) == [expected] and ("run `ctl restore`" in world.reason("a")) == (expected == "PP3")
+
+
+def test_a_replica_whose_node_has_returned_does_not_grow_back_while_the_other_is_down():
+    world = serving(Layout(1, 2), 2, nodes=2)
+    world.hosts["a/1"].is_up = False
+    world.run(30)
+    world.unstartable = {"PP2"}
+    world.reboot("a/1")
+    assert world.run(100) == ["TP1", None]
+
+
+def test_the_survivors_shrink_again_if_another_node_is_lost_or_the_layout_does_not_start():
+    world = serving(PP4, 1, nodes=4, spares=1)
+    world.unstartable, world.hosts["a/1"].is_up = {"PP3"}, False
+    assert world.run(20) == ["PP2"]
+    world.hosts["a/0"].is_up = world.hosts["a/2"].is_up = False
+    assert world.run(32) == ["TP1"] and devices_of(world.ready["a"]) == [("a/3", 0)]
+
+
+def test_no_other_replica_takes_idle_survivors_during_the_grace_time():
+    world = serving(TP4, 2, nodes=4)
+    world.unstartable, world.dead = {"PP3"}, {("b/0", 0), ("b/1", 0), ("b/2", 0)}
+    assert world.run(60) == ["TP4", "TP1"]
+    world.hosts["a/3"].is_up = False
+    assert world.run(55) == ["TP2", "TP1"]
+    assert world.run(30) != ["TP2", "TP1"]
+
+
+def test_a_replica_that_serves_is_left_alone_when_only_an_agent_falls_silent(monkeypatch):
+    world, exchange = serving(PP4, 1, nodes=4), DeviceWorld._exchange
+    monkeypatch.setattr(DeviceWorld, "_exchange", lambda self, key, host: key == "a/2" or exchange(self, key, host))
+    assert world.run(200) == ["PP4"] and [*world.attempts] == ["PP4"]
+
+
+@pytest.mark.parametrize(("crowded_s", "grows_after_s"), [(100, 100), (5000, 600)])
+def test_growing_back_waits_for_a_quiet_moment_for_ten_minutes_at_most(crowded_s, grows_after_s):
+    world = serving(TP2, 2)
+    world.pool.command("0", "maintenance", world.now)
+    world.run(30)
+    world.pool.command("0", "", world.now)
+    world.server = {"indispensable": {"a"}}
+    assert world.run(grows_after_s - 1) == ["TP1", "TP2"] and "a quiet moment" in world.reason("a")
+    world.server = world.server if crowded_s > grows_after_s else {}
+    assert world.run(20) == ["TP2", "TP2"]
+
+
+@pytest.mark.parametrize(
+    ("loads", "expected"),
+    [
+        ([(0, 0)], ""),
+        ([(1, 10)], "a"),
+        ([(4, 10), (4, 10)], ""),
+        ([(4, 10), (5, 10)], "ab"),
+        ([(1, 500), (1, 400)], "ab"),
+        ([(5, 10), (5, 10), (5, 10)], ""),
+    ],
+)
+def test_a_moment_is_quiet_if_the_other_groups_have_places_and_kv_for_all_requests(loads, expected):
+    idle = SimpleNamespace(foreign_requests=0)
+    groups = {name: GroupLoad(idle, 1000, 10, *load) for name, load in zip("abc", loads, strict=False)}
+    assert indispensable(groups) == set(expected)
 
 
 def test_a_node_that_is_late_for_the_first_start_has_until_the_start_timeout():
@@ -46,7 +151,7 @@ def test_a_node_that_is_late_for_the_first_start_has_until_the_start_timeout():
 
 
 def test_an_operator_who_quarantines_a_lost_node_skips_the_grace_time():
-    world = serving(PP4, 1, nodes=4, start_s=200)
+    world = serving(PP4, 1, nodes=4, node_grace=200)
     world.hosts["a/1"].is_up = False
     world.run(20)
     world.pool.command(" A/1 ", "it has burnt", world.now)

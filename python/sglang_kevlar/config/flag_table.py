@@ -319,7 +319,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float | None,
         Flag(
             "How long a multi-node worker group waits for a lost node before it restarts without that node. Default: "
-            "the duration of the group's last start and at least 60 s, or --start-timeout before its first start.",
+            "a smaller layout starts after --lease; quarantine and spares wait for the duration of the group's last "
+            "start and at least 60 s, or for --start-timeout before its first start.",
             lambda seconds: None if seconds is None else _non_negative_seconds(seconds),
         ),
     ] = None

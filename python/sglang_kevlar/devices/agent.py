@@ -38,6 +38,8 @@ from sglang_kevlar.runtime.supervisor.free_port import free_port
 from sglang_kevlar.upstream import saved_args
 
 POLL_INTERVAL_S = 0.25
+#: A move takes several rounds of messages, so for this long after a change the agent polls at this interval.
+HURRY_S, HURRIED_POLL_INTERVAL_S = 3.0, 0.05
 #: The bus is checked this often, after each failure of a group, and beside each test of a device.
 BUS_CHECK_INTERVAL_S = 60.0
 _IN_TRANSIT = Assignment(why_idle="it is about to start on other devices")
@@ -77,7 +79,11 @@ class DeviceAgent:
         self._orders = Orders()
         if before is not None:
             self._orders = Orders(failed_starts=before.failed_starts, failed_placements=before.failed_placements)
-        self._next_report = 0.0
+        self._next_report = self._changed_at = 0.0
+        #: The survivors of a node start without it when its lease ends, so nodes report more often than other hosts.
+        self._lease_s = 3 * CALM_INTERVAL_S
+        if launch.node is not None:
+            self._lease_s = min(self._lease_s, max(launch.kevlar.lease, 3 * BUSY_INTERVAL_S))
         #: this node's address in the network of its group; empty until it is known
         self._host_address = ""
         self._uplink = None
@@ -117,6 +123,9 @@ class DeviceAgent:
             if wanted != slot.assignment:
                 self._move(slot, wanted, now)
         self._send(now)
+
+    def poll_interval_s(self, now: float) -> float:
+        return HURRIED_POLL_INTERVAL_S if now - self._changed_at < HURRY_S else POLL_INTERVAL_S
 
     # ---- devices -------------------------------------------------------------------------------------------------
 
@@ -240,15 +249,16 @@ class DeviceAgent:
             failed_starts=self._orders.failed_starts,
             failed_placements=self._orders.failed_placements,
             needs_reboot=self._needs_reboot,
+            lease_s=self._lease_s,
         )
         if report != self._report:
             write_atomically(self._paths.device_report, msgspec.json.encode(report))
             self._log_changes(report.devices)
-            self._report, self._next_report = report, now
+            self._report, self._next_report, self._changed_at = report, now, now
         if self._uplink is not None and now >= self._next_report:
             is_calm = all(slot.is_ready and slot.assignment == AT_HOME for slot in report.slots)
             is_calm &= not any(device.is_quarantined for device in report.devices)
-            self._next_report = now + (CALM_INTERVAL_S if is_calm else BUSY_INTERVAL_S)
+            self._next_report = now + (self._lease_s / 3 if is_calm else BUSY_INTERVAL_S)
             self._uplink.send(msgspec.structs.replace(report, address=self._meeting_address()))
 
     def _slot_report(self, slot: _Slot, now: float) -> SlotReport:
@@ -283,7 +293,7 @@ def main() -> None:
     agent = DeviceAgent(paths, read_json(paths.plan, LaunchPlan))
     while True:
         agent.step(clock.monotonic())
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(agent.poll_interval_s(clock.monotonic()))
 
 
 if __name__ == "__main__":

@@ -90,6 +90,11 @@ class Domain:
                 return aside
         return self._place(replica, idle, better_layouts)
 
+    def on_survivors(self, replica: Replica, placement: Placement, absent: Collection[str]) -> Placement | None:
+        """The best that the devices of ``placement`` allow without the hosts ``absent``."""
+        survivors = {device for device in devices_of(placement) if device[0] not in absent}
+        return self._place(replica, survivors.intersection(self.usable()), smaller_layouts(replica.home.layout))
+
     def next_trial(self, replica: Replica) -> Placement | Wait | None:
         """Where a replica that keeps failing starts next; None if nothing is left to try.
 
@@ -144,7 +149,7 @@ def homes_of(replicas: Iterable[Replica]) -> set[Device]:
 
 
 def left_by(replicas: Sequence[Replica], devices: Iterable[Device]) -> set[Device]:
-    placements = [replica.placement for replica in replicas if replica.placement is not None]
+    placements = [placement for replica in replicas for placement in replica.claims]
     return planner.without(set(devices), placements, whole_hosts=any(replica.spans_hosts for replica in replicas))
 
 

@@ -1,4 +1,4 @@
-"""A frontend's records of hosts and replicas, which it builds from the reports of the device agents."""
+"""A frontend's records of hosts and replicas, from the reports of the device agents and its own orders."""
 
 from __future__ import annotations
 
@@ -131,6 +131,23 @@ class Inventory:
             wanted = recent.union(*(replica.host_ids for replica in self.replicas.values()))
             self.hosts = {key: host for key, host in self.hosts.items() if key in wanted}
 
+    # ---- moves -------------------------------------------------------------------------------------------------------
+
+    def move(self, replica: Replica, placement: Placement) -> None:
+        if placement == replica.home and replica.is_displaced and not replica.is_down:
+            replica.become_returning()
+        else:
+            replica.become_settled(self.assignment_for(replica, placement))
+        self.log_move(replica, placement)
+
+    def log_move(self, replica: Replica, placement: Placement) -> None:
+        where = ", ".join(host.name_of(device) for host, device in self.devices_in(placement))
+        logger.warning("Worker group %s restarts as %s on %s.", replica.group_name, placement.layout, where)
+
+    def assignment_for(self, replica: Replica, placement: Placement) -> Assignment:
+        head = self.hosts_of(placement)[0].report.address
+        return AT_HOME if placement == replica.home else Assignment(placement=placement, name=replica.name, head=head)
+
     # ---- queries -------------------------------------------------------------------------------------------------
 
     def hosts_of(self, placement: Placement | None) -> list[Host]:
@@ -141,6 +158,12 @@ class Inventory:
         hosts = self.hosts_of(replica.placement)
         slots = [slot for host in hosts for slot in host.report.slots[replica.slot : replica.slot + 1]]
         return slots if [slot.assignment for slot in slots] == [replica.assignment] * len(hosts) else []
+
+    def absent_from(self, placement: Placement) -> list[Host]:
+        """The hosts whose lease has ended while others reported. If all are silent, the frontend may be cut off."""
+        hosts = self.hosts_of(placement)
+        heard_at = max(host.heard_at for host in hosts)
+        return [host for host in hosts if host.report.slots and heard_at - host.heard_at > host.report.lease_s]
 
     def last_start_s(self, replica: Replica) -> float:
         """How long the last start on the replica's hosts has taken; 0 if nothing has served there."""

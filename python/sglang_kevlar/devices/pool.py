@@ -1,25 +1,26 @@
 """Decides which devices each replica runs on. Reports and times go in, orders come out; nothing here does I/O.
 
 Each step starts from the current reports, so a decision that is no longer right, such as a drain whose other replica
-has crashed meanwhile, is simply not made again. `devices.replica` has the states of a replica, and `devices.domain`
-the search for devices.
+has crashed meanwhile, is simply not made again. `devices.replica` has the states of a replica, `devices.domain` the
+search for devices, and `devices.lost_nodes` the rules for nodes.
 """
 
 from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from sglang_kevlar.config.plan import DRAIN_GRACE_S, KevlarArgs
 from sglang_kevlar.core.layout import Layout
+from sglang_kevlar.core.routing import GroupLoad
 from sglang_kevlar.devices.domain import Domain, homes_of, is_left_by
 from sglang_kevlar.devices.inventory import Host, Inventory
+from sglang_kevlar.devices.lost_nodes import LostNodes
 from sglang_kevlar.devices.planner import devices_of
 from sglang_kevlar.devices.protocol import (
     AT_HOME,
-    BUSY_INTERVAL_S,
     Assignment,
     Command,
     FailedStart,
@@ -33,16 +34,14 @@ from sglang_kevlar.devices.replica import Obstacle, Replica, Wait
 
 logger = logging.getLogger(__name__)
 
-#: the shortest default of --node-grace
-DEFAULT_NODE_GRACE_S = 60.0
-#: A shorter silence says nothing about a node, whatever the flag.
-MIN_NODE_GRACE_S = 6 * BUSY_INTERVAL_S
 #: How long a broken replica waits for the verdict on others that have failed too. Their survivors may complete it.
 SETTLE_TIMEOUT_S = 20.0
 #: how long requests that cannot migrate may delay a move, after the drain's grace period
 DRAIN_TIMEOUT_S = 60.0
 #: After this many faults in a row on devices that pass their tests, a replica tries others.
 MAX_FAULTS = 3
+#: A moment is quiet if all requests would fill at most this share of the other groups. A replica waits so long for one.
+QUIET_SHARE, QUIET_TIMEOUT_S = 0.8, 600.0
 
 _WITHOUT_DEVICES = Assignment(why_idle="it has lost devices; see `ctl devices`")
 _UNUSED = Assignment(why_idle="no worker group needs this node at present")
@@ -60,6 +59,20 @@ class ServerState:
     why_layouts_are_fixed: str = ""
     #: why no serving group may be restarted now; empty if it may
     why_no_restarts: str = ""
+    #: see `indispensable`
+    indispensable: Collection[str] = ()
+
+
+def indispensable(loads: Mapping[str, GroupLoad]) -> set[str]:
+    """The groups without which the others would be too full now. ``loads``: of the groups that serve."""
+    requests, tokens = sum(each.all_requests for each in loads.values()), sum(each.tokens for each in loads.values())
+    places, capacity = sum(each.places for each in loads.values()), sum(each.capacity_tokens for each in loads.values())
+    return {
+        name
+        for name, load in loads.items()
+        if (places and requests > QUIET_SHARE * (places - load.places))
+        or tokens > QUIET_SHARE * (capacity - load.capacity_tokens)
+    }
 
 
 @dataclass(frozen=True)
@@ -74,8 +87,8 @@ class Drain:
 class DevicePool:
     def __init__(self, args: KevlarArgs, layout: Layout) -> None:
         """``layout``: the configured one."""
-        self._args = args
         self.inventory = Inventory(layout)
+        self._nodes = LostNodes(args, self.inventory)
         #: The caller keeps exactly these groups drained.
         self.drains: dict[Replica, Drain] = {}
         self._earlier_drains: dict[Replica, Drain] = {}
@@ -96,6 +109,10 @@ class DevicePool:
         if not replicas or any(owner not in (None, *replicas) for owner in owners):
             return Orders(commands=dict(host.commands))
         here = [replica for replica in replicas if report.id in replica.host_ids]
+        for replica in here:
+            if replica.spans_hosts and not host.runs(replica.assignment):  # so that this reply already has the order
+                self._observe(replica, now)
+                self._nodes.bridge(replica, self._domain(report.domain, now))
         return Orders(
             assignments=[self._assignment_of(host, slot, owner, here) for slot, owner in enumerate(owners)],
             without_remedy=[slot for slot, owner in enumerate(owners) if owner and not self._has_remedy(owner)],
@@ -121,10 +138,8 @@ class DevicePool:
     def _may_need_layouts(self, replica: Replica, now: float) -> bool:
         if replica.needs_devices or replica in self.drains:
             return replica.state != "stuck"
-        if replica.is_down and any(slot.faults.is_hardware for slot in self.inventory.slots_of(replica)):
-            return True
-        hosts = self.inventory.hosts_of(replica.placement)
-        return any(host.report.slots and _absent_s(host, replica, now) > MIN_NODE_GRACE_S for host in hosts)
+        has_hardware_error = any(slot.faults.is_hardware for slot in self.inventory.slots_of(replica))
+        return self._nodes.may_need_layouts(replica, now) or (replica.is_down and has_hardware_error)
 
     # ---- operators -----------------------------------------------------------------------------------------------
 
@@ -167,7 +182,7 @@ class DevicePool:
         replica.forget_failures()
         if replica.needs_devices:
             return had_failed
-        if not replica.is_displaced or self.inventory.needs_reboot(replica.placement):
+        if not replica.is_displaced or replica.state == "bridging" or self.inventory.needs_reboot(replica.placement):
             return False
         may_move = domain.better(replica) is not None or replica in domain.able_to_return()
         if may_move:
@@ -182,7 +197,7 @@ class DevicePool:
         self._decided = self._claim_domains(now)
         for replica in self.inventory.replicas.values():
             self._observe(replica, now)
-            self._quarantine_absent_nodes(replica, now)
+            self._nodes.quarantine_absent(replica, now)
         # A drain outlasts its decision until the old epoch has ended.
         self._earlier_drains = self.drains
         self.drains = {
@@ -195,7 +210,8 @@ class DevicePool:
             domain = self._domain(name, now)
             for replica in domain.replicas:
                 self._record_failure(replica, domain)
-                self._follow_first_node(replica)
+                self._nodes.follow_first_node(replica)
+                self._nodes.bridge(replica, domain)
             self._repair(domain)
             for replica in domain.replicas:
                 self._grow(replica, domain)
@@ -238,39 +254,14 @@ class DevicePool:
         faults = max(tested, key=lambda faults: faults.count, default=Faults())
         if inventory.quarantined_in(placement):
             return
-        if why_unstartable and (previous := replica.previous) is not None:
+        if why_unstartable and replica.state == "returning" and (previous := replica.previous) is not None:
             replica.on_failing(faults if faults.count else Faults(cause=why_unstartable))
             if domain.idle(domain.without(replica)).issuperset(devices_of(previous)):
-                self._move(replica, previous)
+                self.inventory.move(replica, previous)
         elif _blames_devices(replica, faults):
             replica.on_failing(faults)
         elif why_unstartable and replica.is_displaced:
             replica.failed_starts[placement.layout] = f"it failed to start: {why_unstartable}"
-
-    # ---- nodes ---------------------------------------------------------------------------------------------------
-
-    def _quarantine_absent_nodes(self, replica: Replica, now: float) -> None:
-        if not (replica.spans_hosts and replica.is_down):
-            return
-        grace_s = self._node_grace_s(replica)
-        for host in self.inventory.hosts_of(replica.placement):
-            if _absent_s(host, replica, now) > grace_s:
-                if not host.quarantine.reason:
-                    logger.error("Node %s is quarantined: it has been away for %.0f s.", host.report.label, grace_s)
-                host.quarantine.on_failure("its node has stayed away", now)
-
-    def _node_grace_s(self, replica: Replica) -> float:
-        if self._args.node_grace is not None:
-            return max(MIN_NODE_GRACE_S, self._args.node_grace)
-        # Before the first start, a node may still be pulling its image.
-        return max(DEFAULT_NODE_GRACE_S, self.inventory.last_start_s(replica) or self._args.start_timeout)
-
-    def _follow_first_node(self, replica: Replica) -> None:
-        """A pod with another address may have replaced the first node of a displaced replica."""
-        if replica.is_down and (placement := replica.assignment.placement) is not None:
-            addresses = (replica.assignment.head, self.inventory.hosts_of(placement)[0].report.address)
-            if len({address.rpartition(":")[0] for address in addresses} - {""}) > 1:
-                self._move(replica, placement)
 
     # ---- broken replicas -----------------------------------------------------------------------------------------
 
@@ -286,7 +277,7 @@ class DevicePool:
             return
         for replica in _broken(domain):
             if domain.can_return(replica):
-                self._move(replica, replica.home)
+                self.inventory.move(replica, replica.home)
         # Devices to which their own replica can return are lent last. Two replicas might otherwise block each other.
         waits = self._place_broken(domain, lends_homes=False)
         if all(wait.obstacle is Obstacle.NOTHING_FITS for wait in waits.values()):
@@ -330,13 +321,13 @@ class DevicePool:
             if isinstance(result, Wait):
                 waits[replica] = result
             else:
-                self._move(replica, result)
+                self.inventory.move(replica, result)
         return waits
 
     def _try_other_devices(self, replica: Replica, domain: Domain) -> None:
         trial, faults = domain.next_trial(replica), replica.failed_placements[0].faults
         if isinstance(trial, Placement):
-            self._move(replica, trial)
+            self.inventory.move(replica, trial)
         elif trial is not None:
             replica.stay_broken(replica.assignment)
         elif faults.is_hardware and faults.failed_starts > 1 and self._has_served():
@@ -382,7 +373,7 @@ class DevicePool:
 
     def _grow(self, replica: Replica, domain: Domain) -> None:
         """Move a displaced replica home, or to a better layout. Serving ones move one at a time."""
-        if replica.needs_devices:
+        if replica.needs_devices or replica.state == "bridging":
             return
         if self.inventory.needs_reboot(replica.placement):
             replica.wait = Wait(Obstacle.NEEDS_REBOOT)
@@ -393,31 +384,35 @@ class DevicePool:
         elif (target := domain.better(replica)) is None:
             self._swap_homes_if_ordered(replica, domain)
         else:
-            replica.wait = self._why_not_now(replica)
+            replica.wait = self._why_not_now(replica, domain.now)
             if replica.wait is None and self._may_leave(replica, target, domain.now):
-                self._move(replica, target)
+                self.inventory.move(replica, target)
 
     def _swap_homes_if_ordered(self, replica: Replica, domain: Domain) -> None:
         """Replicas that have each other's devices can only restart together."""
         if replica.state == "ordered" and replica in (returning := domain.able_to_return()):
             for each in returning:
-                self._move(each, each.home)
+                self.inventory.move(each, each.home)
         else:
             replica.become_settled(replica.assignment)
 
-    def _why_not_now(self, replica: Replica) -> Wait | None:
+    def _why_not_now(self, replica: Replica, now: float) -> Wait | None:
         if why := self._server.why_no_restarts:
             return Wait(Obstacle.NO_RESTARTS, why)
-        if replica.is_down or replica.state == "ordered" or self._others_serve(replica):
+        if replica.is_down or replica.state == "ordered":
             return None
-        return Wait(Obstacle.ALONE)
+        is_lone = len(self.inventory.replicas) == 1 and {*self._server.connected} <= {replica.group_name}
+        if not (self._others_serve(replica) or (is_lone and replica.state == "recalled")):
+            return Wait(Obstacle.ALONE)
+        is_crowded = replica.group_name in self._server.indispensable and replica not in self._earlier_drains
+        return Wait(Obstacle.CROWDED) if is_crowded and replica.on_crowded(now) < QUIET_TIMEOUT_S else None
 
     def _may_leave(self, replica: Replica, target: Placement, now: float) -> bool:
         if replica.is_down:
             return target == replica.home
         return {*self._earlier_drains, *self.drains} <= {replica} and self._drain(replica, DRAIN_GRACE_S, now)
 
-    # ---- moves ---------------------------------------------------------------------------------------------------
+    # ---- drains --------------------------------------------------------------------------------------------------
 
     def _others_serve(self, replica: Replica) -> bool:
         return any(name != replica.group_name for name in self._server.available)
@@ -430,18 +425,6 @@ class DevicePool:
             return True  # its requests wait in the frontend
         is_late = now - drain.began_at > grace_s + DRAIN_TIMEOUT_S
         return begun is not None and (is_late or drain.group_name not in self._server.busy)
-
-    def _move(self, replica: Replica, placement: Placement) -> None:
-        if placement == replica.home and replica.is_displaced and not replica.is_down:
-            replica.become_returning()
-        else:
-            replica.become_settled(self._assignment_for(replica, placement))
-        where = ", ".join(host.name_of(device) for host, device in self.inventory.devices_in(placement))
-        logger.warning("Worker group %s restarts as %s on %s.", replica.group_name, placement.layout, where)
-
-    def _assignment_for(self, replica: Replica, placement: Placement) -> Assignment:
-        head = self.inventory.hosts_of(placement)[0].report.address
-        return AT_HOME if placement == replica.home else Assignment(placement=placement, name=replica.name, head=head)
 
 
 def _broken(domain: Domain) -> list[Replica]:
@@ -457,10 +440,3 @@ def _blames_devices(replica: Replica, faults: Faults) -> bool:
         faults.is_hardware or replica.placement.layout == replica.home.layout
     )
     return is_trial and (faults.count >= MAX_FAULTS or faults.count == faults.failed_starts > 0)
-
-
-def _absent_s(host: Host, replica: Replica, now: float) -> float:
-    """For how long a replica has been waiting for a host."""
-    if replica.down_since is None or host.is_known_otherwise:
-        return 0.0
-    return now - max(host.heard_at, replica.down_since)

@@ -18,7 +18,7 @@ from sglang_kevlar.core.layout import Layout
 
 #: the id of the frontend's own host
 LOCAL_HOST = "local"
-#: the time between two reports of a host: while all its groups serve at home, and otherwise
+#: the longest time between two reports of a host: while all its groups serve at home, and otherwise
 CALM_INTERVAL_S, BUSY_INTERVAL_S = 5.0, 0.5
 #: explains `HostReport.needs_reboot` to operators
 WHY_REBOOT = "a GPU has fallen off the bus, so NCCL can start no worker group of several ranks"
@@ -165,6 +165,8 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     failed_placements: list[FailedPlacement] = []
     #: whether a GPU has fallen off the bus, so that no replica of several ranks can start here (`nvml.has_lost_gpu`)
     needs_reboot: bool = False
+    #: The host reports three times within this time, and may be taken for lost after a longer silence.
+    lease_s: float = 3 * CALM_INTERVAL_S
     #: whether this host takes assignments from the receiving frontend
     obeys: bool = True
 

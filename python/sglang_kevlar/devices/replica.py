@@ -14,6 +14,8 @@ from sglang_kevlar.devices.protocol import AT_HOME, WHY_REBOOT, Assignment, Fail
 #: Each state describes the placement. Whether the replica's processes are ready there is `Replica.down_since`.
 State = Literal[
     "settled",  # it runs or restarts where it is assigned, at home or elsewhere
+    "bridging",  # it runs or starts on its own survivors, while a node that is absent may still return
+    "recalled",  # its node has returned within the grace time, so it grows back even if it is the only replica
     "ordered",  # an operator lets it grow back at once, even if no other replica serves
     "returning",  # it has left a placement that worked, and has not been ready at home yet
     "broken",  # it needs other devices, and the search for them is not over
@@ -30,6 +32,8 @@ class Obstacle(enum.Enum):
     GAVE_UP = "it cannot start on its own GPUs ({}), and no others are left to try; run `ctl restore` after a repair"
     HOME_FAILED = "it kept failing on its own GPUs ({}); run `ctl restore` after a repair"
     NEEDS_REBOOT = f"its host needs a reboot: {WHY_REBOOT}"
+    ABSENT_NODE = "it runs without {} for now"
+    CROWDED = "it can grow back, and waits for a quiet moment"
     NO_RESTARTS = "it can grow back, but {}"
     ALONE = "it can grow back, but no other worker group serves; run `ctl restore`"
 
@@ -58,9 +62,11 @@ class Replica:
     down_since: float | None = None
     #: meaningful only while it is ready
     ready_since: float = 0.0
-    #: meaningful only while it `needs_devices`
+    #: while it `needs_devices`: since when; while it is bridging: since when its node has been missed
     broken_since: float = 0.0
-    #: where it served last; None unless it is returning
+    #: since when it has been waiting for a quiet moment in this state; None if it has not
+    crowded_since: float | None = None
+    #: the placement that it has left; None unless it is bridging or returning
     previous: Placement | None = None
     wait: Wait | None = None
     #: the layouts that are not tried again until an operator's order
@@ -94,7 +100,16 @@ class Replica:
 
     @property
     def host_ids(self) -> set[str]:
-        return {part.host for placement in (self.home, self.placement) if placement for part in placement.parts}
+        return {part.host for placement in (self.home, *self.claims) for part in placement.parts}
+
+    @property
+    def claims(self) -> list[Placement]:
+        """The placements whose devices no other replica may take."""
+        return [each for each in (self.placement, self.previous if self.state == "bridging" else None) if each]
+
+    @property
+    def waits_for_nodes_since(self) -> float | None:
+        return self.broken_since if self.state == "bridging" else self.down_since
 
     @property
     def suspects(self) -> set[Device]:
@@ -124,6 +139,12 @@ class Replica:
         if not self.has_failed_on(self.placement):
             self.failed_placements.append(FailedPlacement(self.placement, faults))
 
+    def on_crowded(self, now: float) -> float:
+        """It could grow back, but its requests would have to wait. Returns for how long that has been so."""
+        if self.crowded_since is None:
+            self.crowded_since = now
+        return now - self.crowded_since
+
     def forget_failures(self) -> None:
         self.failed_starts, self.failed_placements = {}, []
 
@@ -131,6 +152,18 @@ class Replica:
 
     def become_settled(self, assignment: Assignment) -> None:
         self._enter("settled", assignment)
+
+    def become_bridging(self, assignment: Assignment, absent: str) -> None:
+        """May be repeated, if another node is lost or the layout does not start."""
+        assert self.down_since is not None and not self.needs_devices, self.state
+        previous = self.previous
+        if self.state != "bridging":
+            previous, self.broken_since = self.placement, self.down_since
+        self._enter("bridging", assignment, previous, Wait(Obstacle.ABSENT_NODE, absent))
+
+    def become_recalled(self) -> None:
+        assert self.state == "bridging" and not self.is_down, self.state
+        self._enter("recalled", self.assignment)
 
     def become_ordered(self) -> None:
         assert not self.needs_devices, self.state
@@ -158,3 +191,4 @@ class Replica:
         self, state: State, assignment: Assignment, previous: Placement | None = None, wait: Wait | None = None
     ) -> None:
         self.state, self.assignment, self.previous, self.wait = state, assignment, previous, wait
+        self.crowded_since = None

@@ -1,7 +1,8 @@
 """Runs a `LayoutCheck` in a child of the device agent, which does not import SGLang itself.
 
-The child starts as soon as a layout may be needed, so that its imports overlap the wait for a lost node. It first
-reports its verdicts on all smaller layouts, and then saves the resolved arguments for each request.
+The child starts as soon as a layout may be needed, because its imports take long. On the nodes of a replica that has
+served, that is always, unless --node-grace is given. It first reports its verdicts on all smaller layouts, and then
+saves the resolved arguments for each request.
 """
 
 from __future__ import annotations

@@ -17,10 +17,11 @@ from fastapi.responses import JSONResponse, Response
 from sglang_kevlar.config.files import read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
-from sglang_kevlar.devices.pool import DevicePool, ServerState
+from sglang_kevlar.devices.pool import DevicePool, ServerState, indispensable
 from sglang_kevlar.devices.protocol import BUSY_INTERVAL_S, HostReport, Orders
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.server.admin_routes import error_response
@@ -91,7 +92,7 @@ class DevicesPlugin(ServerPlugin):
     def _server_state(self) -> ServerState:
         frontend, why_fixed, why_no_restarts = self._frontend, "", ""
         groups = {channel.place.name: channel.lifecycle for channel in frontend.failover.groups.channels.values()}
-        available = {name for name, each in groups.items() if each.is_up_to_date and not each.is_cordoned}
+        available = {name for name, each in groups.items() if _could_take_over(each)}
         if not frontend.control.is_idle():
             why_no_restarts = "generation is paused, or an admin call is in progress"
         if self._weights is not None:
@@ -102,7 +103,10 @@ class DevicesPlugin(ServerPlugin):
                 why_fixed, available = _ONLY_IN_MEMORY, {name for name in available if groups[name].reduced is None}
                 why_no_restarts = why_no_restarts or ("" if available else _ONLY_IN_MEMORY)
         busy = {name for name, group in self._drained.items() if self._has_requests(group)}
-        return ServerState(groups.keys(), available, busy, why_fixed, why_no_restarts)
+        names = {lifecycle: name for name, lifecycle in groups.items()}
+        serving = frontend.failover.groups.router.groups.values()
+        loads = {names[load.lifecycle]: load for load in serving if load.lifecycle in names}
+        return ServerState(groups.keys(), available, busy, why_fixed, why_no_restarts, indispensable(loads))
 
     def _has_requests(self, group: int) -> bool:
         groups = self._frontend.failover.groups
@@ -159,6 +163,11 @@ class DevicesPlugin(ServerPlugin):
         groups = {(each["group"], each["layout"] or "none") for each in status["layouts"] if each["displaced"]}
         self._frontend.metrics.conditions("device_quarantined", devices)
         self._frontend.metrics.conditions("group_displaced", groups)
+
+
+def _could_take_over(group: GroupLifecycle) -> bool:
+    """A suspect group may be hung. A standby counts, because it serves as soon as another group is drained."""
+    return group.is_up_to_date and not (group.is_cordoned or group.suspicions or group.is_slow)
 
 
 class _UntilFirstGroup:

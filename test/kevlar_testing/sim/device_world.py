@@ -40,9 +40,18 @@ class SimulatedHost:
 class DeviceWorld:
     """Replicas are named a, b, and so on. ``spares``: devices of the one host, or whole nodes."""
 
-    def __init__(self, layout: Layout, replicas: int, nodes: int = 1, spares: int = 0, start_s: float = 10.0) -> None:
+    def __init__(
+        self,
+        layout: Layout,
+        replicas: int,
+        nodes: int = 1,
+        spares: int = 0,
+        start_s: float = 10.0,
+        node_grace: float | None = None,
+    ) -> None:
         self.layout, self.start_s, self.now = layout, start_s, 0.0
-        self.pool = DevicePool(KevlarArgs(), layout)
+        self._args = KevlarArgs(node_grace=node_grace)
+        self.pool = DevicePool(self._args, layout)
         self.hosts: dict[str, SimulatedHost] = {}
         self.homes: dict[str, Placement] = {}
         share, names = layout.ranks // nodes, "abcdefgh"[:replicas]
@@ -76,7 +85,7 @@ class DeviceWorld:
         return str(self.pool.inventory.replicas[name].wait or "")
 
     def restart_frontend(self) -> None:
-        self.pool = DevicePool(KevlarArgs(), self.layout)
+        self.pool = DevicePool(self._args, self.layout)
 
     def reboot(self, key: str) -> None:
         self.hosts[key] = SimulatedHost(self.hosts[key].homes, self.hosts[key].indices, self.now)
@@ -135,6 +144,8 @@ class DeviceWorld:
             slots=slots,
             refusals={str(each): "" for each in smaller_layouts(self.layout)} if host.has_checked_layouts else None,
             failed_starts=host.orders.failed_starts,
+            failed_placements=host.orders.failed_placements,
+            lease_s=self._args.lease,
         )
         orders = self.pool.on_report(report, self.now)
         for index, command in orders.commands.items():
