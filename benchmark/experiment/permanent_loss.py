@@ -16,6 +16,7 @@ import os
 import random
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -33,9 +34,12 @@ from options import ROUTER_PYTHON
 from servers import TINY_MODEL_FLAGS, Server, WorkerGroup, exit_on_sigterm, make_model
 from sglang_cpu import pacing
 from sglang_kevlar.config import keys
+from sglang_kevlar.config.files import read_json
+from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.devices.protocol import HostReport
 from sglang_kevlar.verify.load.driver import run_in_batches, run_load
 from sglang_kevlar.verify.load.workload import Workload, shared_prefix_workload
-from sglang_kevlar.verify.systems import Kevlar
+from sglang_kevlar.verify.systems import Kevlar, wait_until
 
 BASELINE = "SGLang behind sglang-router"
 PROMPT_TOKENS, OUTPUT_TOKENS = 32, 32
@@ -52,21 +56,42 @@ class KevlarOnNodes(Kevlar):
     def __init__(self, deployment: Deployment, hosts: Hosts, args: argparse.Namespace) -> None:
         self._timeout_s, self._hosts, self._victim = TIMEOUT_S, hosts, "a0" if args.first_node else "a1"
         listen = f"{hosts['front'].address}:{deployment.port + 1}"
-        flags = ["--listen", listen, "--node-grace", str(args.node_grace)]
+        flags = ["--listen", listen, *([] if args.node_grace is None else ["--node-grace", str(args.node_grace)])]
         place = deployment.model, deployment.port, deployment.log_dir / "frontend.log"
         self.server = Server(*place, *flags, groups=0, joined=2, default_flags=deployment.flags)
         self.url, self._nodes = self.server.url, {}
+        #: the run directories of the nodes that check the smaller layouts in advance
+        self._run_dirs: list[Path] = []
+        #: from the loss until the frontend shows that the ranks of the smaller layout are starting
+        self.began_after_s = float("inf")
         for host in [host for host in hosts if host.name != "front"]:
             group, rank = host.name
             flags = ["--join", listen, "--name", group, "--host-label", host.name, "--node-rank", rank]
             flags += ["--nnodes", str(args.stages), "--dist-init-addr", f"{hosts[f'{group}0'].address}:9000"]
+            if args.node_grace is None:
+                self._run_dirs.append(deployment.log_dir / f"{host.name}.run")
+                flags += ["--run-dir", str(self._run_dirs[-1])]
             with host.network():
                 self._nodes[host.name] = WorkerGroup(deployment.log_dir / f"{host.name}.log", *flags)
 
+    def wait_ready(self) -> None:
+        """Also waits for the check of the smaller layouts, whose imports would compete with the load for the CPU."""
+        super().wait_ready()
+        reports = [Paths(str(run_dir)).device_report for run_dir in self._run_dirs]
+        wait_until(lambda: all(read_json(each, HostReport).refusals is not None for each in reports), TIMEOUT_S)
+
     def kill(self) -> None:
         self._killed = next(group for group in self._groups() if group["name"] == "a")
+        self._lost_at = time.monotonic()
         self._hosts[self._victim].down()
         self._nodes[self._victim].process.kill()
+
+    def has_recovered(self) -> bool:
+        group = next(group for group in self._groups() if group["name"] == "a")
+        if group["epoch"] <= self._killed["epoch"] or group["state"] == "down":
+            return False
+        self.began_after_s = min(self.began_after_s, time.monotonic() - self._lost_at)
+        return group["state"] == "ready"
 
     def close(self) -> None:
         for launch in (self.server, *self._nodes.values()):
@@ -118,6 +143,8 @@ def measure(args: argparse.Namespace, hosts: Hosts, values: dict[str, Any]) -> l
         reference = reference or [record.tokens for record in seen.records]
         runs.append(collect(name, rate, seen.records, reference, seen.began, seen.kill))
         values[name] = {**runs[-1].to_json(), "capacity": [before, after]}
+        if name == KEVLAR:
+            values[name]["began_after_s"] = system.began_after_s
         print(f"Saturated: {before:.1f} tokens/s before the loss, {after:.1f} after it, ratio {after / before:.2f}.")
         print(describe_overruns(name, *pacing.count_passes(deployment.log_dir)), flush=True)
     return runs
@@ -130,14 +157,18 @@ def main() -> None:
     parser.add_argument("--load", type=float, default=0.7, help="as a share of the capacity before the loss")
     parser.add_argument("--duration", type=float, default=200, help="seconds during which requests arrive")
     parser.add_argument("--kill-at", type=float, default=20)
-    parser.add_argument("--node-grace", type=float, default=60)
-    parser.add_argument("--paced", default="slowdown=6,load_s=0.1,pool_scale=0.006")
+    parser.add_argument("--node-grace", type=float, help="the server's flag; by default it is not given")
+    parser.add_argument("--start-s", type=float, default=20, help="for the smaller layout to load its weights")
+    parser.add_argument("--paced", default="slowdown=6,pool_scale=0.006")
     parser.add_argument("--router", default=str(ROUTER_PYTHON), help="an interpreter that has sglang-router")
     parser.add_argument("flags", nargs="*", help="after --: flags of SGLang")
     parser.add_argument("--quick", action="store_true", help="only show that the experiment runs")
     args = parser.parse_args()
     if args.quick:
-        args.stages, args.duration, args.kill_at, args.node_grace, args.paced = 2, 15, 3, 3, "load_s=0.1"
+        args.stages, args.duration, args.kill_at, args.start_s, args.paced = 2, 15, 3, 1, "slowdown=1"
+    pace = pacing.Pace.parse(args.paced)
+    slowest_share = pace.share(1, args.stages - 1, args.stages - 2)
+    args.paced += f",load_s={args.start_s / pace.slowdown / slowest_share:.4g}"
     exit_on_sigterm()
     os.environ[keys.ENVIRONMENT] = keys.generate()
     values: dict[str, Any] = {}
@@ -146,11 +177,12 @@ def main() -> None:
     with keeping as machine, Hosts("front", *nodes) as hosts, hosts["front"].network():
         runs = measure(args, hosts, values)
     draw(runs, plot := report.RESULTS / "permanent-loss.png")
-    pace = pacing.Pace.parse(args.paced)
-    ideal = (1 + pace.share(1, args.stages, args.stages - 1) / pace.share(1, args.stages - 1, args.stages - 2)) / 2
+    ideal = (1 + pace.share(1, args.stages, args.stages - 1) / slowest_share) / 2
     print(f"\n{report.describe(machine)}\n\nSimulated GPUs. Mean / p99:\n\n{table(runs)}\n\n{ratios(runs)}\n")
     print(f"The ideal ratio of saturated throughput is {ideal:.2f}, by the layers of the slowest stage.")
-    print(f"The other nodes served again {runs[-1].whole_after or float('inf'):.1f} s after the loss.\n{plot}")
+    began_s, served_s = values[KEVLAR]["began_after_s"], runs[-1].whole_after or float("inf")
+    print(f"The smaller layout began to start {began_s:.1f} s after the loss, and served after {served_s:.1f} s.")
+    print(f"That includes a simulated {args.start_s:g} s to load its weights.\n{plot}")
 
 
 if __name__ == "__main__":
