@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from sglang_kevlar.core.group_lifecycle import choose_serving
-from sglang_kevlar.core.group_messages import HARDWARE, QUEUE_RULES, REDUCED_LAYOUT, REQUEST_PLACES, WEIGHTS_NAME
+from sglang_kevlar.core.group_messages import (
+    GPU_NAME,
+    HARDWARE,
+    QUEUE_RULES,
+    REDUCED_LAYOUT,
+    REQUEST_PLACES,
+    WEIGHTS_NAME,
+)
 from sglang_kevlar.core.group_source import Channel, ChannelFullError
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.interfaces import GroupMetrics, RequestHooks
@@ -55,6 +62,7 @@ class ConnectedGroups:
         if isinstance(rules := ready.init_info.get(QUEUE_RULES), list):
             self.queue_rules = QueueRules(*rules)
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
+        ready.lifecycle.gpu_name = str(ready.init_info.get(GPU_NAME) or "")
         ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
         for hook in self._hooks:
             hook.on_group_connected(channel, ready)

@@ -63,6 +63,8 @@ class GroupLifecycle:
         self.queued_requests = 0
         #: equal for groups that should be equally fast; empty while that is unknown
         self.hardware = ""
+        #: the type of the group's GPUs; empty on a CPU, and for an external worker
+        self.gpu_name = ""
         #: the weight version that an external worker has last reported; None for other groups
         self.weight_version: str | None = None
         #: None in the configured layout

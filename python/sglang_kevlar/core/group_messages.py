@@ -20,6 +20,8 @@ REQUEST_PLACES = "request_places"
 QUEUE_RULES = "queue_rules"
 #: `GroupLifecycle.hardware`
 HARDWARE = "hardware"
+#: `GroupLifecycle.gpu_name`
+GPU_NAME = "gpu_name"
 #: TP size, PP size and share of a `core.layout.ReducedLayout`; absent in the configured layout
 REDUCED_LAYOUT = "reduced_layout"
 #: the group's `core.feature_switches.Switch` of each feature; absent if it runs a version without switches

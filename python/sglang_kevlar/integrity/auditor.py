@@ -57,9 +57,9 @@ class _Schedule:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
-    def model(self) -> tuple[WeightsName, Layout | None]:
-        """What a known answer is valid for. Another layout sums in another order, and so rounds differently."""
-        return self.weights, self.channel.lifecycle.reduced_layout
+    def model(self) -> tuple[WeightsName, Layout | None, str]:
+        """What a known answer is valid for. Another layout or GPU type rounds differently."""
+        return self.weights, self.channel.lifecycle.reduced_layout, self.channel.lifecycle.gpu_name
 
 
 class Auditor:
@@ -77,7 +77,7 @@ class Auditor:
         self._failover, self._report, self._repairs, self._prompt = failover, report, repairs, prompt
         self._traffic, self._probes = failover.hook(Traffic), failover.hook(SglangProbes)
         self._kv_level, self._answer_level = HealthyLevel(floor), HealthyLevel(floor)
-        self._known: OrderedDict[tuple[WeightsName, Layout | None], KnownAnswer] = OrderedDict()
+        self._known: OrderedDict[tuple[WeightsName, Layout | None, str], KnownAnswer] = OrderedDict()
         self._schedules: dict[int, _Schedule] = {}
         #: when each group last gave the known answer, in any epoch
         self._right_at: dict[int, float] = {}

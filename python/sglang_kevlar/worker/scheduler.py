@@ -32,7 +32,7 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.feature_switches import Switch, is_peer_loss
-from sglang_kevlar.core.group_messages import HARDWARE, KV_REUSE_TOKENS, QUEUE_RULES, REQUEST_PLACES, SWITCHES
+from sglang_kevlar.core.group_messages import GPU_NAME, HARDWARE, KV_REUSE_TOKENS, QUEUE_RULES, REQUEST_PLACES, SWITCHES
 from sglang_kevlar.core.pass_times import PassTimes
 from sglang_kevlar.core.queue_rules import QUEUE_FLAG_NAMES, QueueRules
 from sglang_kevlar.core.resumability import non_resumable_reason
@@ -314,8 +314,9 @@ class KevlarScheduler(scheduler_api.Scheduler):
         info = {**super().get_init_info(), REQUEST_PLACES: self.max_running_requests, KV_REUSE_TOKENS: {}}
         # The groups of a server agree in all other flags that matter to their speed.
         layout = {"tp_size": get_parallel().tp_size, "pp_size": get_parallel().pp_size}
-        device = torch.cuda.get_device_name() if self.device == "cuda" else socket.gethostname()
-        info |= {QUEUE_RULES: [*self._queue_rules], HARDWARE: hardware_name(device, layout)}
+        gpu_name = torch.cuda.get_device_name() if self.device == "cuda" else ""
+        hardware = hardware_name(gpu_name or socket.gethostname(), layout)
+        info |= {QUEUE_RULES: [*self._queue_rules], HARDWARE: hardware, GPU_NAME: gpu_name}
         if self._self_check is not None:
             return info  # features report once, when it has ended
         for feature in self._features:

@@ -106,6 +106,18 @@ def test_only_the_latest_weights_keep_their_known_answer(updates, result):
     play_audits(script)
 
 
+@pytest.mark.parametrize(("gpu_name", "result"), [("NVIDIA H200", "corrupt"), ("NVIDIA B200", "healthy")])
+def test_each_gpu_type_has_its_own_known_answer(gpu_name, result):
+    async def script(audits: Audits) -> None:
+        lifecycle = audits.world.known[0].lifecycle
+        lifecycle.gpu_name = "NVIDIA H200"
+        assert await audits.result_of("known_answer") == "healthy"
+        lifecycle.gpu_name, audits.probes.logprob = gpu_name, -3.0
+        assert await audits.result_of("known_answer") == result
+
+    play_audits(script)
+
+
 def test_a_new_frontend_audits_no_kv_until_the_flush_that_an_earlier_update_left_out():
     async def script(audits: Audits) -> None:
         await audits.finish_request("a", prompt=200)
