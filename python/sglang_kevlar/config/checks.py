@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import logging
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -77,26 +78,45 @@ def dp_attention(parts: int, model_config: Any) -> None:
         )
 
 
-def why_no_gpu(device: str | None) -> str:
+def why_no_gpu(device: str | None, joins: bool = False) -> str:
     """Why the ranks run on the CPU; empty if they do not, or if the operator asked for it.
 
-    ``device``: the value of SGLang's --device. Raises LaunchRefusedError if a GPU was meant to serve but cannot.
+    ``device``: the value of SGLang's --device. ``joins``: whether the launch is a replica for frontends elsewhere.
+    Raises LaunchRefusedError if a GPU was meant to serve but cannot.
     """
     import torch
 
-    if device not in (None, "cuda") or torch.accelerator.is_available():
+    kind = None if device is None else device.partition(":")[0]
+    if kind not in (None, "cuda") or torch.accelerator.is_available():
         return ""
+    installed = installation.installed_device()
+    # A replica that fell back to the CPU would get its share of the requests, and nobody reads its log.
+    needs_gpu = kind == "cuda" or (joins and installed == "cuda")
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
-        return "CUDA_VISIBLE_DEVICES hides all GPUs"
-    if not gpu_driver.lists_gpu():
-        if installation.installed_device() == "cuda":
+        reason = cause = "CUDA_VISIBLE_DEVICES hides all GPUs"
+    elif not gpu_driver.lists_gpu():
+        reason, cause = "no GPU was found", _why_none_is_listed()
+        if installed == "cuda" and not needs_gpu:
             logger.warning("SGLang is installed for a GPU, and none was found. Running on the CPU.")
-        return "no GPU was found"
-    if installation.installed_device() == "cpu":
-        return f"SGLang is installed for CPUs; for the GPU: {installation.INSTALL_COMMAND} --device cuda"
-    raise LaunchRefusedError(
-        f"nvidia-smi lists a GPU, and PyTorch {torch.__version__} finds none: {_why_unseen(torch.version.cuda)}\n"
-        "(--device cpu serves on the CPU)"
+    elif installed == "cpu":
+        reason = cause = f"SGLang is installed for CPUs; for the GPU: {installation.INSTALL_COMMAND} --device cuda"
+    else:
+        raise LaunchRefusedError(
+            f"nvidia-smi lists a GPU, and PyTorch {torch.__version__} finds none: {_why_unseen(torch.version.cuda)}\n"
+            "(--device cpu serves on the CPU)"
+        )
+    if needs_gpu:
+        why = "--device cuda" if kind == "cuda" else "SGLang is installed for a GPU"
+        raise LaunchRefusedError(f"{why}, but this replica has no GPU: {cause}\n(--device cpu serves on the CPU)")
+    return reason
+
+
+def _why_none_is_listed() -> str:
+    if shutil.which("nvidia-smi") is not None:
+        return "nvidia-smi lists none, so the driver is not loaded, or no GPU was assigned to this container"
+    return (
+        "NVIDIA's driver is not visible (there is no nvidia-smi). A container needs `docker run --gpus`; a pod needs a "
+        "limit of nvidia.com/gpu, and in some clusters `runtimeClassName: nvidia`"
     )
 
 

@@ -78,6 +78,25 @@ def test_cpu_fallback_is_reported_with_the_reason(
     assert checks.why_no_gpu(None) == ""
 
 
+@pytest.mark.parametrize(("device", "joins"), [("cuda", False), ("cuda:0", True), (None, True)])
+def test_a_replica_that_was_meant_for_a_gpu_does_not_fall_back_to_the_cpu(
+    machine: Callable[[int], None], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, device: str | None, joins: bool
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(LaunchRefusedError, match=r"no GPU: NVIDIA's driver is not visible.*runtimeClassName: nvidia"):
+        checks.why_no_gpu(device, joins)
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho No devices were found; exit 6\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    with pytest.raises(LaunchRefusedError, match="no GPU: nvidia-smi lists none"):
+        checks.why_no_gpu(device, joins)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    with pytest.raises(LaunchRefusedError, match="no GPU: CUDA_VISIBLE_DEVICES hides all GPUs"):
+        checks.why_no_gpu(device, joins)
+    assert checks.why_no_gpu("cpu", joins) == ""
+    monkeypatch.setattr(installation, "installed_device", lambda: "cpu")
+    assert checks.why_no_gpu(None, joins) == "CUDA_VISIBLE_DEVICES hides all GPUs"
+
+
 def test_gpus_are_hidden_from_a_cpu_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "environ", {"CUDA_VISIBLE_DEVICES": "3"})
     for argv in ([], ["--device"], ["--device", "cpu", "--device=cuda"], ["--model-path", "cpu"]):
