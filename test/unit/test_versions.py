@@ -3,7 +3,7 @@
 Each message is listed here with the fields that it had when this protocol version was introduced. A message in
 `BY_NAME` is sent with its field names, and unknown fields are rejected: a new field may only be sent when it differs
 from its default (`omit_defaults`), or else needs a new protocol version. A message in `BY_POSITION` is sent as an
-array: a new field must come last and have a default. `ShadowCounters` ignores unknown fields.
+array: a new field must come last and have a default. `ShadowCounters` and `Flags` ignore unknown fields.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ ShadowCounters ranks to linked lag_tokens lag_ms token_bytes sent_tokens sent_by
   checkpoint_bytes checkpoint_interval_tokens
 Identity kind name host instance url
 Configuration version upstream model model_digest tp pp dtype quantization kv_cache_dtype page_size context_length other
+  flags
+Flags given agreed decided
 GroupState epoch phase init_info cause kind primary suspicions pids role loads shadow shadow_endpoints shadow_ranks busy
 Setup argv kevlar
 ask session version

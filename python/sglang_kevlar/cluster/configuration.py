@@ -10,18 +10,20 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from huggingface_hub import try_to_load_from_cache
+from sglang.srt.arg_groups.arg_utils import namespace_of
 from sglang.srt.arg_groups.model_override_base import model_config_of
 from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.cluster.protocol import clip
-from sglang_kevlar.config.configuration import Configuration
+from sglang_kevlar.config.configuration import SECRETS, Configuration, Flags
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.version import __version__
 
@@ -36,8 +38,8 @@ _OF_A_NODE = """
     log_requests_level log_requests_format log_requests_target crash_dump_folder show_time_cost decode_log_interval
     export_metrics_to_file_dir
 """.split()  # noqa: SIM905 - a list of that would be a page long
-#: Further flags in which the groups of one server may differ: capacity, metrics, and settings of the frontend. All
-#: other flags must be equal.
+#: Further flags in which the groups of one server may differ: capacity, metrics, and settings of the frontend. The
+#: operator must give all other flags alike.
 _MAY_DIFFER = """
     revision custom_weight_loader weight_cache_timeout model_loader_extra_config chat_template hf_chat_template_name
     completion_template trust_request_chat_template mem_fraction_static max_running_requests max_queued_requests
@@ -76,6 +78,28 @@ _KEVLAR_OF_A_GROUP = (
 )
 
 _NOT_COMPARED = frozenset((*_OF_A_NODE, *_MAY_DIFFER, *_OWN_FIELD))
+#: the names that `Configuration` has for flags, where they differ from SGLang's
+_RENAMED = {"tp_size": "tp", "pp_size": "pp"}
+
+#: Groups must agree on the flags in these namespaces of ``ServerArgs``, even where SGLang chose by the hardware. They
+#: decide how a request is read, and the precision of weights and KV cache. The other namespaces choose kernels, memory
+#: layouts and schedules, which change only the rounding.
+_AGREED_NAMESPACES = ("serving", "model", "mm", "lora", "exec.features", "exec.deterministic", "exec.dllm")
+#: Flags of other namespaces that frontends read, and the kind of device.
+_AGREED_TOO = """
+    device tp_size pp_size dp_size attn_dp_size enable_dp_attention disable_radix_cache speculative_algorithm
+    speculative_num_steps speculative_eagle_topk speculative_num_draft_tokens
+""".split()  # noqa: SIM905 - a list of that would be a page long
+#: The suffixes of flags in `_AGREED_NAMESPACES` that only choose kernels.
+_NOT_AGREED = ("_backend", "enable_tf32_matmul")
+
+#: Flags that a frontend needs from its first group, even if the operator gave them only there.
+_ALWAYS_REPORTED = ("device", "page_size", "chunked_prefill_size", "max_prefill_tokens")
+#: The prefixes of flags that no group decides for a frontend: its own names, and what it may run, read and reach.
+_OF_A_FRONTEND = (
+    *SECRETS,
+    *("served_model_name", "random_seed", "lora_paths", "trust_", "tool_server", "custom_", "allowed_", "allow_"),
+)
 
 
 def of_node(server_args: ServerArgs, common: Configuration, kevlar: KevlarArgs) -> Configuration:
@@ -83,39 +107,127 @@ def of_node(server_args: ServerArgs, common: Configuration, kevlar: KevlarArgs) 
     view = resolving_view(server_args)
     shown = {field: clip(str(getattr(kevlar, field))) for field in _KEVLAR_OF_A_GROUP}
     flags = _flags(lambda name: getattr(view, name), but=frozenset((*_OF_A_NODE, *_OWN_FIELD)))
-    return msgspec.structs.replace(common, other={**common.other, **flags, **shown})
+    return msgspec.structs.replace(common, other={**common.other, **flags, **shown}, flags=None)
 
 
-def of(server_args: ServerArgs) -> Configuration:
-    """The configuration of a launch with resolved arguments. Raises OSError if the model's files cannot be read."""
+def of(server_args: ServerArgs, transfers_kv: bool = False) -> Configuration:
+    """The configuration of a launch with resolved arguments. Raises OSError if the model's files cannot be read.
+
+    ``transfers_kv``: whether the groups use SGLang's KV transfer, which needs the same page size on both sides.
+    """
     view = resolving_view(server_args)
     model = model_config_of(server_args)
-    other = _flags(lambda name: getattr(view, name), _NOT_COMPARED)
+    paths = {"model_digest": server_args.model_path}
     if view.tokenizer_path not in (None, server_args.model_path):
-        other["tokenizer"] = _digest(view.tokenizer_path, server_args.revision, model)
-    adapters = {ref.lora_name: ref.lora_id for ref in view.lora_paths or ()}
+        paths["tokenizer"] = view.tokenizer_path
+    digests = {name: _digests(path, server_args.revision, model) for name, path in paths.items()}
+    other = _flags(lambda name: getattr(view, name), _NOT_COMPARED)
+    other |= {name: as_loaded for name, (as_loaded, _) in digests.items()}
+    if view.lora_paths:
+        other["lora_paths"] = clip(repr(_adapters(view.lora_paths)))
+    dtype = str(model.dtype).removeprefix("torch.")
+    # The resolved quantization is left out: it names the kernels for a checkpoint that all groups share.
+    of_model = {"dtype": dtype, "kv_cache_dtype": view.kv_cache_dtype, "context_length": model.context_len}
+    of_model |= {"page_size": view.page_size} if transfers_kv else {}
     return Configuration(
         version=__version__,
         upstream=version("sglang"),
         model=clip(", ".join(model.hf_config.architectures or ("unknown",))),
-        model_digest=_digest(server_args.model_path, server_args.revision, model),
+        model_digest=other.pop("model_digest"),
         tp=view.tp_size,
         pp=view.pp_size,
-        dtype=str(model.dtype).removeprefix("torch."),
+        dtype=dtype,
         quantization=view.quantization,
         kv_cache_dtype=view.kv_cache_dtype,
         page_size=view.page_size or 1,
         context_length=model.context_len,
-        other=other | ({"lora_paths": clip(repr(adapters))} if adapters else {}),
+        other=other,
+        flags=Flags(
+            given=_given(server_args) | {name: of_files for name, (_, of_files) in digests.items()},
+            agreed=_agreed(view) | _shown(of_model),
+            decided=_decided(server_args),
+        ),
     )
 
 
-def _digest(path: str, revision: str | None, model: Any) -> str:
+def for_frontend(decided: Mapping[str, object]) -> dict[str, object]:
+    """Those of a group's decisions that a frontend takes over."""
+    return {
+        name: value
+        for name, value in decided.items()
+        if name in _public_fields() and name not in _OF_A_NODE and not name.startswith(_OF_A_FRONTEND)
+    }
+
+
+def _public_fields() -> list[str]:
+    return [name for name in ServerArgs.__struct_fields__ if not name.startswith(("_", *SECRETS))]
+
+
+def _given(server_args: ServerArgs) -> dict[str, str]:
+    """SGLang leaves the fields of ``server_args`` as they were parsed, and keeps its decisions beside them."""
+    default = ServerArgs(model_path=server_args.model_path)
+    names = [name for name in _public_fields() if name not in (*_OF_A_NODE, *_MAY_DIFFER)]
+    values = {name: getattr(server_args, name) for name in names}
+    return _shown({name: value for name, value in values.items() if value != getattr(default, name)})
+
+
+def _agreed(view: Any) -> dict[str, str]:
+    names = [name for name, namespace in namespace_of(ServerArgs).items() if namespace in _AGREED_NAMESPACES]
+    names = [name for name in names if name not in _NOT_COMPARED and not name.endswith(_NOT_AGREED)]
+    return _shown({name: getattr(view, name) for name in _public_fields() if name in (*names, *_AGREED_TOO)})
+
+
+def _decided(server_args: ServerArgs) -> dict[str, object]:
+    view = resolving_view(server_args)
+    values = {name: getattr(view, name) for name in _public_fields()}
+    changed = [
+        name for name, value in values.items() if name in _ALWAYS_REPORTED or value != getattr(server_args, name)
+    ]
+    return for_frontend({name: values[name] for name in changed if _is_plain(values[name])})
+
+
+def _is_plain(value: object) -> bool:
+    """Whether the value arrives on another host as it is. The others, such as sizes of CUDA graphs, concern ranks."""
+    if isinstance(value, dict):
+        return all(isinstance(key, str) and _is_plain(each) for key, each in value.items())
+    if isinstance(value, list):
+        return all(map(_is_plain, value))
+    return value is None or type(value) in (bool, int, float, str)
+
+
+def _shown(values: Mapping[str, object]) -> dict[str, str]:
+    return {
+        _RENAMED.get(name, name): clip(repr(sorted(value) if isinstance(value, set) else value))
+        for name, value in values.items()
+    }
+
+
+def _adapters(lora_paths: Any) -> Any:
+    """The id of each adapter by its name; the flag's own value as long as SGLang has not assigned ids."""
+    if all(hasattr(ref, "lora_id") for ref in lora_paths):
+        return {ref.lora_name: ref.lora_id for ref in lora_paths}
+    return lora_paths
+
+
+def _digests(path: str, revision: str | None, model: Any) -> tuple[str, str]:
+    """A digest of the model as SGLang has loaded its configuration on this host, and one of its files alone."""
     if os.path.isdir(path):
-        return digest_of_directory(path)
+        return (digest := digest_of_directory(path)), digest
     # A model on a hub. Its files may not be here yet, but its revision identifies them.
-    described = json.dumps([path, revision, model.hf_config.to_dict()], sort_keys=True, default=str)
-    return hashlib.blake2b(described.encode(), digest_size=16).hexdigest()
+    return _hashed([path, revision, model.hf_config.to_dict()]), _hashed([path, revision, _hub_config(path, revision)])
+
+
+def _hashed(value: object) -> str:
+    return hashlib.blake2b(json.dumps(value, sort_keys=True, default=str).encode(), digest_size=16).hexdigest()
+
+
+def _hub_config(name: str, revision: str | None) -> str | None:
+    """The text of the model's ``config.json`` in the cache of the Hugging Face hub, if it is there."""
+    try:
+        file = try_to_load_from_cache(name, "config.json", revision=revision)
+    except ValueError:  # not a name on that hub
+        return None
+    return Path(file).read_text(encoding="utf-8") if isinstance(file, str) else None
 
 
 def _flags(value_of: Callable[[str], Any], but: frozenset[str]) -> dict[str, str]:

@@ -3,24 +3,51 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from sglang_kevlar.cluster import hosts
+from sglang_kevlar.cluster.first_replica import FirstReplica
+from sglang_kevlar.cluster.protocol import Setup
 from sglang_kevlar.config import cli, given_flags
 from sglang_kevlar.config.checks import LaunchRefusedError
+from sglang_kevlar.config.configuration import Configuration, Flags
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.kv.disaggregation import launch as disaggregation
-from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
+from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, LaunchRequest, PreparationPlugin, ResolvedLaunch
 from sglang_kevlar.runtime.launcher.prepare import describe_error
+
+if TYPE_CHECKING:
+    from sglang.srt.server_args import ServerArgs
 
 
 class ClusterPreparation(PreparationPlugin):
     """Adds what launches on other hosts must know about this one: its address, its configuration and its flags."""
 
+    def __init__(self) -> None:
+        #: None unless the launch is a frontend that has taken over the values of its first group
+        self._taken_over: Configuration | None = None
+
     def complete_flags(self, kevlar: KevlarArgs, request: LaunchRequest) -> KevlarArgs:
         return hosts.completed(kevlar, request.join)
+
+    def decisions_of_replicas(self, launch: FrontendLaunch) -> Mapping[str, object]:
+        from sglang_kevlar.cluster import configuration  # imports SGLang
+
+        given = _configuration(launch.server_args)
+        assert given.flags is not None
+        first = FirstReplica(
+            launch.launch_id,
+            launch.kevlar,
+            msgspec.structs.replace(given, flags=Flags(given=given.flags.given)),
+            Setup.of(_flags_of_groups(launch.argv, launch.server_args, launch.view), launch.kevlar),
+            lambda: _configuration(launch.resolve_here()),
+        )
+        self._taken_over = first.wait()
+        assert self._taken_over.flags is not None
+        return configuration.for_frontend(self._taken_over.flags.decided)
 
     def extend_plan(self, plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
         if not launch.has_remote_groups:
@@ -28,24 +55,33 @@ class ClusterPreparation(PreparationPlugin):
         from sglang_kevlar.cluster import configuration  # imports SGLang
 
         server_args, join = launch.server_args, launch.join
-        try:
-            common = configuration.of(server_args)
-        except OSError as error:
-            raise LaunchRefusedError(
-                f"cannot read the model {server_args.model_path!r}: {describe_error(error)}"
-            ) from error
+        common = self._taken_over or _configuration(server_args, plan.transfers_kv)
         node = None
         if join is not None and join.node is not None:
             node = configuration.of_node(server_args, common, plan.kevlar)
-        # Unless a flag gave a seed, SGLang drew one while it resolved the arguments.
-        decided = ["--random-seed", str(launch.view.random_seed)]
-        if os.path.isdir(server_args.model_path):
-            decided += ["--model-path", os.path.abspath(server_args.model_path)]
+        argv = _flags_of_groups(launch.argv, server_args, launch.view)
         if plan.transfers_kv:  # so that groups that join use the same backend
-            decided += [disaggregation.FLAG, server_args.disaggregation_transfer_backend]
-        return msgspec.structs.replace(
-            plan, join=join, configuration=common, node_configuration=node, argv=[*for_groups(launch.argv), *decided]
-        )
+            argv += [disaggregation.FLAG, server_args.disaggregation_transfer_backend]
+        return msgspec.structs.replace(plan, join=join, configuration=common, node_configuration=node, argv=argv)
+
+
+def _configuration(server_args: ServerArgs, transfers_kv: bool = False) -> Configuration:
+    from sglang_kevlar.cluster import configuration  # imports SGLang
+
+    try:
+        return configuration.of(server_args, transfers_kv)
+    except OSError as error:
+        raise LaunchRefusedError(
+            f"cannot read the model {server_args.model_path!r}: {describe_error(error)}"
+        ) from error
+
+
+def _flags_of_groups(argv: Sequence[str], server_args: ServerArgs, view: Any) -> list[str]:
+    # Unless a flag gave a seed, SGLang drew one while it resolved the arguments.
+    decided = ["--random-seed", str(view.random_seed)]
+    if os.path.isdir(server_args.model_path):
+        decided += ["--model-path", os.path.abspath(server_args.model_path)]
+    return [*for_groups(argv), *decided]
 
 
 #: flags that must not go to other hosts: those of the HTTP side, of this host's ports and devices, and secrets

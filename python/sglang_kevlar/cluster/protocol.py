@@ -8,14 +8,17 @@ after which neither side accepts any message of that session. `cluster.sessions.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar, cast
 
 import msgspec
 from msgspec import Meta
 
-from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Short, Text
+from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Flags, Short, Text
 from sglang_kevlar.core.group_messages import GroupPhase, LossKind
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
+
+if TYPE_CHECKING:
+    from sglang_kevlar.config.plan import KevlarArgs
 
 #: A group may run another version of SGLang-Kevlar than its frontends if this number matches. Increase it whenever one
 #: side would misread the other (`test/unit/test_versions.py`).
@@ -96,6 +99,13 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     argv: Annotated[list[Text], Meta(max_length=1024)]
     #: SGLang-Kevlar's flags by field of `config.flag_table.KevlarArgs`, plus `GROUPS` and `UPSTREAM`.
     kevlar: dict[Short, object]
+
+    @classmethod
+    def of(cls, argv: list[str], kevlar: KevlarArgs) -> Setup:
+        settings = msgspec.to_builtins(kevlar)
+        if kevlar.shadow_memory is None:
+            del settings["shadow_memory"]  # a group of an older version accepts only a number
+        return cls(argv=argv, kevlar=settings)
 
 
 class AskMessage(_Message, frozen=True, kw_only=True, tag="ask"):
@@ -239,6 +249,7 @@ class _AnyVersion(msgspec.Struct, frozen=True, tag_field="type", tag="join"):
 _any_version = msgspec.msgpack.Decoder(_AnyVersion)
 
 _M = TypeVar("_M")
+_FLAGS = "kevlar_flags"
 
 
 class BadFrameError(Exception):
@@ -246,7 +257,7 @@ class BadFrameError(Exception):
 
 
 def encode(message: FromGroup | ToGroup) -> bytes:
-    return _encoder.encode(message)
+    return _encoder.encode(_packed(message) if isinstance(message, JoinMessage) else message)
 
 
 def decode(decoder: msgspec.msgpack.Decoder[_M], frame: bytes) -> _M:
@@ -254,9 +265,29 @@ def decode(decoder: msgspec.msgpack.Decoder[_M], frame: bytes) -> _M:
     if len(frame) > MAX_FRAME_BYTES:
         raise BadFrameError(f"{len(frame)} bytes exceed the frame limit of {MAX_FRAME_BYTES}")
     try:
-        return decoder.decode(frame)
+        message = decoder.decode(frame)
+        return cast(_M, _unpacked(message)) if isinstance(message, JoinMessage) else message
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadFrameError(clip(str(error) or type(error).__name__, 200)) from None
+
+
+def _packed(join: JoinMessage) -> JoinMessage:
+    """`Configuration.flags` travels in ``init_info``. Older frontends ignore a new key, but not a new field."""
+    if join.configuration.flags is None:
+        return join
+    return _with(join, None, {**(join.state.init_info or {}), _FLAGS: join.configuration.flags})
+
+
+def _unpacked(join: JoinMessage) -> JoinMessage:
+    info = dict(join.state.init_info or {})
+    return _with(join, msgspec.convert(info.pop(_FLAGS), Flags), info or None) if _FLAGS in info else join
+
+
+def _with(join: JoinMessage, flags: Flags | None, init_info: dict[str, object] | None) -> JoinMessage:
+    replace = msgspec.structs.replace
+    return replace(
+        join, configuration=replace(join.configuration, flags=flags), state=replace(join.state, init_info=init_info)
+    )
 
 
 def version_of(frame: bytes) -> tuple[str, int] | None:

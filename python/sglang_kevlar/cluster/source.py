@@ -96,13 +96,9 @@ def listener_of(
     """
     args = plan.kevlar
     assert args.listen is not None and plan.configuration is not None
-    settings = msgspec.to_builtins(args)
-    if args.shadow_memory is None:
-        del settings["shadow_memory"]  # a group of an older version accepts only a number
-    setup = Setup(argv=plan.argv, kevlar=settings)
     # Sessions carry the id of the launch, not of this process: a replacement frontend inherits the update log, so
     # groups may treat both frontends as the same.
-    sessions = Sessions(plan.launch_id, plan.configuration, args.lease, setup, identity)
+    sessions = Sessions(plan.launch_id, plan.configuration, args.lease, Setup.of(plan.argv, args), identity)
     return Listener(args.listen, keys.load(args.cluster_key_file), sessions, on_event)
 
 

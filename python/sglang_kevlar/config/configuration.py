@@ -1,11 +1,16 @@
 """The settings on which all worker groups of a cluster must agree.
 
+SGLang resolves many flags by the hardware, so two hosts with the same command differ in their resolved values. Such a
+difference is accepted, unless it changes how requests are read, or the precision of the output (`Flags.agreed`).
+
 `Configuration` is stored in the launch plan and sent to other hosts in the join handshake (`cluster.protocol`), so its
 fields and their size limits are part of the wire format.
 """
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Mapping
 from typing import Annotated
 
 import msgspec
@@ -16,10 +21,28 @@ MAX_RANKS = 1024
 
 Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 Short = Annotated[str, Meta(max_length=256)]
+Values = Annotated[dict[Short, Text], Meta(max_length=1024)]
+
+#: The prefixes of secret flags. `Flags` leaves them out, so their resolved values are compared.
+SECRETS = ("watermark_key", "watermark_config")
+#: The suffixes of the flags that a group may give if its frontend does not: the choice of kernels, and the seed that a
+#: frontend has drawn for its groups.
+_LEFT_TO_GROUPS = ("attention_backend", "sampling_backend", "runner_backend", "page_size", "random_seed")
 
 
-class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Two groups produce the same output for a request only if all of these fields are equal."""
+class Flags(msgspec.Struct, frozen=True, kw_only=True):
+    """Tells what the operator chose from what SGLang decided. The keys are those of `Configuration.values`."""
+
+    #: the flags that the operator gave, and digests of the model that no hardware affects
+    given: Values
+    #: The resolved values that must be equal, whoever chose them. Empty in a frontend that awaits its first group.
+    agreed: Values = {}
+    #: SGLang's decisions, by field of ``ServerArgs``. A frontend without groups of its own takes them over.
+    decided: Annotated[dict[Short, object], Meta(max_length=1024)] = {}
+
+
+class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The model and the resolved flags of a launch."""
 
     version: Short
     upstream: Short
@@ -34,19 +57,50 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     page_size: Annotated[int, Meta(ge=1)]
     context_length: Annotated[int, Meta(ge=1)]
     #: further flags that affect the output, by name
-    other: Annotated[dict[Short, Text], Meta(max_length=1024)] = {}
+    other: Values = {}
+    #: None if every resolved value must be equal: between the nodes of a group, and for a group of an older version.
+    flags: Flags | None = None
+
+    def values(self) -> dict[str, object]:
+        names = [name for name in self.__struct_fields__ if name not in ("other", "flags")]
+        return {name: getattr(self, name) for name in names} | self.other
+
+    @property
+    def tensor_format(self) -> str:
+        """A digest that two groups share only if one may copy the other's weights and KV cache.
+
+        Kernels rearrange tensors, often without changing their shapes. So every resolved flag counts.
+        """
+        values = sorted(item for item in self.values().items() if item[0] not in ("version", "random_seed"))
+        return hashlib.blake2b(repr(values).encode(), digest_size=16).hexdigest()
 
     def differences(self, there: Configuration) -> list[str]:
-        """Name each field that differs, with both values. ``self`` is "here", the other one "there"."""
-        names = [name for name in self.__struct_fields__ if name != "other"]
-        mine = {name: getattr(self, name) for name in names} | self.other
-        theirs = {name: getattr(there, name) for name in names} | there.other
-        return [
-            f"{name}: {_shown(mine, name)} here, {_shown(theirs, name)} there"
-            for name in dict.fromkeys([*mine, *theirs])
-            if name not in mine or name not in theirs or mine[name] != theirs[name]
-        ]
+        """Name each value that keeps both from serving together. ``self`` is "here", the other one "there"."""
+        mine, theirs = self.values(), there.values()
+        found = {name: _both(name, mine, theirs) for name in _unequal(mine, theirs)}
+        if self.flags is None or there.flags is None:
+            return list(found.values())
+        given_mine, given_theirs = self.flags.given, there.flags.given
+        chosen = [name for name in _unequal(given_mine, given_theirs) if not _is_left_to_groups(name, given_mine)]
+        found = {
+            name: text
+            for name, text in found.items()
+            if name in chosen or name.startswith(("version", "upstream", *SECRETS))
+        }
+        for name, value in self.flags.agreed.items():
+            if (other := there.flags.agreed.get(name, value)) != value:
+                found.setdefault(name, f"{name}: {value} here, {other} there, as SGLang decided on each host")
+        return list(found.values())
 
 
-def _shown(values: dict[str, object], name: str) -> str:
-    return repr(values[name]) if name in values else "not set"
+def _is_left_to_groups(name: str, given: dict[str, str]) -> bool:
+    return name.endswith(_LEFT_TO_GROUPS) and name not in given
+
+
+def _unequal(mine: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
+    return [name for name in {**mine, **theirs} if name not in mine or name not in theirs or mine[name] != theirs[name]]
+
+
+def _both(name: str, mine: Mapping[str, object], theirs: Mapping[str, object]) -> str:
+    here, there = (repr(values[name]) if name in values else "not set" for values in (mine, theirs))
+    return f"{name}: {here} here, {there} there"

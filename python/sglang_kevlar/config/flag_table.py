@@ -902,6 +902,11 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         return self.worker_groups == 0 and self.listen is None
 
     @property
+    def has_only_remote_groups(self) -> bool:
+        """Whether this launch is only a frontend, whose worker groups all join from other launches."""
+        return self.worker_groups == 0 and self.listen is not None and not self.worker_urls
+
+    @property
     def detects_slow_groups(self) -> bool:
         return os.environ.get(NO_SLOW_DETECTION_ENVIRONMENT, "").strip().lower() in ("", "0", "false", "no", "off")
 

@@ -204,7 +204,7 @@ def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
     ``computes``: whether this process is a member of a worker group, or forks members.
     """
     from sglang_cpu import torchvision_shim
-    from sglang_kevlar.upstream import contract, known_warnings, missing_files, patches, saved_args
+    from sglang_kevlar.upstream import contract, known_warnings, missing_files, patches, saved_args, without_platform
 
     # SGLang reads this at import. It affects only requests that are sent to a group without streaming, which are those
     # that no other group could resume (`server.in_flight`). They produce no output until they finish, so they can
@@ -222,6 +222,8 @@ def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
     from sglang.srt.plugins import load_plugins
 
     load_plugins()
+    if plan.kevlar.has_only_remote_groups:
+        without_platform.skip_checks()
     return server_args
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,9 +16,10 @@ from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.protocol import GroupState, Identity
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
-from sglang_kevlar.cluster.sessions.link import Event
+from sglang_kevlar.cluster.sessions.link import Event, NotJoined
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.configuration import Configuration
+from sglang_kevlar.core.backoff import Backoff
 
 LEASE = 3.0
 #: timeout in seconds for an expected event, long enough for a busy machine
@@ -76,6 +78,30 @@ def dialling(
         yield dialler, heard
     finally:
         dialler.close("the test is over")
+
+
+@contextmanager
+def mock_replica(address: str, configuration: Configuration, name: str = "mock") -> Iterator[Callable[[], list[str]]]:
+    """A ready group that keeps joining ``address`` from a thread, and serves nothing. Yields its permanent refusals."""
+    heard, ending = EventRecorder(), threading.Event()
+    limits = {"max_total_num_tokens": 4096, "max_req_len": 2047, "max_req_input_len": 2041}
+    state = GroupState(epoch=1, phase="ready", init_info={"status": "ready", **limits}, primary=True)
+    end = GroupSession(Identity(name=name, host="host", instance=name), configuration, state, time.monotonic())
+    end._backoff = Backoff(0.05, 0.05)
+
+    def run() -> None:
+        dialler = Dialler(address, None, end, heard)
+        while not ending.is_set():
+            dialler.poll(0.02)
+        dialler.close("the test is over")
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield lambda: [event.reason for event in heard.of(NotJoined) if event.retry_s is None]
+    finally:
+        ending.set()
+        thread.join()
 
 
 def turn(*ends: Listener | Dialler, until: Callable[[], object], seconds: float = TIMEOUT_S) -> None:

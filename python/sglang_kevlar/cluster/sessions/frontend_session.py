@@ -55,6 +55,7 @@ class FrontendSession:
         self.sender = sender
         self.session = join.session
         self.identity = join.identity
+        self.configuration = join.configuration
         self.state: GroupState = join.state
         self.link = Link(join.session, lease, now)
         self.over = False

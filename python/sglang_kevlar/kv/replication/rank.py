@@ -416,8 +416,9 @@ def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, cou
 def _layout(scheduler: Scheduler, rows: PoolRows, checkpoints: Checkpoints | None, plan: LaunchPlan) -> Layout:
     parallel = get_parallel()
     args = scheduler.server_args
-    # On other hosts, the same model may have another path.
-    model = args.model_path if plan.configuration is None else plan.configuration.model_digest
+    # On other hosts, the same model may have another path, or other kernels.
+    common = plan.configuration
+    model = args.model_path if common is None else f"{common.model_digest} for the kernels {common.tensor_format}"
     return Layout(
         version=SHADOW_VERSION,
         upstream=plan.upstream,

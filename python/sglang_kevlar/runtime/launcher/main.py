@@ -305,7 +305,8 @@ class Launcher:
         if self._ending is not None:
             return []
         if self._preparation is not None:
-            return ["the check of the flags and the model's configuration"]
+            check = "the check of the flags and the model's configuration"
+            return [f"{check}, which needs a worker group to join" if self._kevlar.has_only_remote_groups else check]
         late = [role for role in self._roles if not role.was_ready]
         if self._any_ready():
             late = [role for role in late if role.group is None]

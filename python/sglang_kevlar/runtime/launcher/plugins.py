@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -26,6 +26,21 @@ class LaunchRequest:
     join: JoinArgs | None
     #: descriptors of the sockets that the launcher already listens on (`HeldPorts.listen`)
     sockets: Sequence[int]
+
+
+@dataclass(frozen=True)
+class FrontendLaunch:
+    """A launch whose worker groups are all on other hosts, before it knows what SGLang has decided there."""
+
+    launch_id: str
+    kevlar: KevlarArgs
+    #: resolved only as far as no hardware is needed
+    server_args: ServerArgs
+    view: Any
+    #: the flags that ``server_args`` was parsed from
+    argv: list[str]
+    #: Resolves the same flags for this host's own hardware. Raises LaunchRefusedError.
+    resolve_here: Callable[[], ServerArgs]
 
 
 @dataclass(frozen=True)
@@ -63,6 +78,13 @@ class PreparationPlugin:
     def choose_argv(self, argv: list[str], parse: Parse) -> list[str]:
         """Return the flags that SGLang is to parse. SGLang is imported by now. May block."""
         return argv
+
+    def decisions_of_replicas(self, launch: FrontendLaunch) -> Mapping[str, object]:
+        """Return what SGLang has decided on the replicas' hardware, by field of ``ServerArgs``. May block.
+
+        Called only if `KevlarArgs.has_only_remote_groups`.
+        """
+        return {}
 
     def extend_plan(self, plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
         """Return the plan with the feature's fields. ``plan.makes_next`` is not decided yet."""

@@ -17,7 +17,8 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -50,8 +51,8 @@ from sglang_kevlar.config.support_table import KINDS, RECOMPUTED, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
 from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.runtime.launcher import upstream_check
-from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
-from sglang_kevlar.upstream import contract, saved_args
+from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, LaunchRequest, PreparationPlugin, ResolvedLaunch
+from sglang_kevlar.upstream import contract, saved_args, without_platform
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import is_untested
 
@@ -123,7 +124,7 @@ def prepare(
     # Parse SGLang's flags, and take over those that start processes.
     argv = _choose_argv(argv, plugins)
     server_args = _parse(argv)
-    why_no_gpu = checks.why_no_gpu(server_args.device) if kevlar.worker_groups else ""
+    why_no_gpu = checks.why_no_gpu(server_args.device, joins=join is not None) if kevlar.worker_groups else ""
     _check_supported(server_args, node)
     _turn_off_weight_daemons(server_args)
     frontends, why_fewer = _take_over_tokenizer_workers(server_args, kevlar, http)
@@ -140,7 +141,13 @@ def prepare(
 
     # Resolve the flags, and decide what depends on the model and the host.
     _check_model_path(server_args)
-    _resolve_and_check(server_args, node)
+    if kevlar.has_only_remote_groups:
+        resolve_here = partial(_resolved_for_group, kevlar, argv, None)
+        _resolve_like_replicas(
+            FrontendLaunch(launch_id, kevlar, server_args, _decided(server_args), argv, resolve_here), plugins
+        )
+    else:
+        _resolve_and_check(server_args, node)
     used, kinds = _served(server_args)
     must_recompute = _must_recompute(kevlar, server_args, used, kinds)
     if must_recompute:
@@ -186,7 +193,11 @@ def prepare(
 
 def resolve_again(plan: LaunchPlan, argv: list[str], node: NodeArgs | None) -> ServerArgs:
     """Resolve other flags for one group of a launch, as `prepare` would. Raises LaunchRefusedError."""
-    server_args, kevlar = _parse(argv), plan.kevlar
+    return _resolved_for_group(plan.kevlar, argv, node)
+
+
+def _resolved_for_group(kevlar: KevlarArgs, argv: list[str], node: NodeArgs | None) -> ServerArgs:
+    server_args = _parse(argv)
     _turn_off_weight_daemons(server_args)
     _take_over_tokenizer_workers(server_args, kevlar, http=False)
     _set_up_prometheus_port(kevlar, server_args)
@@ -269,6 +280,23 @@ def _resolve_and_check(server_args: ServerArgs, node: NodeArgs | None) -> None:
     _resolve(server_args)
     _check_supported(server_args, node, resolved=True)
     checks.dp_attention(flags_api.attn_dp_size(_decided(server_args)), _model_config(server_args))
+
+
+def _resolve_like_replicas(launch: FrontendLaunch, plugins: Sequence[PreparationPlugin]) -> None:
+    """Resolve the arguments of a frontend with the decisions of its replicas, which have also checked them."""
+    from sglang.srt.entrypoints.engine import _set_envs_and_config
+    from sglang.srt.utils import configure_logger
+
+    server_args = launch.server_args
+    configure_logger(server_args)
+    with _as_refusal(server_args):
+        without_platform.begin(server_args)
+        _model_config(server_args)
+    decided = {name: value for plugin in plugins for name, value in plugin.decisions_of_replicas(launch).items()}
+    with _as_refusal(server_args):
+        without_platform.finish(server_args, decided)
+        _keep_media_in_host_memory(server_args)
+        _set_envs_and_config(server_args)
 
 
 def _must_recompute(kevlar: KevlarArgs, server_args: ServerArgs, used: list[Served], kinds: list[Kind]) -> bool:
@@ -485,7 +513,7 @@ def _resolve(server_args: ServerArgs) -> None:
     from sglang.srt.utils import configure_logger
 
     configure_logger(server_args)
-    try:
+    with _as_refusal(server_args):
         server_args.resolve_once()
         model_config = _model_config(server_args)
         if model_config is not None:
@@ -496,6 +524,13 @@ def _resolve(server_args: ServerArgs) -> None:
         view = _decided(server_args)
         if view.reasoning_parser == "auto" or view.tool_call_parser == "auto":
             resolve_auto_parsers(server_args)
+
+
+@contextmanager
+def _as_refusal(server_args: ServerArgs) -> Iterator[None]:
+    """Turn an exception of SGLang's resolution into a LaunchRefusedError that blames the model or the flags."""
+    try:
+        yield
     except Exception as error:
         if not isinstance(error, (ValueError, AssertionError, OSError, ImportError, RuntimeError)):
             traceback.print_exc()

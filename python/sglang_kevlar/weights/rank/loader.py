@@ -133,7 +133,7 @@ class StartWeights:
             if self._far and plan.configuration is not None and plan.kevlar.advertise is not None:
                 socket, self.endpoint = listen(self._network, plan.kevlar.advertise)
                 sources.append(
-                    WeightSource(self._loaded.memory, socket, self.endpoint, plan.configuration.model_digest)
+                    WeightSource(self._loaded.memory, socket, self.endpoint, plan.configuration.tensor_format)
                 )
         except (TransferError, TransportError, NotCopyableError) as error:
             logger.warning("This rank cannot offer its weights to starting groups: %s", error)
@@ -254,7 +254,7 @@ class StartWeights:
     def _target(self, memory: WeightMemory, endpoint: str, timeout: float) -> WeightTarget:
         plan = self._plan
         common = plan.configuration if is_network(endpoint) else None
-        ticket = plan.launch_id if common is None else common.model_digest
+        ticket = plan.launch_id if common is None else common.tensor_format
         return WeightTarget(memory, self._network, endpoint, ticket, timeout, _REPLY_TIMEOUT_S)
 
     def _offers(self) -> dict[str, int]:
