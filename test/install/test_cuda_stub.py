@@ -7,10 +7,16 @@ import warnings
 from collections import Counter
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from kevlar_testing.cuda_stub.environment import CudaEnvironment
 from kevlar_testing.cuda_stub.mocked_gpus import GPUS
+from kevlar_testing.cuda_stub.pods import Pods
+from kevlar_testing.fakes.cluster_world import mock_replica
+from kevlar_testing.ports import free_port
+from kevlar_testing.waiting import eventually
+from sglang_kevlar.config.configuration import Configuration
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(7200)]
 
@@ -33,12 +39,17 @@ def test_no_import_of_the_fork_server_initialises_the_driver(cuda, tmp_path):
     assert json.loads(done.stdout.splitlines()[-1]) == {"unfit": None, "moved": [], "has_flashinfer": True}
 
 
-@pytest.mark.parametrize("hardware", GPUS)
-def test_each_cookbook_command_is_prepared_and_gets_a_layout_or_a_reason_without_one_gpu(cuda, tmp_path, hardware):
-    done = cuda.run(PROGRAMS / "prepare_cookbook.py", hardware, str(tmp_path))
-    (tmp_path / "outcomes").write_text(done.stdout)
+@pytest.fixture(scope="module", params=GPUS)
+def rows(cuda, request, tmp_path_factory) -> list[dict]:
+    """The outcome of each distinct command of the cookbook for this hardware."""
+    folder = tmp_path_factory.mktemp(request.param)
+    done = cuda.run(PROGRAMS / "prepare_cookbook.py", request.param, str(folder))
+    (folder / "outcomes").write_text(done.stdout)
     assert done.returncode == 0, done.stderr[-3000:]
-    rows = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
+    return [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
+
+
+def test_each_cookbook_command_is_prepared_and_gets_a_layout_or_a_reason_without_one_gpu(rows):
     counts = Counter()
     for row in rows:
         outcome = row.get("layout") or next((key for key in ("reason", "refused") if key in row), "prepared")
@@ -52,3 +63,29 @@ def test_each_cookbook_command_is_prepared_and_gets_a_layout_or_a_reason_without
         reasons
     )
     assert counts["refused"] < counts.total() / 10
+
+
+def wait_for_frontend_of(replica: dict, pods: Pods, log: Path) -> None:
+    """Start a frontend without a GPU with the replica's flags. A mock joins it with the replica's configuration."""
+    port, at = free_port(), f"127.0.0.1:{free_port()}"
+    own = ["--worker-groups=0", f"--listen={at}", "--host=127.0.0.1", f"--port={port}"]
+    own += ["--skip-server-warmup", "--next-epoch=off"]  # the mock generates nothing; a standby would only cost time
+    configuration = msgspec.convert(replica["configuration"], Configuration)
+    with (
+        mock_replica(at, configuration) as refusals,
+        pods.run(["-m", "sglang_kevlar.launch_server", *replica["argv"], *own], replica["variables"], log) as frontend,
+    ):
+        eventually(lambda: refusals() or frontend.get(f"http://127.0.0.1:{port}/ready"), 600, frontend.log_end)
+        assert not refusals()
+
+
+def test_a_frontend_without_a_gpu_gets_ready_for_each_cookbook_command_that_sglang_accepts(cuda, rows, tmp_path):
+    pods, failures = Pods(cuda, tmp_path), {}
+    accepted = [row for row in rows if "replica" in row]
+    for number, row in enumerate(accepted):
+        try:
+            wait_for_frontend_of(row["replica"], pods, tmp_path / f"{number}.log")
+        except AssertionError as failure:
+            failures[number] = row["commands"][0], str(failure)[-1000:]
+    print(f"{len(accepted)} frontends, for {sum(len(row['commands']) for row in accepted)} commands")
+    assert accepted and failures == {}

@@ -265,7 +265,9 @@ class Process(_Popen):
 class _Origin:
     """The origin for one set of environment variables. It exits when it is no longer referenced, or with pytest."""
 
-    def __init__(self, variables: Mapping[str, str], imported: Imported) -> None:
+    def __init__(
+        self, variables: Mapping[str, str], imported: Imported, program: Sequence[str] = (sys.executable, str(_ORIGIN))
+    ) -> None:
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
         self._prometheus = tempfile.TemporaryDirectory()
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -291,7 +293,7 @@ class _Origin:
             self._process = libraries.start(_BECOME_ORIGIN, theirs.fileno(), log, environment, network=_network)
         else:
             self._process = subprocess.Popen(
-                [sys.executable, str(_ORIGIN), str(theirs.fileno()), str(int(imported)), str(_network), " " * _ROOM],
+                [*program, str(theirs.fileno()), str(int(imported)), str(_network), " " * _ROOM],
                 stdin=subprocess.DEVNULL,
                 stdout=self._log,
                 stderr=self._log,
@@ -328,6 +330,11 @@ class _Origin:
             self._log.seek(0)
             raise AssertionError(f"no process to fork servers of:\n{self._log.read().decode(errors='replace')[-5000:]}")
         return Process(self, command, int(answer), ended)
+
+
+def origin_of(program: Sequence[str], variables: Mapping[str, str]) -> _Origin:
+    """An origin in another Python environment. ``program``: its interpreter, and a file that calls `main`."""
+    return _Origin(variables, Imported.ALL, program)
 
 
 def _living_origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> _Origin:

@@ -1,6 +1,7 @@
 """Prepares the commands of SGLang's cookbook on mocked GPUs, and plans those for eight GPUs with one GPU lost.
 
-Arguments: a key of `GPUS`, and an empty folder. Prints one line of JSON for each distinct command.
+Arguments: a key of `GPUS`, and an empty folder. Prints one line of JSON for each distinct command, with the flags
+and the configuration with which such a replica would join a frontend.
 """
 
 import gc
@@ -12,6 +13,8 @@ import sys
 import traceback
 from importlib.util import find_spec
 from pathlib import Path
+
+import msgspec
 
 from kevlar_testing.cuda_stub import mocked_gpus
 from sglang_kevlar.config import cli, given_flags
@@ -28,12 +31,14 @@ from sglang_kevlar.upstream import saved_args
 HARDWARE, FOLDER = sys.argv[1], Path(sys.argv[2])
 #: flags that belong to the real model's files or templates
 OF_THE_MODEL = ("--model-path", "--reasoning-parser", "--tool-call-parser", "--served-model-name", "--chat-template")
+OF_THE_MODEL += ("--tokenizer-path",)
 DRAFT = "--speculative-draft-model-path"
 
 
 def commands():
     """Hopper's and AMD's commands go to the mocked H200, all others to the B200."""
-    found = {}
+    # The cookbook lacks gpt-oss, whose quantization SGLang knows only on a GPU.
+    found = {json.dumps([["--tp-size=1"], False, {}]): [f"gpt-oss {HARDWARE}"]}
     for file in sorted((Path(find_spec("sglang").origin).parent / "cli/_commands").glob("*.json")):
         for recipe in json.loads(file.read_text()):
             if recipe["hw"].startswith(("h", "mi")) == (HARDWARE == "h200"):
@@ -60,12 +65,12 @@ def lose_a_gpu(plan):
     return {"layout": str(result.layout), "ranks": server_args.tp_size * server_args.pp_size}
 
 
-def judge(flags, has_draft, models):
+def judge(flags, has_draft, variables, models):
     environment, refusals = dict(os.environ), []
     for model in models.values():
         argv = ["--model-path", str(model), *flags, *([DRAFT, str(model)] if has_draft else [])]
         try:
-            kevlar, plugins = KevlarArgs(worker_groups=1), preparation.plugins()
+            kevlar, plugins = KevlarArgs(worker_groups=1, listen="127.0.0.1:1"), preparation.plugins()
             plan = prepare.prepare(Paths(str(FOLDER)), "0" * 8, kevlar, argv, plugins=plugins)
         except (LaunchRefusedError, SystemExit) as refusal:
             refusals.append(str(refusal)[:200])
@@ -74,7 +79,8 @@ def judge(flags, has_draft, models):
             os.environ.clear()
             os.environ.update(environment)
         transport = prepare._decided(saved_args.load(plan.server_args_file)).mm_feature_transport
-        return {"transport": transport, **(lose_a_gpu(plan) if plan.layout.ranks == 8 else {})}
+        replica = {"argv": argv, "variables": variables, "configuration": msgspec.to_builtins(plan.configuration)}
+        return {"transport": transport, "replica": replica, **(lose_a_gpu(plan) if plan.layout.ranks == 8 else {})}
     return {"refused": sorted(set(refusals))}
 
 
@@ -85,12 +91,14 @@ with cuda_probe.from_a_child():
     logging.disable(logging.ERROR)
     models = mocked_gpus.stand_in_models(FOLDER)
     for name, model in models.items():  # for the imports
-        judge(["--tp-size", "8"], False, {name: model})
+        judge(["--tp-size", "8"], False, {}, {name: model})
     for flags, has_draft, variables, names in commands():
         if (child := os.fork()) == 0:
             os.environ.update(variables)
             try:
-                outcome = judge(flags, has_draft, models)
+                is_gpt_oss = any("gpt-oss" in name for name in names)
+                fitting = {name: model for name, model in models.items() if name.startswith("GptOss") == is_gpt_oss}
+                outcome = judge(flags, has_draft, variables, fitting)
             except Exception:
                 outcome = {"error": traceback.format_exc()}
             print(json.dumps({"commands": names, **outcome}), flush=True)

@@ -19,6 +19,9 @@ _FUNCTION = re.compile(r"\bcu[A-Z]\w+")
 
 
 class CudaEnvironment:
+    #: those of `variables` that a host without a GPU lacks
+    FOR_THE_STUB = ("LD_LIBRARY_PATH", "SGLANG_SKIP_SGL_KERNEL_VERSION_CHECK")
+
     def __init__(self) -> None:
         wanted = pins.cuda_pins(pins.default_version())
         self.folder = Path(sys.prefix) / f"cuda-{hashlib.sha256(str(wanted).encode()).hexdigest()[:8]}"
@@ -57,11 +60,16 @@ class CudaEnvironment:
         subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", built], input=source, text=True, check=True)
         built.replace(self.folder / "libcuda.so.1")  # another test may have the old file open
 
-    def run(self, program: Path, *arguments: str, timeout: float = 3600) -> subprocess.CompletedProcess[str]:
-        variables = {
+    @property
+    def python(self) -> str:
+        return f"{self.folder}/bin/python"
+
+    @property
+    def variables(self) -> dict[str, str]:
+        return {
             "LD_LIBRARY_PATH": str(self.folder),
             "PATH": f"{self.folder}/bin:{os.environ['PATH']}",
-            "PYTHONPATH": str(REPOSITORY / "test"),
+            "PYTHONPATH": f"{REPOSITORY / 'python'}:{REPOSITORY / 'test'}",
             "HOME": str(self.folder),
             "HF_HUB_OFFLINE": "1",
             "SGLANG_KEVLAR": "1",
@@ -69,5 +77,7 @@ class CudaEnvironment:
             "OMP_NUM_THREADS": "1",
             "JE_ARROW_MALLOC_CONF": "background_thread:false",
         }
-        command = [f"{self.folder}/bin/python", str(program), *arguments]
-        return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=timeout)
+
+    def run(self, program: Path, *arguments: str, timeout: float = 3600) -> subprocess.CompletedProcess[str]:
+        command = [self.python, str(program), *arguments]
+        return subprocess.run(command, env=self.variables, capture_output=True, text=True, timeout=timeout)

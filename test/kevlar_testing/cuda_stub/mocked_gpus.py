@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -10,6 +11,9 @@ from sglang_kevlar import demo
 
 #: name, compute capability and MiB of memory, by the cookbook's name for the hardware
 GPUS = {"h200": ("NVIDIA H200", 9, 0, 143_771), "b200": ("NVIDIA B200", 10, 0, 183_359)}
+#: Variables for `cuda_stub.pods`: the key of a pod's GPUs in `GPUS`, and the addresses of host names as JSON.
+HARDWARE, DNS = "KEVLAR_TEST_MOCKED_GPUS", "KEVLAR_TEST_DNS"
+_PROCESSOR = {"processor_class": "Qwen3VLProcessor", "image_processor_type": "Qwen2VLImageProcessor"}
 _FP8 = {"quant_method": "fp8", "fmt": "e4m3", "activation_scheme": "dynamic", "weight_block_size": [128, 128]}
 
 
@@ -42,10 +46,13 @@ def stand_in_models(folder: Path) -> dict[str, Path]:
         "DeepseekV32ForCausalLM": transformers.DeepseekV3Config(num_nextn_predict_layers=1, **sparse),
         "Qwen3_5MoeForConditionalGeneration": transformers.Qwen3_5MoeConfig(),
         "Qwen3MoeForCausalLM": transformers.Qwen3MoeConfig(num_hidden_layers=94),
+        "GptOssForCausalLM": transformers.GptOssConfig(quantization_config={"quant_method": "mxfp4"}),
     }
     for name, config in configs.items():
         shutil.copytree(Path(demo.__file__).with_name("model"), folder / name, dirs_exist_ok=True)
         config.architectures, config.dtype = [name], "bfloat16"
         config.get_text_config().max_position_embeddings = 1 << 21
         config.save_pretrained(folder / name)
+        if hasattr(config, "vision_config"):
+            (folder / name / "preprocessor_config.json").write_text(json.dumps(_PROCESSOR))
     return {name: folder / name for name in configs}
