@@ -42,10 +42,10 @@ def make_extend(original: Callable[..., torch.Tensor]) -> Callable[..., torch.Te
     """Replaces ``TorchNativeAttnBackend.forward_extend``. A verification extends each request by its draft tree."""
 
     def forward(
-        self: Any, q: torch.Tensor, k: Any, v: Any, layer: Any, forward_batch: Any, save_kv_cache: bool = True
+        self: Any, q: torch.Tensor, k: Any, v: Any, layer: Any, forward_batch: Any, *args: Any, **options: Any
     ) -> torch.Tensor:
         if not forward_batch.forward_mode.is_target_verify():
-            return original(self, q, k, v, layer, forward_batch, save_kv_cache)
+            return original(self, q, k, v, layer, forward_batch, *args, **options)
         drafts, seq_lens = forward_batch.spec_info, forward_batch.seq_lens
         nodes = drafts.draft_token_num
         batch = SimpleNamespace(
@@ -61,7 +61,7 @@ def make_extend(original: Callable[..., torch.Tensor]) -> Callable[..., torch.Te
         tree = None if drafts.tree_topk == 1 else visible(drafts.custom_mask, len(seq_lens), nodes)
         self.sglang_cpu_tree = tree
         try:
-            return original(self, q, k, v, layer, batch, save_kv_cache)
+            return original(self, q, k, v, layer, batch, *args, **options)
         finally:
             self.sglang_cpu_tree = None
 
