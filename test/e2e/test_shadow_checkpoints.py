@@ -74,7 +74,7 @@ def check_kills(server: Server, kills: int, requests: int = 3) -> None:
     """Contexts of at least four intervals, of which one passes a checkpoint while it decodes."""
     interval, chance = interval_of(server), random.Random(SEED)
     lengths = [5 * interval - 20, *(4 * interval + chance.randrange(interval) for _ in range(requests - 1))]
-    cases = [scored(length, 300, seed) for seed, length in enumerate(lengths)]
+    cases = [scored(length, 400, seed) for seed, length in enumerate(lengths)]
     expected, recomputed = run_all(server, cases), []
     for _ in range(kills):
         answers = through_a_kill(server, cases, chance.randrange(50, 150))
@@ -154,12 +154,13 @@ def test_a_checkpoint_may_exceed_the_staging_memory_and_a_round(models: Path, tm
 
 @pytest.mark.slow
 def test_ranks_store_shared_rows_once_and_each_their_own_state(models: Path, tmp_path: Path) -> None:
-    """No model with MLA and recurrent states runs on a CPU. With a single KV head, the ranks have equal rows too."""
+    """No model with MLA and recurrent states runs on a CPU. With two equal KV heads, the ranks have equal rows too."""
     model = Path(shutil.copytree(models / "qwen3.5-f32", tmp_path / "model"))
     config, weights = json.loads((model / "config.json").read_text()), load_file(model / "model.safetensors")
-    (model / "config.json").write_text(json.dumps(config | {"num_key_value_heads": 1}))
-    halved = {name: each[: len(each) // 2] for name, each in weights.items() if "k_proj" in name or "v_proj" in name}
-    save_file(weights | {name: halved[name] for name in halved if "self_attn" in name}, model / "model.safetensors")
+    for name, weight in weights.items():
+        if name.endswith(("self_attn.k_proj.weight", "self_attn.v_proj.weight")):
+            weight[config["head_dim"] :] = weight[: config["head_dim"]]
+    save_file(weights, model / "model.safetensors")
     with serving(model, tmp_path, "--tp-size", "2", KEVLAR_TEST_BROKEN="shared_rows") as server:
         check_kills(server, 1)
         shadow = server.group(1)["shadow"]
@@ -217,12 +218,15 @@ def test_a_short_context_and_a_second_kill_are_exact(models: Path, tmp_path: Pat
         cases = [scored(10, 400, 0), scored(4 * interval_of(server) + 7, 400, 1)]
         expected = run_all(server, cases)
         flush(server)
-        streams = start_on(server, 0, cases, 20)
+        streams = start_on(server, 0, cases, 1)
+        httpx.post(f"{server.url}/kevlar/groups/2/drain", timeout=120).raise_for_status()
+        streams.wait(30)
         server.kill(0)
         eventually(lambda: streams.moved() == len(cases), 120)
-        server.kill(max((1, 2), key=lambda group: server.group(group)["shadow"]["store"]["promoted_tokens"]))
+        httpx.post(f"{server.url}/kevlar/groups/2/undrain", timeout=120).raise_for_status()
+        server.kill(1)
         answers = streams.answers()
-        assert max(answer.redirects for answer in answers) == 2
+        assert [answer.redirects for answer in answers] == [2, 2]
         assert largest_difference(expected, answers) <= LOGPROB_TOLERANCE
 
 

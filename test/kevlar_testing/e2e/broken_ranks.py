@@ -180,7 +180,7 @@ def blank_checkpoints() -> None:
 
 
 def shared_rows() -> None:
-    """Not broken for a model with one KV head, which all ranks compute: its rows are shared, as those of MLA are."""
+    """Not broken for a model whose KV heads are all equal: its rows are shared, as those of MLA are."""
     describe = rank.describe
 
     def describe_as_shared(scheduler: Any) -> Description:
