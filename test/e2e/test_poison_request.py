@@ -11,6 +11,10 @@ import pytest
 from kevlar_testing.e2e.cases import native
 from kevlar_testing.e2e.images import IMAGE, png, url_of
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import Repeated, Streams
+from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens
+from sglang_cpu import pacing
+from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 
 pytestmark = pytest.mark.gate
 
@@ -66,3 +70,65 @@ def test_only_the_poison_request_is_refused(models: Path, tmp_path: Path) -> Non
             assert reference.difference(answer) is None
         assert max(answer.redirects for answer in answers) >= 1
         assert sum(record["refused"] for record in server.status()["failovers"]) == 1
+
+
+def server_with_bad_decode_step(
+    models: Path, tmp_path: Path, fault: str, groups: int, *flags: str, **env: str
+) -> Server:
+    env |= {"KEVLAR_TEST_BROKEN": "decode_step_fails_for_token_779", "KEVLAR_TEST_POISON": fault}
+    env[NO_SLOW_DETECTION_ENVIRONMENT] = "0"
+    return Server(models / "llama-f32", tmp_path / "log", "--sleep-on-idle", *flags, groups=groups, env=env)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("fault", "groups", "flags"),
+    [
+        ("aborts 30", 2, ()),
+        pytest.param("aborts 30", 3, (), marks=pytest.mark.slow),
+        pytest.param("aborts 30", 2, ("--tokenizer-worker-num", "2"), marks=pytest.mark.slow),
+        pytest.param("raises 1030", 2, (), marks=pytest.mark.slow),
+        pytest.param("raises 1030", 3, (), marks=pytest.mark.slow),
+        pytest.param("hangs 30", 2, ("--hang-timeout", "10"), marks=pytest.mark.slow),
+        pytest.param("hangs 30", 3, ("--hang-timeout", "10"), marks=pytest.mark.slow),
+    ],
+)
+def test_a_request_that_fails_each_decode_step_costs_three_replicas_and_no_other_request(
+    models: Path, tmp_path: Path, fault: str, groups: int, flags: tuple[str, ...]
+) -> None:
+    length = int(fault.split()[1])
+    with server_with_bad_decode_step(models, tmp_path, fault, groups, *flags) as server:
+        cases = [request(tokens(20, seed), length + 170) for seed in range(8)]
+        expected, streams = run_all(server, cases), Streams(server, cases)
+        streams.wait(1)
+        bad = request([779, 5, 6], length + 100, stream=False).body
+        refused = httpx.post(f"{server.url}/generate", json=bad, timeout=600)
+        assert refused.status_code == 500 and "died one after the other" in refused.text
+        answers = streams.answers()
+        assert_same(expected, answers)
+        assert any(answer.redirects for answer in answers)
+        server.wait_ready()
+        for _ in range(4):  # they may reach any frontend
+            assert "is not tried" in httpx.post(f"{server.url}/generate", json=bad, timeout=60).text
+        status = server.status()
+        assert sum(group["epoch"] - 1 for group in status["groups"]) <= 3
+        assert not [row for row in status["features"] if row["cause"] in ("crash", "other groups", "safe mode")]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("groups", [2, 3])
+def test_an_expensive_request_ends_up_apart_from_its_neighbours(models: Path, tmp_path: Path, groups: int) -> None:
+    paced = {pacing.VARIABLE: "slowdown=4,load_s=0.1"}
+    with server_with_bad_decode_step(models, tmp_path, "is-expensive 1", groups, **paced) as server:
+        with Repeated(server.url, [(case := request(tokens(20, 0), 1500), case.run(server.url))] * 8):
+            server.wait(lambda status: sum(group["running"] for group in status["groups"]) == 8, "eight streams")
+            Streams(server, [request([779, 5, 6], 3000, rid="expensive")]).wait(20)
+
+            def is_apart(status: dict) -> bool:
+                slow = [group["running"] for group in status["groups"] if group["slowdown"]]
+                return slow == [1]
+
+            server.wait(is_apart, "the expensive request alone on the only slow replica", 600)
+            httpx.post(f"{server.url}/abort_request", json={"rid": "expensive"}, timeout=60).raise_for_status()
+        assert [group["epoch"] for group in server.status()["groups"]] == [1] * groups

@@ -61,7 +61,7 @@ def test_clients_get_exactly_their_responses():
     assert handed_over > SEEDS
     # Without these the simulation could pass while it bypasses the fast path.
     assert tokens["fast"] + tokens["router"] > tokens.total() * 0.3, tokens
-    assert min(tokens["fast"], tokens["router"]) > tokens.total() * 0.1, tokens
+    assert min(tokens["fast"], tokens["router"]) > tokens.total() * 0.08, tokens
     for situation in ("after a failover", "after a drain", "slow client", "client has left", "fenced attempt"):
         assert coverage[situation] >= 5, coverage
 

@@ -230,7 +230,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     max_redirects: Annotated[
         int,
         Flag(
-            "Maximum number of failovers per request. Migrations for maintenance do not count.",
+            "Maximum number of failovers per request. Migrations for maintenance do not count, nor do failovers that "
+            "a poison request or an outage of several worker groups has caused.",
             at_least(0),
             relay_mode=True,
         ),
@@ -239,7 +240,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Reject a request as a poison request after this many worker groups crashed while running it, if no token "
-            "was delivered in between and no other request could have caused the last crash.",
+            "was delivered in between and no other request could have caused the last crash. With up to 32 tokens in "
+            "between, it takes one crash more.",
             at_least(1),
             relay_mode=True,
         ),

@@ -270,6 +270,11 @@ class Paths:
         """Where the supervisor tells the device agent how the group fares."""
         return f"{self.run_dir}/g{group}.health"
 
+    @property
+    def trial_lock(self) -> str:
+        """Locked by the frontend that is trying a suspected poison request."""
+        return f"{self.run_dir}/trial.lock"
+
     def switches(self, group: int) -> str:
         """Directory with the state of the group's optional features (`runtime.switch_files`)."""
         return f"{self.run_dir}/g{group}.switches"

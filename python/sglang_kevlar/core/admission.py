@@ -1,4 +1,4 @@
-"""Admission: the hold queue for requests that no group takes now, and the trials of suspected poison requests."""
+"""Admission: the hold queue for requests that no group takes now."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import takewhile
 from typing import NamedTuple
 
-from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.settings import FailoverSettings
 
 
@@ -100,75 +99,3 @@ class HoldQueue:
         for held in over:
             self.remove(held.rid)
         return over
-
-
-#: how long the suspects of a first crash are dispatched one at a time
-FIRST_CRASH_TRIAL_S = 1.0
-#: How long a suspect runs alone. A long prefill may take longer, but the other requests have waited enough by then.
-MAX_TRIAL_S = 10.0
-
-
-class SuspectTrials:
-    """Paces held requests that may have crashed their last group (suspected poison requests).
-
-    A request is a suspect if its group crashed before the request had a token there. After one such crash the cause is
-    mostly something else. So suspects are dispatched one at a time, for a second at most, and only after the migrated
-    streams have resumed. After two such crashes a suspect runs alone, where it cannot take another request down: only
-    then does a third crash prove that it is the cause. The hold queue bounds the number of suspects.
-    """
-
-    def __init__(self) -> None:
-        #: held suspects, and since when each could have been dispatched; None while no group could take it
-        self._held: dict[str, float | None] = {}
-        self._on_trial: Entry | None = None
-
-    def __len__(self) -> int:
-        return len(self._held)
-
-    def __contains__(self, rid: str) -> bool:
-        return rid in self._held
-
-    def hold(self, entry: Entry) -> None:
-        """``entry`` lost its group, and is held."""
-        if entry.suspect:
-            self._held[entry.rid] = None
-
-    def remove(self, rid: str) -> None:
-        """The request is no longer held."""
-        self._held.pop(rid, None)
-
-    def begin(self, entry: Entry) -> None:
-        """``entry`` goes to a group."""
-        self.remove(entry.rid)
-        if entry.suspect:
-            self._on_trial = entry
-
-    def alone(self, now: float) -> bool:
-        """Whether a request is being tried alone, so that no other may begin."""
-        return self.is_in_progress(now) and self._on_trial is not None and runs_in_isolation(self._on_trial)
-
-    def may_dispatch(self, entry: Entry, settled: bool, now: float) -> bool:
-        """Whether ``entry`` may be dispatched now. Ask only while a group could take it.
-
-        ``settled``: all other migrated requests have had a token from their new group.
-        """
-        if entry.rid not in self._held:
-            return not self.alone(now)
-        since = self._held[entry.rid]
-        if since is None:
-            # If the wait had begun before a group came back, all suspects would go there at once.
-            since = self._held[entry.rid] = now
-        if now - since > (MAX_TRIAL_S if runs_in_isolation(entry) else FIRST_CRASH_TRIAL_S):
-            return not self.alone(now)
-        return settled and not self.is_in_progress(now)
-
-    def is_in_progress(self, now: float) -> bool:
-        """Whether a suspect is being tried, so that no other one may go yet."""
-        entry = self._on_trial
-        if entry is None or entry.attempt is None or not entry.suspect:
-            return False
-        return now - entry.attempt.sent_at <= MAX_TRIAL_S
-
-
-def runs_in_isolation(entry: Entry) -> bool:
-    return entry.suspect and len(entry.crashes_without_progress) + len(entry.intake_crashes) > 1

@@ -110,6 +110,12 @@ class ConnectedGroups:
                 self._metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
         self.notify_hooks()
 
+    def any_recovers(self) -> bool:
+        """Whether a group is down, starting or suspect, and would serve again without an operator."""
+        known = (self._groups.known(group) for group in self._groups.ids())
+        away = (each.lifecycle for each in known if each is not None and not each.lifecycle.serves)
+        return any(not each.is_cordoned and (each.suspicions or not each.is_up_to_date) for each in away)
+
     def set_weights(self, channels: Iterable[Channel], weights: WeightsName) -> None:
         """Note the weights that these groups serve from now on. With `CHANGING` they exchange no KV."""
         for channel in channels:

@@ -14,7 +14,8 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.admission import HoldQueue, SuspectTrials
+from sglang_kevlar.core.admission import HoldQueue
+from sglang_kevlar.core.blame import Conviction, Judge, Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.failure import RETRY_AFTER_S as RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
@@ -25,12 +26,14 @@ from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.interfaces import Abort, Clients, MakeAbort, RequestEvents, RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
+from sglang_kevlar.core.membership import GroupLost
 from sglang_kevlar.core.poison_cache import PoisonCache
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.queue_rules import NEVER_QUEUED
 from sglang_kevlar.core.reservations import Reservations
 from sglang_kevlar.core.routing import GroupLoad, fit_for, role_for
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.trials import SuspectTrials
 from sglang_kevlar.core.weights_name import WeightsName
 
 RequestT = TypeVar("RequestT", bound=InFlight)
@@ -81,11 +84,12 @@ class Dispatcher(Generic[RequestT]):
         self.hold = HoldQueue(settings, self._queue_key)
         #: the router's `context_limits` from which the queue keys of held requests were computed
         self._context_limits = groups.router.context_limits
-        self.trials = SuspectTrials()
+        self.judge = Judge(settings, journal)
+        self.trials = SuspectTrials(self.judge)
         self.reservations = Reservations()
-        #: when requests were last held back for `reservations`; --hold-timeout counts from then
+        #: when requests were last held back for `reservations` or `trials`; --hold-timeout counts from then
         self._held_back_at = float("-inf")
-        self.poison_cache: PoisonCache[RequestT] = PoisonCache(lambda request: request.digest())
+        self.poison_cache = PoisonCache()
         #: ids of the requests in flight that have migrated
         self.redirected: set[str] = set()
         #: calls that have not ended, and of which at least one request was opened
@@ -137,7 +141,7 @@ class Dispatcher(Generic[RequestT]):
         entry, call = request.entry, request.call
         if call is not None and call.refused:
             self._refuse_soon(request, Failure(500, f"request {entry.rid}: {NOT_SERVED}", "weights"))
-        elif (told := self.poison_cache.find(request, clock.monotonic())) is not None:
+        elif (told := self.poison_cache.find(request.digest, clock.monotonic())) is not None:
             again = f"request {entry.rid} is not tried, because an equal one ended a worker group. {told}"
             self._refuse_soon(request, Failure(500, again, "poison"))
         elif entry.bound_to is not None:
@@ -188,13 +192,20 @@ class Dispatcher(Generic[RequestT]):
         cause: str,
         kind: LossKind,
         detect_s: float = 0.0,
+        conviction: Conviction | None = None,
     ) -> None:
-        """Queue the requests that were taken off a group. ``preferred_group`` has the replica of their KV."""
+        """Queue the requests that were taken off a group, except the one that is to blame.
+
+        ``preferred_group`` has the replica of their KV.
+        """
         rids = [entry.rid for entry in entries]
         member = {"group": channel.group, "epoch": channel.epoch}
         self._events.failover(**member, cause=cause, kind=kind, detect_ms=detect_s * 1e3, rids=rids)
+        if conviction is not None:
+            self.convict(conviction)
         for rid in rids:
-            self.migrate(self.in_flight[rid], preferred_group)
+            if (request := self.in_flight.get(rid)) is not None:
+                self.migrate(request, preferred_group)
 
     def migrate(self, request: RequestT, preferred_group: int | None) -> None:
         """Migrate a request that was taken off its group: queue it ahead of new ones, or end it if it must not run
@@ -209,8 +220,8 @@ class Dispatcher(Generic[RequestT]):
         if refusal is not None:
             self.refuse(request, Failure(500, refusal.message, refusal.kind))
             return
+        self.trials.hold(request)
         self._hold_accepted(request)
-        self.trials.hold(entry)
         if not self.is_served(entry):
             self._events.held(entry.rid)
 
@@ -255,6 +266,34 @@ class Dispatcher(Generic[RequestT]):
             and channels[load.lifecycle.group].remote <= source.remote
         ]
 
+    # ---- suspects ------------------------------------------------------------------------------------------------
+
+    def judge_loss(self, loss: GroupLost) -> Conviction | None:
+        """Give the judge the evidence of a loss, before the fence ends the group's attempts."""
+        requests = [self.in_flight[entry.rid] for entry in self.journal.running_on(loss.group, loss.epoch)]
+        return self.judge.on_loss(loss, requests, clock.monotonic())
+
+    def convict(self, conviction: Conviction) -> None:
+        """Refuse a poison request, and equal requests for a while."""
+        request, failure = self.in_flight[conviction.request.entry.rid], conviction.failure
+        digest = request.digest()
+        self.poison_cache.add(digest, failure.message, clock.monotonic())
+        for hook in self._hooks:
+            hook.on_poison(digest, failure.message, conviction.epochs)
+        self.refuse(request, failure)
+
+    def follow_verdicts(self) -> None:
+        """Free the held suspects that are cleared, and hold back those that need a trial by now."""
+        self.hold.queue_key_changed(self.trials.review())
+
+    def _spares_last_group(self, entry: Entry, now: float) -> bool:
+        """Whether a trial has to wait: it would risk the streams of the only serving group, and another is due back."""
+        loads = [*self.candidates(entry).values()]
+        if len(loads) > 1 or not loads[0].all_requests:
+            return False
+        is_overdue = now - (entry.strikes[-1].incident.lost_at or now) >= self.hold.timeout_s
+        return not is_overdue and self._groups.any_recovers()
+
     # ---- the weights that a request needs ------------------------------------------------------------------------
 
     def weights_for(self, entry: Entry) -> WeightsName:
@@ -292,23 +331,22 @@ class Dispatcher(Generic[RequestT]):
     # ---- the hold queue ------------------------------------------------------------------------------------------
 
     def _queue_key(self, rid: str) -> Hashable:
-        """Held requests queue by their weights and length. Each suspect has a queue of its own (`_pump_some`)."""
-        entry = self.in_flight[rid].entry
-        return entry.weights, self._groups.router.limits_exceeded(entry), rid if entry.suspect else None
+        """Held requests queue by their weights, length and standing."""
+        entry, standing = self.in_flight[rid].entry, self.trials.standing(rid)
+        return (
+            entry.weights,
+            self._groups.router.limits_exceeded(entry),
+            standing,
+        )
 
     def _waiting(self, weights: WeightsName) -> int:
-        """How many held requests a new one with these weights has to wait for.
-
-        Suspects count only while one of them is tried alone. At other times, new requests may pass them.
-        """
-        if self.trials.alone(clock.monotonic()):
-            return len(self.hold) + 1
+        """How many held requests a new one with these weights has to wait for. It passes suspects."""
         if self.journal.other_weights is None and not self._context_limits:
             return len(self.hold) - len(self.trials)
 
         def goes_first(rid: str) -> bool:
             entry = self.in_flight[rid].entry
-            return self.weights_for(entry) == weights and self.is_served(entry)
+            return self.weights_for(entry) == weights and self.is_served(entry) and rid not in self.trials
 
         return int(self.hold.first(goes_first) is not None)
 
@@ -316,7 +354,7 @@ class Dispatcher(Generic[RequestT]):
         """Whether no held request goes before this new one."""
         if not self._waiting(self.weights_for(request.entry)):
             return True
-        return request.priority > self.hold.highest_priority() and not self.trials.alone(clock.monotonic())
+        return request.priority > self.hold.highest_priority()
 
     def _admitting(self, request: RequestT) -> set[GroupLifecycle] | None:
         """The groups whose places are not reserved against this request; None if it may go to any."""
@@ -330,6 +368,9 @@ class Dispatcher(Generic[RequestT]):
 
     def pump(self) -> None:
         """Dispatch held requests until none is left that a group serves. Many are dispatched in portions."""
+        for conviction in self.judge.settle_accusations():
+            self.convict(conviction)
+            self.follow_verdicts()
         if self._context_limits != self._groups.router.context_limits:
             self._context_limits = self._groups.router.context_limits
             self.hold.queue_key_changed([held.rid for held in self.hold])
@@ -349,24 +390,25 @@ class Dispatcher(Generic[RequestT]):
         """Dispatch one portion. Returns whether more requests could be dispatched."""
         budget = DISPATCH_TOKENS_PER_ITERATION
         now = clock.monotonic()
-        #: Whether another suspect may go. `all_have_resumed` scans all migrated requests, so it is called once, and
-        #: seldom.
+        #: `all_have_resumed` scans all migrated requests, so it is called once, and seldom
         settled: bool | None = None
         #: whether groups with these weights and this context serve, during one search
         served: dict[tuple[str, int], bool] = {}
 
-        def can_dispatch(rid: str) -> bool:
+        def have_resumed() -> bool:
             nonlocal settled
-            entry = self.in_flight[rid].entry
+            settled = self.all_have_resumed() if settled is None else settled
+            return settled
+
+        def can_dispatch(rid: str) -> bool:
+            request = self.in_flight[rid]
+            entry = request.entry
             if (needs := (self.weights_for(entry), self._groups.router.limits_exceeded(entry))) not in served:
                 served[needs] = self.is_served(entry)
             if not served[needs]:
                 return False
-            if entry.suspect and settled is None:
-                settled = not self.trials.is_in_progress(now) and self.all_have_resumed()
-            if not self.trials.may_dispatch(entry, not entry.suspect or bool(settled), now):
-                return False
-            if self._is_held_back(self.in_flight[rid]):
+            spares = self.trials.standing(rid) is Standing.NEEDS_TRIAL and self._spares_last_group(entry, now)
+            if spares or not self.trials.may_dispatch(rid, now, have_resumed) or self._is_held_back(request):
                 self._held_back_at = now
                 return False
             return True
@@ -378,9 +420,10 @@ class Dispatcher(Generic[RequestT]):
                 return False
             request = self.in_flight[held.rid]
             redirected = request.entry.redirects > 0
-            self._release(held.rid)
-            if redirected and not request.entry.suspect:
+            self.trials.begin(request)
+            if redirected and held.rid not in self.trials:
                 settled = False
+            self._release(held.rid)
             budget -= request.entry.context_tokens + REQUEST_COST
             refusal = self.journal.refusal(request.entry) if redirected else None
             if refusal is None:
@@ -397,11 +440,14 @@ class Dispatcher(Generic[RequestT]):
 
     def all_have_resumed(self) -> bool:
         """Whether every migrated request, except suspects, has had a token from its new group."""
-        entries = (self.in_flight[rid].entry for rid in self.redirected)
-        return all(entry.attempt is None or entry.had_token or entry.suspect for entry in entries)
+        requests = (self.in_flight[rid] for rid in self.redirected)
+        silent = (each for each in requests if each.entry.attempt is not None and not each.entry.had_token)
+        return all(self.judge.standing(request) is not Standing.FREE for request in silent)
 
     def expire(self) -> None:
-        """Refuse the requests that were held for too long. Waiting behind a stream is queueing, and does not count."""
+        """Refuse the requests that were held for too long. Waiting behind a stream or a trial does not count."""
+        self.trials.poll(clock.monotonic())
+        self.follow_verdicts()
         self.pump()
         now = clock.monotonic()
         if self._pumping or now - self._held_back_at < max(self.hold.timeout_s, MIN_HELD_BACK_GRACE_S):
@@ -506,7 +552,6 @@ class Dispatcher(Generic[RequestT]):
         cached = entry.context_tokens if has_replica else BLOCK * channel.lifecycle.prompts.matched(request.blocks)
         request.cached_tokens_on_group, request.found_group_full = cached, self._groups.router.is_full(group)
         self._groups.router.started(group, attempt.reserved_tokens, request.blocks)
-        self.trials.begin(entry)
         if entry.redirects and request.delivered_tokens and not channel.reports_progress:
             self.reservations.stream_waits(channel.lifecycle, request.priority)
         try:
@@ -591,7 +636,7 @@ class Dispatcher(Generic[RequestT]):
         if self.in_flight.get(rid) is not request:
             return
         self._events.refused(rid, failure.kind, failure.message)
-        self.close(request.entry)
+        self.close(request.entry, is_refused=True)
         if request.outcome is not None and request.outcome.fail(failure):
             # One sub-request of a batch or of n > 1 failed, so the HTTP request failed, and the others are not needed.
             for sibling in list(request.outcome.rids):
@@ -609,13 +654,15 @@ class Dispatcher(Generic[RequestT]):
         message = f"request {rid}: its output could not be processed: {type(error).__name__}: {error}"
         self.refuse(request, Failure(500, message[:MAX_MESSAGE_LENGTH], "internal"))
 
-    def close(self, entry: Entry) -> None:
+    def close(self, entry: Entry, is_refused: bool = False) -> None:
         """Forget a request that has ended."""
         if self.journal.get(entry.rid) is not entry:
             return  # it is closed already, and its id may belong to another request by now
         attempt = entry.attempt
         if attempt is not None:
             self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
+            if entry.had_token and not is_refused:
+                self.judge.on_success()
         self.journal.close(entry.rid)
         self._release(entry.rid)
         request = self.in_flight.pop(entry.rid)

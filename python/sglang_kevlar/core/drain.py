@@ -81,10 +81,7 @@ class Drainer:
             return len(entries) - len(going)
 
     async def _relieve(self, channel: Channel) -> None:
-        """Migrate what other groups have capacity for. The stalled group may only be compiling a kernel.
-
-        A request that has started without a token stays: it may have caused the hang, and must be blamed for it.
-        """
+        """Migrate what other groups have capacity for. The stalled group may only be compiling a kernel."""
         dispatcher = self._dispatcher
         async with self._lock:
             if channel.closed or channel.lifecycle.serves or dispatcher.hold.has_accepted():
@@ -94,7 +91,7 @@ class Drainer:
             going = []
             for entry in sorted(entries, key=lambda entry: not entry.delivered):
                 request, tokens = dispatcher.in_flight[entry.rid], entry.reserved_tokens
-                if (entry.had_token or not entry.started) and not request.is_probe and self._can_migrate(entry):
+                if dispatcher.judge.may_be_relieved(request) and not request.is_probe and self._can_migrate(entry):
                     able = dispatcher.able_to_take(request, [load for load in free if load.takes(tokens)])
                     if able and not able[0].lifecycle.suspicions:
                         able[0].requests, able[0].tokens = able[0].requests + 1, able[0].tokens + tokens
@@ -104,6 +101,9 @@ class Drainer:
 
     def _migrate(self, channel: Channel, entries: list[Entry], cause: str, kind: LossKind) -> None:
         dispatcher = self._dispatcher
+        if channel.lifecycle.is_stalled:
+            leavers = [dispatcher.in_flight[entry.rid] for entry in entries]
+            dispatcher.judge.on_relief(channel.group, channel.epoch, leavers, clock.monotonic())
         # The longest go first, as after a loss.
         entries.sort(key=lambda entry: entry.context_tokens, reverse=True)
         for entry in entries:

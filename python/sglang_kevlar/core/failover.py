@@ -26,7 +26,6 @@ from sglang_kevlar.core.dispatcher import Dispatcher, RequestT
 from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.faults import Fault, Step
-from sglang_kevlar.core.feature_switches import culprit_in
 from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import Channel, TokenSink
@@ -167,6 +166,7 @@ class Failover(ABC, Generic[RequestT]):
                 logger.warning("%s is suspect: %s; others are preferred", channel.lifecycle, event.why)
             elif isinstance(event, GroupTrusted):
                 logger.info("%s is trusted again", channel.lifecycle)
+                self.dispatcher.judge.on_recovery(event.group, event.epoch)
             self.route()
 
     def route(self) -> None:
@@ -262,20 +262,19 @@ class Failover(ABC, Generic[RequestT]):
         for message in channel.take_all():
             await self.handle_message(channel, message)
         self.groups.close(channel, left=event.kind == "left")
+        conviction = self.dispatcher.judge_loss(event)
         self._clients.group_lost(event.group, event.epoch)
         for hook in self.hooks:
             hook.on_group_lost(event.group, event.epoch)
-        crashed_at = clock.monotonic() if event.kind in ("exit", "report") else None
-        # No request is suspected if an operator ended the group, if a host or its network failed, or if the group has
-        # identified the poison request or the faulty feature itself.
-        on_purpose = event.kind in ("operator", "left")
-        innocent = on_purpose or event.kind == "network" or lifecycle.poison_found or bool(culprit_in(event.cause))
-        entries = self.journal.fence(event.group, event.epoch, innocent, crashed_at, counted=not on_purpose)
+        entries = self.journal.fence(event.group, event.epoch, counted=not event.is_on_purpose)
         if entries or (lifecycle.has_joined and not removed):
             preferred = lifecycle.shadow_holder
-            self.dispatcher.migrate_all(channel, entries, preferred, event.cause, event.kind, event.detect_s)
+            self.dispatcher.migrate_all(
+                channel, entries, preferred, event.cause, event.kind, event.detect_s, conviction
+            )
         elif not removed:  # the group never served, so this is no failover
             logger.error("%s was lost before it served: %s", lifecycle, event.cause)
+        self.dispatcher.follow_verdicts()
         self.route()
 
     # ---- calls from the clients' side ----------------------------------------------------------------------------

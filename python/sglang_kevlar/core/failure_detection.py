@@ -73,6 +73,8 @@ class Loss(msgspec.Struct, frozen=True):
     cause: str
     #: when the earliest evidence was seen, in monotonic seconds
     since: float
+    #: when the failure had certainly begun, if that is later: it may have begun at any time between two polls
+    certain_since: float | None = None
 
 
 def _was_busy(before: CpuTime, after: CpuTime, interval_s: float) -> bool:
@@ -281,7 +283,7 @@ class EpochWatch:
                 suspicions.append(what)
                 if watch.age > limit:
                     since = min(max(beat.since_ns / 1e9, 0.0), now - watch.watched)
-                    loss = loss or Loss("hang", f"{what}, {beat.tokens} tokens", since)
+                    loss = loss or Loss("hang", f"{what}, {beat.tokens} tokens", since, now - watch.watched)
         return loss
 
     def _observe_passes(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
-from itertools import chain
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
 import msgspec
 
-from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.core.evidence import Incident, Verdict
 
 #: the features with which a resumed request reuses KV
 KV_REUSE = frozenset({"kv-replication", "kv-promotion", "persistent-kv"})
@@ -67,16 +66,17 @@ def is_peer_loss(error: str) -> bool:
 
 
 class SwitchBoard:
-    def __init__(self, journal: Journal) -> None:
-        self._journal = journal
+    def __init__(self, is_unexplained: Callable[[Sequence[Incident]], bool]) -> None:
+        """``is_unexplained``: the verdict of `blame.Judge` on a group's last crashes."""
+        self._is_unexplained = is_unexplained
         #: by group: what it has reported, and what it was ordered since
         self.switches: dict[int, dict[str, Switch]] = {}
         #: the features that are off in all groups, including those that join later
         self._everywhere: dict[str, Switch] = {}
         #: by group: what it has not been told yet
         self._orders: defaultdict[int, dict[str, Switch]] = defaultdict(dict)
-        #: by group: for each of its last crashes in a row, the requests that it ran
-        self._crashes: defaultdict[int, deque[Sequence[Entry]]] = defaultdict(lambda: deque(maxlen=SAFE_MODE_CRASHES))
+        #: by group: its last crashes in a row
+        self._crashes: defaultdict[int, deque[Incident]] = defaultdict(lambda: deque(maxlen=SAFE_MODE_CRASHES))
 
     def on_ready(self, group: int, switches: Mapping[str, Switch], had_crashed: bool) -> None:
         """``had_crashed``: whether a rank of the group's previous epoch failed by itself."""
@@ -88,15 +88,15 @@ class SwitchBoard:
         for feature in switches:
             self._confirm(feature)
 
-    def on_lost(self, group: int, cause: str, served_s: float, requests: Sequence[Entry] | None) -> None:
-        """``requests``: those that the group ran; None if it has identified a poison request."""
+    def on_lost(self, incident: Incident, cause: str, served_s: float) -> None:
+        group = incident.group
         if served_s > UNRELATED_AFTER_S:
             self._crashes[group].clear()
         if (feature := culprit_in(cause)) is not None:
             self.switches[group][feature] = Switch("off", "crash", cause)
             self._confirm(feature)
-        elif requests is not None:
-            self._crashes[group].append(requests)
+        elif incident.verdict in (Verdict.OPEN, Verdict.REQUEST):  # a request may be cleared later
+            self._crashes[group].append(incident)
 
     def forget(self, group: int) -> None:
         for each in (self.switches, self._orders, self._crashes):
@@ -105,19 +105,13 @@ class SwitchBoard:
     def needs_safe_mode(self, group: int) -> bool:
         """Whether a ready group has crashed repeatedly, and neither a feature nor a request explains that."""
         crashes = self._crashes[group]
-        return len(crashes) == SAFE_MODE_CRASHES and not any(map(self._may_be_poison, chain(*crashes)))
+        return len(crashes) == SAFE_MODE_CRASHES and self._is_unexplained(crashes)
 
     def enter_safe_mode(self, group: int) -> None:
         self._crashes[group].clear()
         why = f"the group has crashed {SAFE_MODE_CRASHES} times in a row, and no request or device explains that"
         for feature in SWITCHABLE:
             self._order_off(group, feature, Switch("off", "safe mode", why))
-
-    def _may_be_poison(self, entry: Entry) -> bool:
-        if self._journal.get(entry.rid) is entry:
-            return bool(entry.crashes_without_progress or entry.intake_crashes)  # until its next token
-        refusal = self._journal.refusal(entry)
-        return refusal is not None and refusal.kind == "poison"
 
     def disable(self, feature: str, switch: Switch) -> None:
         self._everywhere[feature] = switch

@@ -81,8 +81,6 @@ class GroupLifecycle:
         self.shadow_holder: int | None = None
         #: whether a client has got a token from this epoch
         self.has_delivered = False
-        #: whether the group has identified the poison request that crashed it, so that no other request is suspected
-        self.poison_found = False
         #: of a decode worker: the prefill workers whose KV has reached it, and so will again
         self.partners: set[GroupLifecycle] = set()
         #: what it has probably cached

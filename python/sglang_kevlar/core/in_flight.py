@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Hashable, Mapping
@@ -108,6 +109,10 @@ class InFlight(ABC):
         self.retry: PendingRetry | None = None
         #: None until an external worker has failed or refused this request
         self.budget: AttemptBudget | None = None
+        #: when the trial of its current attempt ended (`core.trials`): inf during the trial, and -inf without one
+        self.tried_until = -math.inf
+        #: whether it has left a slow group, and no group has been fast with it since (`core.slow_groups`)
+        self.may_carry_slowness = False
 
     @property
     def is_probe(self) -> bool:
@@ -118,6 +123,10 @@ class InFlight(ABC):
     def is_on_retry(self) -> bool:
         """Whether a group has failed this request, and the retry has no output yet."""
         return self.retry is not None and self.delivered_tokens <= self.retry.delivered_tokens
+
+    @property
+    def has_outlasted_trial(self) -> bool:
+        return math.isfinite(self.tried_until)
 
     @property
     def shows_progress(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal, Protocol
 
+from sglang_kevlar.core.evidence import EpochId
 from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
@@ -61,6 +62,9 @@ class RequestHooks:
 
     def on_group_lost(self, group: int, epoch: int) -> None:
         """An epoch is fenced. Its requests migrate after this call."""
+
+    def on_poison(self, digest: bytes, refusal: str, epochs: list[EpochId]) -> None:
+        """The request with this `InFlight.digest` is to blame for the loss of these epochs, and is refused."""
 
     async def poll(self) -> None:
         """Called after each event, and at least every `failover.POLL_INTERVAL_S`, without the failover lock."""

@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from sglang_kevlar.core.evidence import Strike
 from sglang_kevlar.core.resumability import RecoveryMode
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
@@ -44,12 +45,10 @@ def frontend_of(wire_rid: str | None) -> int:
 #: Of the tokens that a request may still generate, at most so many count as load: most requests end before their limit.
 RESERVE_NEW_TOKENS = 512
 
-#: A group may crash on receiving a request, before it schedules the request. A request is suspected of that only if it
-#: was sent between these two numbers of seconds before the crash. A sooner crash has another cause, for instance that
-#: several groups were killed at once.
-INTAKE_CRASH_WINDOW_S = (0.005, 2.0)
+#: A request gets back at most so many failovers (`Strike.is_refunded`), so that none migrates for ever.
+MAX_REFUNDS = 100
 
-RefusalKind = Literal["poison", "redirect_limit", "not_continuable", "weights"]
+RefusalKind = Literal["redirect_limit", "not_continuable", "weights"]
 
 
 @dataclass(frozen=True)
@@ -117,18 +116,10 @@ class Entry:
     input_logprobs_sent: bool = False
     #: see `ResumeState`
     correct_drafts: list[int] = field(default_factory=list)
-    #: groups that crashed while they ran this request, since its last token
-    crashes_without_progress: list[int] = field(default_factory=list)
     #: whether an earlier attempt was scheduled, which shows that receiving the request crashes no group
     ever_started: bool = False
-    #: groups that crashed shortly after they were sent this request, before they scheduled it
-    intake_crashes: list[int] = field(default_factory=list)
-    #: whether the last group crashed before this request had a token there (`core.admission`)
-    suspect: bool = False
-    #: whether no other request could have caused that crash
-    sole_suspect: bool = False
-    #: whether the other frontends of this launch have confirmed that for any crash
-    sole_suspect_confirmed: bool = False
+    #: one for each group that failed or stalled under the request, the oldest first (`core.blame`)
+    strikes: tuple[Strike, ...] = ()
 
     @property
     def context_tokens(self) -> int:
@@ -171,8 +162,6 @@ class Journal:
         self._next_attempt = 0
         self._entries: dict[str, Entry] = {}
         self._by_wire: dict[str, Entry] = {}
-        #: for each group the epoch that was lost last, and the requests that may have been the cause
-        self.blamed: dict[int, tuple[int, list[Entry]]] = {}
         #: ids of the entries that have `Entry.corruption`
         self.corrupt: set[str] = set()
         #: name of the weights with which requests begin
@@ -247,35 +236,31 @@ class Journal:
         """
         assert recorded or entry.attempt is not None, f"token for request {entry.rid}, which runs nowhere"
         entry.delivered.extend(tokens)
-        # Only `fence` adds suspicion, and it ends the attempt, so later tokens skip this: the method runs once per
-        # token.
         if not entry.had_token and not recorded and len(tokens):
             self.mark_progress(entry)
 
     def mark_progress(self, entry: Entry) -> None:
-        """The current attempt has its first token, which clears the request of earlier crashes.
+        """The current attempt has its first token.
 
         A relayed request calls this itself: its output is recorded as bytes (`router.relay.resume.transcript`).
         """
         entry.started = entry.had_token = True
-        entry.crashes_without_progress.clear()
-        entry.intake_crashes.clear()
-        entry.suspect = entry.is_progress_presumed = False
+        entry.is_progress_presumed = False
 
     def presume_progress(self, entry: Entry) -> None:
-        """The group has outlived the prefill of a request that shows no output before its end.
-
-        That ends the request's trial. It does not clear the request of earlier crashes, since it may cause them later.
-        """
+        """The group has outlived the prefill of a request that shows no output before its end."""
         entry.started = entry.had_token = entry.is_progress_presumed = True
-        entry.suspect = False
+
+    def add_strike(self, entry: Entry, strike: Strike) -> None:
+        entry.strikes += (strike,)
 
     def count_resend(self, entry: Entry) -> None:
         entry.resends += 1
 
     def attempts_left(self, entry: Entry) -> int:
         """How many more failovers and resends --max-redirects allows."""
-        return self._args.max_redirects - (entry.redirects - entry.uncounted_migrations + entry.resends)
+        refunds = min(MAX_REFUNDS, sum(strike.is_refunded for strike in entry.strikes))
+        return self._args.max_redirects + refunds - (entry.redirects - entry.uncounted_migrations + entry.resends)
 
     def forbid_resume(self, entry: Entry, why: str) -> None:
         """From now on the request can neither resume nor start again. ``why`` is a clause."""
@@ -362,84 +347,26 @@ class Journal:
         entry.handoffs += 1
         entry.ever_started = True
 
-    def fence(
-        self,
-        group: int,
-        epoch: int,
-        innocent: bool = False,
-        crashed_at: float | None = None,
-        counted: bool = True,
-    ) -> list[Entry]:
+    def fence(self, group: int, epoch: int, counted: bool = True) -> list[Entry]:
         """The group is lost: end all its attempts. Returns their requests, those with the longest context first.
 
         The longest contexts cost most to recompute, so they get the capacity of the group with the shadow first.
-        Requests that the group had scheduled are suspected of the crash. If a process exited by itself (at
-        ``crashed_at``), requests that had just been sent are suspected too. ``innocent``: the cause is known to be none
-        of these requests, so none is suspected. ``counted``: this migration counts for ``--max-redirects``.
+        ``counted``: this migration counts for ``--max-redirects``.
         """
         lost = self.running_on(group, epoch)
-        blamed: list[Entry] = []
         for entry in lost:
-            assert entry.attempt is not None
-            sent_at = entry.attempt.sent_at
             self._end_attempt(entry)
             entry.redirects += 1
             entry.uncounted_migrations += not counted
             entry.ever_started |= entry.started
-            if innocent:
-                continue
-            entry.sole_suspect = False
-            if entry.started:
-                entry.crashes_without_progress.append(group)
-                if not entry.had_token:
-                    blamed.append(entry)
-            elif not entry.ever_started and crashed_at is not None:
-                soonest, latest = INTAKE_CRASH_WINDOW_S
-                if soonest <= crashed_at - sent_at <= latest:
-                    entry.intake_crashes.append(group)
-                    blamed.append(entry)
-        self.blamed[group] = (epoch, blamed)
-        for entry in blamed:
-            # Other frontends may have had suspects there, too. Until they are asked, this request is not to blame.
-            entry.sole_suspect = len(blamed) == 1 and (not self.mark or entry.sole_suspect_confirmed)
-            # Requests that only waited in the group are rarely the cause, and there may be many of them.
-            entry.suspect = bool(entry.crashes_without_progress) or len(entry.intake_crashes) > 1
-        # A crash after a presumed prefill is weaker evidence, so it takes one crash more.
-        late = [
-            entry
-            for entry in lost
-            if entry.is_progress_presumed and len(entry.crashes_without_progress) > self._args.poison_deaths
-        ]
-        if len(late) == 1 and not innocent:
-            late[0].sole_suspect = True
         lost.sort(key=lambda entry: entry.context_tokens, reverse=True)
         return lost
 
-    def confirm_only_suspect(self, entry: Entry) -> None:
-        """The other frontends of this launch had no suspect in the group that crashed under this request."""
-        entry.sole_suspect = entry.sole_suspect_confirmed = True
-
     def refusal(self, entry: Entry) -> Refusal | None:
-        """Why a request that has just lost its group must not run again; None if it may."""
-        args = self._args
-        rid, deaths = entry.rid, entry.crashes_without_progress
-        if len(deaths) >= args.poison_deaths and entry.sole_suspect:
-            groups = ", ".join(str(group) for group in deaths)
-            return Refusal(
-                "poison",
-                f"request {rid}: worker groups {groups} died one after the other while running it, with no token "
-                f"delivered in between; it is not given to another group",
-            )
-        # This takes one crash more than above. All requests that had just arrived share the suspicion, so it is weaker.
-        if len(deaths) + len(entry.intake_crashes) > args.poison_deaths and entry.sole_suspect:
-            groups = ", ".join(str(group) for group in (*entry.intake_crashes, *deaths))
-            return Refusal(
-                "poison",
-                f"request {rid}: worker groups {groups} died one after the other as soon as they were given it; it is "
-                f"not given to another group",
-            )
+        """Why a request that has just lost its group cannot run again; None if it can."""
+        rid = entry.rid
         if self.attempts_left(entry) < 0:
-            return Refusal("redirect_limit", f"request {rid}: moved {args.max_redirects} times, the limit")
+            return Refusal("redirect_limit", f"request {rid}: moved {self._args.max_redirects} times, the limit")
         if self.is_migratable(entry):
             return None
         if entry.bound_to is not None:

@@ -51,6 +51,17 @@ class GroupLost(msgspec.Struct, frozen=True):
     kind: LossKind
     #: seconds from the earliest evidence to this event; 0 if the evidence is the event itself
     detect_s: float
+    #: seconds for which the failure had certainly lasted, so that no request that was sent since can have caused it
+    certain_for_s: float = 0.0
+
+    @property
+    def is_crash(self) -> bool:
+        """Whether a process has exited by itself."""
+        return self.kind in ("exit", "report")
+
+    @property
+    def is_on_purpose(self) -> bool:
+        return self.kind in ("operator", "left")
 
 
 class GroupSuspect(msgspec.Struct, frozen=True):
@@ -146,7 +157,9 @@ class GroupTable(Generic[G]):
         events: list[Event] = []
         loss = msgspec.structs.replace(loss, cause=self.explain(g.id, g.epoch, loss.cause))
         if g.lifecycle.is_ready:
-            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, max(0.0, now - loss.since)))
+            certain_since = loss.since if loss.certain_since is None else loss.certain_since
+            detect_s, certain_for_s = max(0.0, now - loss.since), max(0.0, now - certain_since)
+            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s))
         g.lifecycle.end(loss.cause)
         if kill:
             g.lifecycle.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned)

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST_COST, Dispatcher
 from sglang_kevlar.core.in_flight import InFlight
@@ -71,7 +72,7 @@ class Rebalancer:
 
     def _is_unbalanced(self) -> bool:
         loads = self._groups.router.groups.values()
-        if not any(load.is_overfull for load in loads) or self._dispatcher.trials.alone(clock.monotonic()):
+        if not any(load.is_overfull for load in loads):
             return False
         return (len(loads) > 1 and any(load.has_place for load in loads)) or any(self._waiting_streams())
 
@@ -144,7 +145,8 @@ class Rebalancer:
 
     def _may_leave(self, queued: Queued) -> bool:
         request = queued.request
-        is_placed_on_purpose = request.is_probe or request.is_on_retry or request.entry.suspect or request.is_handed_off
+        is_suspect = self._dispatcher.judge.standing(request) is not Standing.FREE
+        is_placed_on_purpose = request.is_probe or request.is_on_retry or is_suspect or request.is_handed_off
         # The requests of a decode worker wait for their prefill worker.
         waits_for_prefill = bool(queued.load.lifecycle.known.worker_type)
         return not (is_placed_on_purpose or waits_for_prefill) and self._dispatcher.may_move(request)

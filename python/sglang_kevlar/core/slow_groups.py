@@ -2,6 +2,7 @@
 
 A group's slowdown is its ratio (`core.step_times`) over the best ratio of another group. So what slows all groups, such
 as requests with heavy grammars, marks none. A slow group is never restarted: it gets less traffic (`core.routing`).
+The cause may also be one expensive request, so streams leave by halves (`blame.leavers_of_slow_group`).
 """
 
 from __future__ import annotations
@@ -14,10 +15,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.blame import leavers_of_slow_group
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestEvents
 from sglang_kevlar.core.rebalance import has_room
 from sglang_kevlar.core.routing import VERY_SLOW_FACTOR, GroupLoad
@@ -50,10 +53,16 @@ class _Speed:
     #: when `GroupLifecycle.needs_speed_trial` was last set
     tried_at: float = float("-inf")
     very_slow_since: float | None = None
+    #: the group from which streams came last, until a sample shows that they have not made this one slow
+    relieved: GroupLifecycle | None = None
 
     @property
     def ratio(self) -> float:
         return statistics.median_low(self.ratios) if self.ratios else 1.0
+
+    @property
+    def latest(self) -> float:
+        return self.ratios[-1] if self.ratios else 1.0
 
 
 class SlowGroups:
@@ -125,6 +134,8 @@ class SlowGroups:
             if lifecycle.is_cordoned:  # a drained group gives no samples, so its alert would never end
                 self._set_slowdown(lifecycle, 1.0)
         loads = [load for load in self._groups.router.groups.values() if load.lifecycle in self._speeds]
+        for load in loads:
+            self._check_arrivals(load.lifecycle, now)
         speeds = [self._speeds[load.lifecycle] for load in loads]
         best = heapq.nsmallest(2, speeds, key=lambda speed: (now - speed.sampled_at > STALE_AFTER_S, speed.ratio))
         for load, speed in zip(loads, speeds, strict=True):
@@ -134,7 +145,7 @@ class SlowGroups:
                 self._set_slowdown(load.lifecycle, 1.0)
                 continue
             lifecycle, peer = load.lifecycle, best[1] if best[0] is speed else best[0]
-            slowdown, latest = speed.ratio / peer.ratio, speed.ratios[-1] / peer.ratio
+            slowdown, latest = speed.ratio / peer.ratio, speed.latest / peer.ratio
             threshold = RECOVERED_FACTOR if lifecycle.is_slow else SLOW_FACTOR
             self._set_slowdown(lifecycle, slowdown if slowdown >= threshold else 1.0)
             is_trial_due = latest < RECOVERED_FACTOR or now - max(speed.sampled_at, speed.tried_at) > STALE_AFTER_S
@@ -154,20 +165,41 @@ class SlowGroups:
         if was_slow or lifecycle.is_slow:
             self._events.slowdown(lifecycle.group, lifecycle.epoch, slowdown, was_slow != lifecycle.is_slow)
 
+    def _streams_on(self, lifecycle: GroupLifecycle) -> list[InFlight]:
+        entries = self._dispatcher.journal.running_on(lifecycle.group, lifecycle.epoch)
+        return [self._dispatcher.in_flight[entry.rid] for entry in entries if entry.had_token]
+
+    def _check_arrivals(self, lifecycle: GroupLifecycle, now: float) -> None:
+        """Find out whether the streams that have come from a slow group have brought the slowness along."""
+        speed = self._speeds[lifecycle]
+        if speed.relieved is None or speed.sampled_at != now:
+            return
+        if speed.latest < SLOW_FACTOR:
+            for request in self._streams_on(lifecycle):
+                request.may_carry_slowness = False
+            speed.relieved = None
+        elif speed.relieved in self._speeds and not self._groups.router.requests_on(speed.relieved.group):
+            self._speeds[speed.relieved].ratios.clear()  # that group is idle, so no sample would ever clear it
+
     def _migrate_streams(self, source: GroupLoad, loads: list[GroupLoad], limit: int) -> None:
         dispatcher = self._dispatcher
-        for entry in dispatcher.journal.running_on(source.lifecycle.group, source.lifecycle.epoch):
-            request = dispatcher.in_flight[entry.rid]
-            free = [load for load in loads if not (load.lifecycle.is_slow or load.is_full)]
+        streams = [request for request in self._streams_on(source.lifecycle) if dispatcher.migrates_safely(request)]
+        has_carriers = any(request.may_carry_slowness for request in streams)
+        # A group whose last sample was slow gets no more streams, although it is not marked as slow yet.
+        slow_from = self._speeds[source.lifecycle].latest / SLOW_FACTOR
+        fast = [
+            load for load in loads if not load.lifecycle.is_slow and self._speeds[load.lifecycle].latest < slow_from
+        ]
+        for request in leavers_of_slow_group(streams):
+            free = [load for load in fast if not load.is_full]
             if not free or not limit or len(dispatcher.hold):
                 return
-            if entry.had_token and dispatcher.migrates_safely(request):
-                able = dispatcher.able_to_take(request, free)
-                if targets := [load for load in able if has_room(load, source, entry.reserved_tokens)]:
-                    holder = self._groups.shadow_holder(source.lifecycle.group)
-                    target = min(targets, key=lambda load: (load.lifecycle.group != holder, load.kv_share))
-                    dispatcher.migrate_to(request, target.lifecycle.group)
-                    self._events.left_slow_group(
-                        entry.rid, from_group=source.lifecycle.group, group=target.lifecycle.group
-                    )
-                    limit -= 1
+            able = dispatcher.able_to_take(request, free)
+            if targets := [load for load in able if has_room(load, source, request.entry.reserved_tokens)]:
+                holder = self._groups.shadow_holder(source.lifecycle.group)
+                target = min(targets, key=lambda load: (load.lifecycle.group != holder, load.kv_share)).lifecycle
+                request.may_carry_slowness |= not has_carriers
+                self._speeds[target].relieved = source.lifecycle
+                dispatcher.migrate_to(request, target.group)
+                self._events.left_slow_group(request.entry.rid, from_group=source.lifecycle.group, group=target.group)
+                limit -= 1

@@ -148,7 +148,7 @@ class SglangProbes(RequestHooks):
         if reason is None:
             return
         if is_poison(reason):
-            running.channel.lifecycle.poison_found = True  # so that no client's request is blamed
+            self._dispatcher.judge.on_poison_elsewhere([(running.channel.group, running.channel.epoch)])
         if is_non_finite(reason):
             running.ended.set_result(Scores([math.nan], cached_tokens=running.probe.scored_after))
         elif row is None or reason["type"] == "abort":

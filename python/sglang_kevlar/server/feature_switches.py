@@ -40,7 +40,11 @@ class SwitchesPlugin(ServerPlugin):
         self._paths, self._has_doubtful_device = paths, has_doubtful_device
 
     def attach(self, frontend: Frontend) -> None:
-        self._frontend, self._board = frontend, SwitchBoard(frontend.failover.journal)
+        dispatcher = frontend.failover.dispatcher
+        self._frontend = frontend
+        self._board = SwitchBoard(
+            lambda crashes: dispatcher.judge.is_unexplained(crashes, dispatcher.in_flight.values())
+        )
         self._hooks = _Hooks(frontend, self._board, self._paths, self._has_doubtful_device)
         frontend.failover.hooks.append(self._hooks)
 
@@ -115,8 +119,8 @@ class _Hooks(RequestHooks):
         (lifecycle, since), entries = self._epochs.pop(group), self._failover.journal.running_on(group, epoch)
         for entry in entries:
             self._mark_approximate(entry, lifecycle, KV_REUSE)
-        suspects = None if lifecycle.poison_found else entries
-        self._board.on_lost(group, lifecycle.cause, clock.monotonic() - since, suspects)
+        incident = self._failover.dispatcher.judge.incident(group, epoch)
+        self._board.on_lost(incident, lifecycle.cause, clock.monotonic() - since)
         self._follow(lifecycle)
         self.send_all_orders()  # ahead of the requests that migrate
 

@@ -15,7 +15,7 @@ from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchS
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dispatcher import Dispatcher
-from sglang_kevlar.core.failure import Failure, FailureKind
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import PendingRetry
@@ -104,7 +104,7 @@ class OutputProcessor:
                 ):
                     written += 1
                 elif is_refused_resume(entry, reason):
-                    failures.append(partial(self._refuse, request, reason, "not_continuable"))
+                    failures.append(partial(self._refuse, request, reason))
                 elif not self._retry_if_failed(request, batch, i):
                     if not entry.had_token:
                         begun.append(request)
@@ -190,12 +190,10 @@ class OutputProcessor:
     def _on_aborted(self, channel: Channel, request: SglangRequest, abort: AbortReq) -> None:
         entry, reason = request.entry, abort.finished_reason
         if is_poison(reason):
-            channel.lifecycle.poison_found = True
-            message = str(reason["message"]).replace(abort.rid, entry.rid)
-            self._dispatcher.poison_cache.add(request, message, clock.monotonic())
-            self._refuse(request, reason, "poison")
+            failure = Failure(500, str(reason["message"]).replace(abort.rid, entry.rid), "poison")
+            self._dispatcher.convict(self._dispatcher.judge.on_identified(request, failure))
         elif is_refused_resume(entry, reason):
-            self._refuse(request, reason, "not_continuable")
+            self._refuse(request, reason)
         elif (other := self._group_with_adapter(channel, request, reason)) is not None:
             request.tried_for_adapter |= {channel.group, other}
             # A retry waits for its group even if that group is full. This one is settled, because no group is to blame.
@@ -217,14 +215,14 @@ class OutputProcessor:
         others = self._retries.other_groups(request, channel.group)
         return next((group for group in others if group not in request.tried_for_adapter), None)
 
-    def _refuse(self, request: SglangRequest, reason: Any, kind: FailureKind) -> None:
-        """End a request that, by its group's verdict, no group can compute."""
+    def _refuse(self, request: SglangRequest, reason: Any) -> None:
+        """End a request that its new group cannot resume."""
         attempt = request.entry.attempt
         assert attempt is not None
-        if request.retry is not None and kind == "not_continuable":
+        if request.retry is not None:
             reason = request.retry.reason  # two groups have failed it, and the first said why
         message = str(reason.get("message", "")).replace(attempt.wire_rid, request.entry.rid)
-        self._dispatcher.refuse(request, Failure(500, message, kind))
+        self._dispatcher.refuse(request, Failure(500, message, "not_continuable"))
 
     def _refuse_mismatch(self, request: SglangRequest) -> None:
         self._dispatcher.abort_attempt(request)

@@ -59,6 +59,26 @@ def raises_for_token_778() -> None:
     KevlarScheduler.run_batch = run_or_raise  # type: ignore[method-assign]
 
 
+def decode_step_fails_for_token_779() -> None:
+    """A prompt that begins with this token breaks each decode step, as a kernel bug at some length would.
+
+    KEVLAR_TEST_POISON says how, and from which output length on.
+    """
+    run_batch, (how, length) = KevlarScheduler.run_batch, os.environ["KEVLAR_TEST_POISON"].split()
+
+    def run_or_fail(scheduler: KevlarScheduler, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        is_bad = any(req.origin_input_ids[0] == 779 and len(req.output_ids) >= int(length) for req in batch.reqs)
+        if is_bad and batch.forward_mode.is_decode():
+            if how == "aborts":
+                os.abort()
+            if how == "raises":
+                raise RuntimeError("a fault that was put in on purpose")
+            time.sleep({"hangs": 1e6, "is-expensive": 0.6}[how])
+        return run_batch(scheduler, batch, *args, **kwargs)
+
+    KevlarScheduler.run_batch = run_or_fail  # type: ignore[method-assign]
+
+
 def blank_shadow() -> None:
     """Every block of KV is blanked before it is sent, and before its checksum."""
     pack = sender.pack

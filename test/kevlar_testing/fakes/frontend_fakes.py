@@ -74,6 +74,9 @@ class FakeGroups:
     def ids(self) -> list[int]:
         return self._ids
 
+    def known(self, group: int) -> Any:
+        return self._world.known[group]
+
     def open(self, ready: GroupReady) -> FakeChannel:
         place = Place(
             str(ready.group), standby=ready.lifecycle.known.role == "standby", endpoints=tuple(ready.shadow_endpoints)

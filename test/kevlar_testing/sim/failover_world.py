@@ -37,6 +37,7 @@ from kevlar_testing.sim.faults import Faults, known
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import dispatcher as requests_module
 from sglang_kevlar.core.admission import Held, HoldQueue
+from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import Event, GroupMembership
@@ -99,6 +100,7 @@ class Sim(ResponseSink):
             worker_groups=3, standby_groups=standbys, prefill_groups=int(seed % 4 == 3), hold_timeout=2.0, hold_queue=8
         )
         self.membership = GroupMembership(self.args)
+        self.known = self.membership.groups
         self.groups = [SimGroup(self, i, external=i < seed % 5) for i in range(3)]
         self.clients: dict[str, Client] = {}
         self.open: dict[str, Client] = {}
@@ -126,7 +128,7 @@ class Sim(ResponseSink):
         self.updates = 0
         #: since when no group has been slow to respond, and no clock has jumped
         self.well_since = self.served_since = self.loop.now
-        #: the last time that a suspect request was held or ran alone
+        #: the last time that a suspect request was held
         self.tried_at = 0.0
         #: the last time that no request was between the hold queue and a group
         self.given_out = self.loop.now
@@ -469,14 +471,15 @@ class Sim(ResponseSink):
         new, moved = (held_of(actor.dispatcher.hold, moved) for moved in (False, True))
         assert len(new) <= self.args.hold_queue, "too many wait"
         for held_request in [*new.values(), *moved.values()]:
-            late = held_request.deadline <= now - 1 and self.well_since <= now - 1
+            # Waiting for a trial does not count.
+            late = max(held_request.deadline, self.tried_at + self.args.hold_timeout, self.well_since) <= now - 1
             assert not late, f"{held_request.rid} is held beyond its time"
         self.check_bounds(now)
         if not actor.dispatcher._pumping:
             self.given_out = now
         elif self.well_since <= now - 1:
             assert self.given_out > now - 1, "some were given out, and then no more"
-        if len(actor.dispatcher.trials) or actor.dispatcher.trials.alone(now):
+        if len(actor.dispatcher.trials):
             self.tried_at = now
         # After a crash some requests wait for their trial. The actor checks the trial's deadline four times a second.
         if actor.groups.router.groups and not actor.dispatcher._pumping and now - self.tried_at > 0.5:
@@ -496,7 +499,8 @@ class Sim(ResponseSink):
             return
         for wire in (message.rid for group in groups for message, *_ in group.queue):
             entry = self.failover.journal.running(wire)
-            if entry is not None and requests.in_flight[entry.rid].retry is None and not entry.suspect:
+            request = None if entry is None else requests.in_flight[entry.rid]
+            if request is not None and request.retry is None and requests.judge.standing(request) is Standing.FREE:
                 since = self.passed_over[wire] = before.get(wire, now)
                 # Outputs are delayed by up to a second, so the actor learns late of a free place.
                 assert now - since < 1.5 + MIN_WAIT_S * 2**entry.moves, f"{entry.rid} is queued beside a free place"
@@ -514,6 +518,8 @@ class Sim(ResponseSink):
         elif actor.groups.router.groups:
             since = max(self.well_since, self.served_since)
             for client in self.open.values():
+                if client.rid in actor.dispatcher.trials:  # `quiet` checks that no suspect waits for ever
+                    client.moved_at = now
                 assert now - max(since, client.moved_at) < TIMEOUT_S, f"{client.rid}: nothing happens"
         else:
             self.served_since = now

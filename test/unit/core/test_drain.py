@@ -130,10 +130,10 @@ def test_drains_do_not_count_against_max_redirects() -> None:
         assert journal.refusal(entry) is None
     for epoch, kinds in ((6, "operator"), (7, "failure")):
         journal.begin_attempt(entry, 0, epoch)
-        journal.fence(0, epoch, innocent=True, counted=kinds == "failure")
+        journal.fence(0, epoch, counted=kinds == "failure")
         assert journal.refusal(entry) is None
     journal.begin_attempt(entry, 0, 8)
-    journal.fence(0, 8, innocent=True)
+    journal.fence(0, 8)
     refusal = journal.refusal(entry)
     assert refusal is not None and refusal.kind == "redirect_limit"
     check_invariants(journal)

@@ -9,9 +9,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS, Entry, Journal
+from sglang_kevlar.core.evidence import Incident, Stage, Strike
+from sglang_kevlar.core.journal import MAX_REFUNDS, RESERVE_NEW_TOKENS, Entry, Journal
 
-ARGS = KevlarArgs(max_redirects=3, poison_deaths=2)
+ARGS = KevlarArgs(max_redirects=3)
 
 
 @pytest.fixture
@@ -83,76 +84,23 @@ def test_reserved_tokens_are_the_context_plus_a_bounded_number_of_new_tokens(jou
     assert running(journal, "b", max_new_tokens=10**6).reserved_tokens == 10 + RESERVE_NEW_TOKENS
 
 
-def lose(journal: Journal, entry: Entry, group: int, innocent: bool = False):
-    if entry.attempt is None:
-        journal.begin_attempt(entry, group, 1)
-    entry.started = True
-    assert journal.fence(entry.attempt.group, entry.attempt.epoch, innocent) == [entry]
-    return journal.refusal(entry)
-
-
-def test_request_is_poison_after_two_crashes_without_progress(journal):
-    entry = running(journal)
-    assert lose(journal, entry, 0) is None
-    refusal = lose(journal, entry, 1)
-    assert refusal.kind == "poison" and "request a" in refusal.message and "0, 1" in refusal.message
-
-
-def test_request_that_was_only_queued_is_not_suspected(journal):
-    entry = running(journal)
-    for group in range(ARGS.max_redirects):
-        if entry.attempt is None:
-            journal.begin_attempt(entry, group, 1)
-        journal.fence(entry.attempt.group, entry.attempt.epoch)
+def test_request_is_refused_after_its_last_failover(journal):
+    entry = journal.open("a", 10, 20)
+    for group in range(ARGS.max_redirects + 1):
         assert journal.refusal(entry) is None
-
-
-def crash(journal: Journal, entry: Entry, group: int, after: float):
-    """The group crashes ``after`` seconds after it was sent the request, and before it began to run the request."""
-    if entry.attempt is None:
-        journal.begin_attempt(entry, group, 1, now=100.0)
-    sent_at = entry.attempt.sent_at
-    journal.fence(entry.attempt.group, entry.attempt.epoch, crashed_at=sent_at + after)
-    return journal.refusal(entry)
-
-
-def test_request_that_crashes_groups_on_intake_is_poison_one_crash_later(journal):
-    entry = running(journal)
-    assert crash(journal, entry, 0, 0.1) is None
-    assert crash(journal, entry, 1, 0.1) is None
-    refusal = crash(journal, entry, 0, 0.1)
-    assert refusal.kind == "poison" and "request a" in refusal.message and "0, 1, 0" in refusal.message
-
-
-@pytest.mark.parametrize("after", [0.0001, 60.0])
-def test_crash_right_at_or_long_after_dispatch_makes_no_queued_request_a_suspect(journal, after):
-    entry = running(journal)
-    assert [crash(journal, entry, group, after) for group in range(ARGS.max_redirects)] == [None] * ARGS.max_redirects
-
-
-def test_request_that_was_scheduled_once_is_not_suspected_of_an_intake_crash(journal):
-    entry = running(journal)
-    assert lose(journal, entry, 0) is None
-    assert [crash(journal, entry, group, 0.1) for group in (1, 0)] == [None, None]
-
-
-def test_progress_clears_the_suspicion_and_an_empty_delivery_does_not(journal):
-    entry = running(journal)
-    lose(journal, entry, 0)
-    journal.begin_attempt(entry, 1, 1)
-    journal.append_tokens(entry, [5])
-    assert lose(journal, entry, 1) is None
-    journal.begin_attempt(entry, 2, 1)
-    journal.append_tokens(entry, [])
-    assert lose(journal, entry, 2).kind == "poison"
-
-
-def test_planned_fences_count_as_migrations_but_not_as_crashes(journal):
-    entry = running(journal)
-    for group in range(ARGS.max_redirects):
-        assert lose(journal, entry, group, innocent=True) is None
-    refusal = lose(journal, entry, 9, innocent=True)
+        journal.begin_attempt(entry, group, 1)
+        assert journal.fence(group, 1) == [entry]
+    refusal = journal.refusal(entry)
     assert refusal.kind == "redirect_limit" and "request a" in refusal.message
+
+
+def test_refunds_of_failovers_are_bounded(journal):
+    entry = journal.open("a", 10, 20)
+    while journal.refusal(entry) is None:
+        journal.begin_attempt(entry, 0, 1)
+        journal.add_strike(entry, Strike(Incident(0, 1, is_common=True), Stage.ABSENT, 0, 0.0, is_counted=True))
+        journal.fence(0, 1)
+    assert entry.redirects == ARGS.max_redirects + MAX_REFUNDS + 1
 
 
 RIDS = [f"r{i}" for i in range(5)]
@@ -165,7 +113,6 @@ class Model:
         self.place: tuple[int, int] | None = None
         self.wire: str | None = None
         self.redirects = 0
-        self.deaths = 0
         self.continuable = True
         self.weights = ""
 
@@ -223,7 +170,6 @@ class JournalMachine(RuleBasedStateMachine):
         self.tokens += count
         self.journal.append_tokens(entry, tokens)
         model.delivered += tokens
-        model.deaths = 0 if tokens else model.deaths
 
     @rule(data=st.data(), group=st.sampled_from(GROUPS), epoch=st.integers(0, 8))
     def accept_anything(self, data, group, epoch):
@@ -233,14 +179,14 @@ class JournalMachine(RuleBasedStateMachine):
         expected = [rid for rid, model in self.model.items() if model.wire == wire and model.place == (group, epoch)]
         assert [entry.rid] == expected if entry is not None else not expected
 
-    @rule(group=st.sampled_from(GROUPS), innocent=st.booleans())
-    def fence(self, group, innocent):
+    @rule(group=st.sampled_from(GROUPS))
+    def fence(self, group):
         place = (group, self.epochs[group])
         self.epochs[group] += 1
         lost = {rid for rid, model in self.model.items() if model.place == place}
         for rid in lost:
             self.journal.get(rid).started = True
-        entries = self.journal.fence(*place, innocent)
+        entries = self.journal.fence(*place)
         assert {entry.rid for entry in entries} == lost
         lengths = [entry.context_tokens for entry in entries]
         assert lengths == sorted(lengths, reverse=True)
@@ -249,7 +195,6 @@ class JournalMachine(RuleBasedStateMachine):
             self.retired.add(model.wire)
             model.place = model.wire = None
             model.redirects += 1
-            model.deaths += not innocent
 
     @rule(rid=st.sampled_from(RIDS))
     def close(self, rid):
@@ -285,7 +230,6 @@ class JournalMachine(RuleBasedStateMachine):
             assert (entry.resume_state() is None) == (not model.delivered)
             refusal = self.journal.refusal(entry)
             kinds = {
-                "poison": model.deaths >= ARGS.poison_deaths and entry.sole_suspect,
                 "redirect_limit": model.redirects > ARGS.max_redirects,
                 "not_continuable": bool(model.delivered) and not model.continuable,
                 "weights": bool(model.delivered)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from kevlar_testing.fakes.actor_world import World, play
+from kevlar_testing.fakes.actor_world import ARGS, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq, SamplingParams, TokenizedGenerateReqInput, tokenized
 from sglang_kevlar.core import poison_cache
 from sglang_kevlar.core.group_source import CannotSendError
@@ -41,8 +42,9 @@ def test_other_requests_resume_at_once_when_the_poison_request_is_known() -> Non
         assert w.refusals() == {"culprit": "poison"}
         for rid in ("a", "b"):
             entry = w.actor.dispatcher.in_flight[rid].entry
-            assert entry.attempt and entry.attempt.group == 1 and not entry.suspect
-            assert not entry.crashes_without_progress
+            assert entry.attempt and entry.attempt.group == 1
+            assert not any(strike.is_evidence for strike in entry.strikes)
+            assert w.actor.journal.attempts_left(entry) == ARGS.max_redirects
 
     play(script)
 
@@ -68,10 +70,11 @@ def test_repeat_of_a_poison_request_is_refused_without_another_crash(number: int
 
 def test_poison_cache_is_bounded_and_evicts_the_oldest(monkeypatch: Any) -> None:
     monkeypatch.setattr(poison_cache, "MAX_ENTRIES", 3)
-    known = poison_cache.PoisonCache(digest_of)
+    known = poison_cache.PoisonCache()
     for length in range(1, 5):
-        known.add(tokenized("r", [1] * length), str(length), 0.0)
-    assert [known.find(tokenized("new", [1] * length), 0.0) for length in range(1, 5)] == [None, "2", "3", "4"]
+        known.add(digest_of(tokenized("r", [1] * length)), str(length), 0.0)
+    digests = [partial(digest_of, tokenized("new", [1] * length)) for length in range(1, 5)]
+    assert [known.find(digest, 0.0) for digest in digests] == [None, "2", "3", "4"]
 
 
 def test_migrated_request_that_cannot_be_sent_is_a_server_error() -> None:
@@ -103,6 +106,10 @@ def test_poison_request_is_identified_by_its_images() -> None:
             "r", [1], mm_inputs=SimpleNamespace(mm_items=[SimpleNamespace(pad_values=(image,), f=feature)])
         )
 
-    known = poison_cache.PoisonCache(digest_of)
-    known.add(about(5), "told", 0.0)
-    assert [known.find(request, 0.0) for request in (about(5), about(6), tokenized("r", [1]))] == ["told", None, None]
+    known = poison_cache.PoisonCache()
+    known.add(digest_of(about(5)), "told", 0.0)
+    assert [known.find(partial(digest_of, request), 0.0) for request in (about(5), about(6), tokenized("r", [1]))] == [
+        "told",
+        None,
+        None,
+    ]

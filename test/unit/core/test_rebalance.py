@@ -38,7 +38,7 @@ def test_queued_requests_move_to_a_group_that_joins_until_it_is_full():
         assert [abort.rid for abort in w.inputs[0] if isinstance(abort, AbortReq) and abort.rid] == queued
 
         entry = w.actor.dispatcher.in_flight["c"].entry
-        assert not entry.redirects and not entry.suspect and not w.actor.events.history()
+        assert not entry.redirects and not entry.strikes and not w.actor.events.history()
         assert w.wire("c").endswith(MIGRATED_SUFFIX), "--max-queued-requests would refuse it"
         await w.output(0, (queued[0], [1], "late", None))
         await w.output(1, (w.wire("c"), [1], "x", LENGTH))

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from kevlar_testing.fakes.actor_world import World, play
-from sglang_kevlar.core.admission import FIRST_CRASH_TRIAL_S, MAX_TRIAL_S, SuspectTrials
 from sglang_kevlar.core.in_flight import InFlight
-from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.worker.messages import StartedReqOutput
 
 POISON = "poison"
@@ -55,41 +53,6 @@ def test_only_the_poison_request_is_refused_and_it_crashes_two_groups() -> None:
     play(script)
 
 
-def suspect(rid: str, deaths: int) -> Entry:
-    return Entry(rid, 1, 1, weights="", crashes_without_progress=list(range(deaths)), suspect=True)
-
-
-def test_after_a_first_crash_a_suspect_waits_a_second_at_most() -> None:
-    trials = SuspectTrials()
-    entry = suspect("a", deaths=1)
-    trials.hold(entry)
-    assert not trials.may_dispatch(entry, settled=False, now=5.0), "however long no group could take it"
-    assert not trials.may_dispatch(entry, settled=False, now=5.0 + FIRST_CRASH_TRIAL_S) and trials.may_dispatch(
-        entry, True, now=5.0
-    )
-    assert trials.may_dispatch(entry, settled=False, now=5.1 + FIRST_CRASH_TRIAL_S)
-    new = Entry("new", 1, 1, weights="")
-    assert trials.may_dispatch(new, settled=False, now=0.0), "others do not wait for it"
-
-
-def test_suspect_on_trial_blocks_other_requests_until_its_first_token_or_a_timeout() -> None:
-    from sglang_kevlar.core.journal import Attempt
-
-    trials = SuspectTrials()
-    entry, other, new = suspect("a", deaths=2), suspect("b", deaths=2), Entry("new", 1, 1, weights="")
-    trials.hold(entry), trials.hold(other)
-    entry.attempt = Attempt("a~1", group=0, epoch=1, reserved_tokens=1, sent_at=1.0)
-    trials.begin(entry)
-    assert (
-        trials.alone(now=2.0)
-        and not trials.may_dispatch(new, True, now=2.0)
-        and not trials.may_dispatch(other, True, now=2.0)
-    )
-    assert trials.may_dispatch(new, True, now=1.1 + MAX_TRIAL_S)
-    entry.suspect = False  # as its first token does
-    assert not trials.alone(now=2.0) and trials.may_dispatch(other, True, now=2.0)
-
-
 def test_requests_are_scanned_once_per_message_however_many_suspects_wait() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
@@ -106,7 +69,7 @@ def test_requests_are_scanned_once_per_message_however_many_suspects_wait() -> N
         assert len(requests.trials) > 30
         requests.pump()
         assert not looks, "one of them is tried"
-        requests.trials._on_trial = None
+        requests.trials._paced = None
         requests.pump()
         assert len(looks) == 1
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.blame import Judge
+from sglang_kevlar.core.evidence import Incident, Verdict
 from sglang_kevlar.core.feature_switches import (
     PENDING,
     SAFE_MODE_CRASHES,
@@ -20,14 +22,14 @@ from sglang_kevlar.runtime.switch_files import SwitchFiles
 CRASH = with_culprit("rank0 exited", "kv-promotion")
 
 
-@pytest.fixture
-def journal() -> Journal:
-    return Journal(KevlarArgs(), "f")
+def lose(board: SwitchBoard, group: int, cause: str, served_s: float = 1.0, verdict: Verdict = Verdict.OPEN) -> None:
+    board.on_lost(Incident(group, 1, Verdict.FEATURE if culprit_in(cause) else verdict), cause, served_s)
 
 
 @pytest.fixture
-def board(journal) -> SwitchBoard:
-    board = SwitchBoard(journal)
+def board() -> SwitchBoard:
+    judge = Judge(KevlarArgs(), Journal(KevlarArgs(), "f"))
+    board = SwitchBoard(lambda crashes: judge.is_unexplained(crashes, ()))
     for group in range(3):
         board.on_ready(group, {}, had_crashed=False)
     return board
@@ -35,16 +37,16 @@ def board(journal) -> SwitchBoard:
 
 def test_a_second_group_confirms_a_crash_for_all_groups_and_for_later_ones(board):
     for _ in range(2):
-        board.on_lost(0, CRASH, 1.0, [])
+        lose(board, 0, CRASH)
     assert board.take_orders(2) == {}
-    board.on_lost(1, f"node 1 (b): {CRASH}", 1.0, [])
+    lose(board, 1, f"node 1 (b): {CRASH}")
     board.on_ready(3, {}, had_crashed=False)
     assert [board.take_orders(group)["kv-promotion"].cause for group in (2, 3)] == ["other groups"] * 2
 
 
 def test_a_feature_that_is_enabled_while_its_groups_are_down_is_not_confirmed_again(board):
     for group in (0, 1):
-        board.on_lost(group, CRASH, 1.0, [])
+        lose(board, group, CRASH)
     assert board.enable("kv-promotion") == [0, 1, 2]
     for group in (0, 1):
         board.on_ready(group, {"kv-promotion": Switch("off", "crash")}, had_crashed=True)
@@ -56,34 +58,20 @@ def test_a_clients_text_in_an_error_blames_no_feature():
 
 
 @pytest.mark.parametrize(
-    ("cause", "served_s", "requests", "by_itself", "expected"),
+    ("cause", "served_s", "verdict", "by_itself", "expected"),
     [
-        ("rank0 exited", 1.0, [], True, True),
-        ("rank0 exited", 1.0, [], False, False),
-        ("rank0 exited", 1.0, None, True, False),
-        ("rank0 exited", UNRELATED_AFTER_S + 1, [], True, False),
-        (CRASH, 1.0, [], True, False),
+        ("rank0 exited", 1.0, Verdict.OPEN, True, True),
+        ("rank0 exited", 1.0, Verdict.OPEN, False, False),
+        ("rank0 exited", 1.0, Verdict.REQUEST, True, False),
+        ("rank0 exited", UNRELATED_AFTER_S + 1, Verdict.OPEN, True, False),
+        (CRASH, 1.0, Verdict.OPEN, True, False),
     ],
 )
-def test_only_repeated_unexplained_crashes_lead_to_safe_mode(board, cause, served_s, requests, by_itself, expected):
+def test_only_repeated_unexplained_crashes_lead_to_safe_mode(board, cause, served_s, verdict, by_itself, expected):
     for _ in range(10 * SAFE_MODE_CRASHES):
-        board.on_lost(0, cause, served_s, requests)
+        lose(board, 0, cause, served_s, verdict)
         board.on_ready(0, {}, had_crashed=by_itself)
     assert board.needs_safe_mode(0) == expected
-
-
-def test_poison_requests_that_only_the_frontend_identifies_never_lead_to_safe_mode(board, journal):
-    for number in range(10):
-        entry = journal.open(str(number), 5, 5)
-        while journal.refusal(entry) is None:
-            journal.begin_attempt(entry, 0, 1)
-            journal.mark_started(entry, 0)
-            board.on_lost(0, "rank0 was killed by SIGSEGV", 1.0, [entry])
-            journal.fence(0, 1)
-            board.on_ready(0, {}, had_crashed=True)
-            assert not board.needs_safe_mode(0)
-        journal.close(entry.rid)
-        assert not board.needs_safe_mode(0)
 
 
 def test_a_check_that_its_rank_does_not_survive_is_blamed_for_that_epoch_only(tmp_path):

@@ -14,6 +14,10 @@ from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang.srt.managers import io_struct
 
 from kevlar_testing.event_loops import run_virtual
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.blame import Judge
+from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.integrity import sglang_probes
 from sglang_kevlar.integrity.candidates import Context
@@ -27,9 +31,10 @@ PROBE = Probe(Context(array("q", range(100))), scored_after=67)
 class World:
     def __init__(self, release_discards_weights=True) -> None:
         self.sent = []
-        lifecycle = SimpleNamespace(poison_found=False, features_off=frozenset())
-        self.channel = SimpleNamespace(group=0, closed=False, lifecycle=lifecycle)
-        dispatcher = SimpleNamespace(all_have_resumed=lambda: True)
+        lifecycle = SimpleNamespace(features_off=frozenset())
+        self.channel = SimpleNamespace(group=0, epoch=1, closed=False, lifecycle=lifecycle)
+        self.judge = Judge(KevlarArgs(), Journal(KevlarArgs(), "f"))
+        dispatcher = SimpleNamespace(all_have_resumed=lambda: True, judge=self.judge)
         groups = SimpleNamespace(send=lambda _, message: self.sent.append(message))
         self.control = SimpleNamespace(is_idle=lambda: True, paused=False)
         self.probes = SglangProbes(
@@ -111,7 +116,7 @@ async def test_a_poison_probe_is_not_repeated_and_no_client_is_blamed(world):
     world.abort(type="abort", err_type=POISON_ERR_TYPE)
     with pytest.raises(InconclusiveError):
         await probe
-    assert world.channel.lifecycle.poison_found
+    assert world.judge.incident(0, 1).verdict is Verdict.REQUEST
     world.channel.lifecycle.features_off = frozenset({"kv-audit", "known-answer-audit"})  # as its next epoch reports
     with pytest.raises(InconclusiveError, match="switched off"):
         await (await world.begin())

@@ -95,7 +95,7 @@ def test_handoff_does_not_count_against_migration_limits() -> None:
         await copied(world, old)
         entry = world.actor.dispatcher.in_flight["a"].entry
         assert (entry.redirects, entry.uncounted_migrations, entry.handoffs) == (0, 0, 1)
-        assert entry.recomputed_tokens == 0 and not entry.crashes_without_progress
+        assert entry.recomputed_tokens == 0 and not entry.strikes
         world.lose(DECODE)
         await asyncio.sleep(0.1)
         assert world.attempt().group == PREFILL and entry.redirects == 1

@@ -276,6 +276,40 @@ async def test_poison_request_crashes_two_workers_that_linger(fleet, stream: boo
         assert "one after the other" in (await ours.ask(stream)).message and sum(ours.tries) == 2
 
 
+@pytest.mark.parametrize(("outage", "streams"), [("silent", 0), ("paused", 0), ("paused", 1)])
+async def test_outage_of_all_workers_is_blamed_on_no_request(fleet, monkeypatch, outage: str, streams: int) -> None:
+    """The request's worker is lost first. The other one is lost after the request has moved there."""
+    poll_until_lost, may_be_lost = source.ExternalWorkers._poll_until_lost, [asyncio.Event(), asyncio.Event()]
+
+    async def lose_in_order(workers: source.ExternalWorkers, worker: Any) -> Any:
+        loss = await poll_until_lost(workers, worker)
+        await may_be_lost[worker.id].wait()
+        return loss
+
+    monkeypatch.setattr(source.ExternalWorkers, "_poll_until_lost", lose_in_order)
+    monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.3)
+    limit = SHORT_LEASE if outage == "silent" else SHORT_HANG
+    async with fleet(hold_timeout=0.0, max_redirects=1, restart_backoff=0.01, **limit) as ours:
+        dispatcher, known = ours.failover.dispatcher, ours.failover.worker_groups.known
+        dispatcher.hold.timeout_s = 60.0  # the flag ends only the wait for a paused worker
+        results = [await ours.begin(tokens=200) for _ in range(streams)]
+        for worker in ours.workers:
+            setattr(worker, outage, True)
+        await eventually(lambda: known(0).lifecycle.suspicions and known(1).lifecycle.suspicions)
+        results.append(ours.ask(tokens=4))
+        await eventually(lambda: len(dispatcher.in_flight) == len(results))
+        *_, request = dispatcher.in_flight.values()
+        entry, starts = request.entry, request.is_relayed or outage == "paused"  # token mode waits for the headers
+        for lost in (1, 2):
+            await eventually(lambda: entry.attempt is not None and (entry.started or not starts))
+            may_be_lost[entry.attempt.group].set()
+            await eventually(lambda lost=lost: len(ours.failovers) == lost)
+        for worker, event in zip(ours.workers, may_be_lost, strict=True):
+            setattr(worker, outage, False)
+            event.clear()
+        assert await asyncio.gather(*results) == [RIGHT] * len(results)
+
+
 @pytest.mark.slow
 async def test_unstreamed_request_that_crashes_workers_after_its_prefill_is_refused(fleet) -> None:
     async with fleet(5) as ours:

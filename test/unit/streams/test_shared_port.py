@@ -22,30 +22,32 @@ from fastapi import HTTPException
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, unwrap_from_pickle, wrap_as_pickle
 from sglang.srt.utils.auth import AuthLevel
 
-from kevlar_testing.fakes.frontend_fakes import plan, str_batch, tokens_of
+from kevlar_testing.fakes.actor_world import World, play
+from kevlar_testing.fakes.frontend_fakes import plan, str_batch, tokenized, tokens_of
 from kevlar_testing.fakes.lifecycles import lifecycle
 from kevlar_testing.release_lines import IS_0_5, only_on
 from sglang_kevlar.config import frontend_count
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.journal import Journal, frontend_of, wire_prefix_of
 from sglang_kevlar.server.body_limit import BodyBudget
+from sglang_kevlar.server.in_flight import digest_of
 from sglang_kevlar.streams.peers.startup import start_siblings
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.shared_port import forwarding
-from sglang_kevlar.streams.shared_port import siblings as siblings_module
 from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
 from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.forwarding import Forwarding, RouteTable
 from sglang_kevlar.streams.shared_port.output_demux import ToDetokenizer, parts_of
+from sglang_kevlar.streams.shared_port.poison import FileTrialLock
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.weights.update_log import UpdateLog
 
 
-def siblings_of(paths: Paths, frontends: int, journal: Any = None) -> SiblingFrontends:
+def siblings_of(paths: Paths, frontends: int, dispatcher: Any = None) -> SiblingFrontends:
     plan: Any = SimpleNamespace(frontends=frontends, kevlar=KevlarArgs())
     unused: Any = SimpleNamespace(rolling=None)
-    return SiblingFrontends(plan, paths, unused, unused, unused, journal)
+    return SiblingFrontends(plan, paths, unused, unused, unused, dispatcher)
 
 
 @pytest.mark.parametrize("rid", ["r", "~1~", "~x", "", "~", "~-1~"])
@@ -57,55 +59,32 @@ def test_a_wire_id_names_its_frontend_for_any_client_rid(rid: str, number: int) 
     assert frontend_of(rid if number else None) == (1 if rid == "~1~" and number else 0)
 
 
-def test_a_request_is_poison_when_no_other_frontend_has_a_suspect() -> None:
-    journal = Journal(KevlarArgs(), "i", wire_prefix_of(1))
-    entry = journal.open("r", 1, 9)
-    for epoch in (1, 2, 3):
-        journal.begin_attempt(entry, 0, epoch)
-        entry.started = True
-        assert journal.fence(0, epoch) == [entry] and journal.blamed[0] == (epoch, [entry])
-        assert journal.refusal(entry) is None
-    entry.sole_suspect_confirmed = True  # the other frontends reported no suspect
-    journal.begin_attempt(entry, 0, 4)
-    entry.started = True
-    journal.fence(0, 4)
-    refusal = journal.refusal(entry)
-    assert refusal is not None and refusal.kind == "poison"
+def test_only_one_frontend_at_a_time_may_try_a_suspect(tmp_path: Path) -> None:
+    first, second = (FileTrialLock(Paths(str(tmp_path), number).trial_lock) for number in (0, 1))
+    assert first.acquire() and first.acquire() and not second.acquire()
+    second.release()
+    assert not second.acquire()
+    first.release()
+    assert second.acquire()
 
 
-@pytest.mark.parametrize(
-    ("here", "there", "to_blame"),
-    [
-        (1, (3, 0), True),
-        (1, (3, 1), False),
-        (2, (3, 0), False),
-        (1, (4, 1), True),
-        (1, (2, 0), False),
-        (1, None, False),
-    ],
-)
-async def test_frontends_ask_each_other_for_suspects(
-    here: int, there: tuple[int, int] | None, to_blame: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """``there``: the last epoch whose loss the other frontend noticed, and how many suspects it had."""
-    monkeypatch.setattr(siblings_module, "LOSS_POLL_INTERVAL_S", 0.0)
+def test_the_verdict_of_another_frontend_clears_the_suspects_and_refuses_retries_here(tmp_path: Path) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("a")
+        for epoch in (1, 2):
+            await w.output(0, (w.wire(), [7], "x" * epoch, None))
+            w.actor.dispatcher.trials.lock.acquire = lambda: False
+            w.lose(0, epoch)
+            await w.ready(0, epoch=epoch + 1)
+        assert "a" in w.actor.dispatcher.trials
+        siblings = siblings_of(Paths(str(tmp_path)), 2, w.actor.dispatcher)
+        siblings.poison_found(digest_of(tokenized("bad", [1] * 9)), "told", [(0, 1), (0, 2)])
+        w.submit("retry", prompt=9)
+        await asyncio.sleep(0.3)
+        assert w.attempt() and w.refusals() == {"retry": "poison"}
 
-    def frontend(number: int, epoch: int, suspects: int) -> SiblingFrontends:
-        journal = Journal(KevlarArgs(), "i", wire_prefix_of(number))
-        journal.blamed[0] = epoch, [journal.open(str(rid), 1, 1) for rid in range(suspects)]
-        return siblings_of(Paths(str(tmp_path), number), 2, journal)
-
-    asking, asked = frontend(0, 3, here), frontend(1, *(there or (0, 0)))
-
-    async def call_others(name: str, *arguments: Any) -> dict[int, Any]:
-        return {1: await getattr(asked, name)(*arguments)}
-
-    monkeypatch.setattr(asking, "call_others", call_others)
-    await asking.check_only_suspect(0, 3)
-    suspects = asking._journal.blamed[0][1]
-    assert (
-        [one.sole_suspect_confirmed for one in suspects] == [to_blame] * here == [one.sole_suspect for one in suspects]
-    )
+    play(script)
 
 
 @pytest.mark.parametrize("whole", [False, True])
@@ -213,10 +192,8 @@ async def test_calls_return_results_raise_errors_and_release_contexts() -> None:
     """A held context is released on exit, and a caller that disconnects without a request does no harm."""
     held: list[bool] = []
 
-    async def add(one: int, other: int) -> int:
-        if other == 0:
-            raise HTTPException(409, "not now")
-        return one + other
+    async def refuse(group: int, epoch: int) -> None:
+        raise HTTPException(409, "not now")
 
     @asynccontextmanager
     async def hold(abort: bool) -> AsyncIterator[None]:
@@ -226,12 +203,20 @@ async def test_calls_return_results_raise_errors_and_release_contexts() -> None:
 
     async def main(path: str) -> None:
         with pytest.raises(FrontendGoneError):
-            await call(path, "suspects", 1, 2)
-        server = CallServer(path, {"suspects": add, "hold": hold, "drained": lambda: {0: 7.0}}.__getitem__)
+            await call(path, "drained")
+        server = CallServer(
+            path,
+            {
+                "discard_kv": lambda _: "done",
+                "end_for_operator": refuse,
+                "hold": hold,
+                "drained": lambda: {0: 7.0},
+            }.__getitem__,
+        )
         await server.start()
-        assert await call(path, "suspects", 1, 2) == 3 and await call(path, "drained") == {0: 7.0}
+        assert await call(path, "discard_kv", None) == "done" and await call(path, "drained") == {0: 7.0}
         with pytest.raises(HTTPException, match="not now"):
-            await call(path, "suspects", 1, 0)
+            await call(path, "end_for_operator", 1, 0)
         async with during(path, "hold", False):
             assert held == [True]
         assert held == [True, False]

@@ -36,7 +36,7 @@ TENSORS = [b"\x80\x00\xff"]
 #: name, arguments and result
 EXAMPLES: list[tuple[str, tuple[Any, ...], Any]] = [
     ("drained", (), {0: 1.5, 2: math.inf}),
-    ("suspects", (0, 3), 1),
+    ("poison_found", (b"\x00\xff", "why", [(0, 3)]), None),
     ("kevlar_status", (), {"groups": [{"id": 0, "state": "ready"}], "uptime_s": 1.5, "weights": None}),
     ("kevlar_history", (None, -1), {"seconds": [[5, 10, 1.0, None]]}),
     ("drain_group", (1, math.inf), None),

@@ -202,13 +202,14 @@ class RelayAttempt(ChannelTask):
             nonlocal direct
             if stream.is_verbatim and prefilled is None and migration is None:
                 direct = DirectPath(self._request, attempt, channel, self._context.latency, forward, gate)
-                connection.bypass = direct.copy
+                connection.bypass, self._request.unrecorded_events = direct.copy, direct.count_unrecorded
 
         self._worker.event_end = stream.event_end
         consumer = take if prefilled is None else complete_and_take
         try:
             await self._worker.give_events(connection, stream.path, consumer, lambda: entry.had_token, open_direct_path)
         finally:
+            self._request.unrecorded_events = int
             # The transcript of a request that has ended is freed.
             if direct is not None and self._context.failover.journal.get(entry.rid) is entry:
                 direct.flush()

@@ -117,6 +117,9 @@ class DirectPath:
         entry = self._request.entry
         return entry.attempt is self._attempt and entry.had_token and not self._gate.is_holding
 
+    def count_unrecorded(self) -> int:
+        return len(self._copied)
+
     def flush(self) -> None:
         """Record what was copied. Call this before the transcript is read."""
         if not (copied := self._copied):

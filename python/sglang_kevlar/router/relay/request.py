@@ -64,6 +64,8 @@ class RelayedRequest(InFlight):
         self.task: asyncio.Task[Any] | None = None
         #: how many events the client has received, which is about its number of tokens
         self.events = 0
+        #: how many more it has received that the direct path has not recorded yet
+        self.unrecorded_events: Callable[[], int] = int
         #: of the last attempt; None unless the request has migrated
         self.migration: MigrationReport | None = None
 
@@ -77,7 +79,7 @@ class RelayedRequest(InFlight):
 
     @property
     def delivered_tokens(self) -> int:
-        return self.events
+        return self.events + self.unrecorded_events()
 
     @property
     def migrates_without_loss(self) -> bool:

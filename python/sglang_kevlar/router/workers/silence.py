@@ -175,7 +175,7 @@ class WorkerSilence:
         used = max(self._stalled_s / limit, self._unexplained_s / self._args.hang_timeout)
         self._probe_polls = self._probe_polls + 1 if used > PROBE_FRACTION else 0
         if used >= 1 and self.suspicion:
-            return Verdict(Loss("hang", self.suspicion, now - self._silent_s))
+            return Verdict(Loss("hang", self.suspicion, now - self._silent_s, self._hangs_since(now)))
         self._requests = {key: self._requests.get(key) or _Request(-1) for key in poll.watched}
         silent = {
             key: request.silent_s
@@ -183,6 +183,13 @@ class WorkerSilence:
             if self._is_silent(request, poll.watched[key], elapsed, limit, has_output)
         }
         return Verdict(silent={} if self.suspicion else silent)  # otherwise all requests fail over together, soon
+
+    def _hangs_since(self, now: float) -> float:
+        """When the hang had certainly begun. It began between two polls, and a request may have arrived in between."""
+        silent_s = max(self._stalled_s, self._unexplained_s) - MAX_POLL_GAP_S
+        # An idle worker is never silent, but its loop stops turning. A busy loop reports only every 15 decode steps.
+        frozen_s = min((rank.frozen_s for rank in self._ranks.values()), default=0.0) - self._args.hang_timeout / 2
+        return now - max(0.0, silent_s, frozen_s)
 
     def _add_silence(self, poll: WorkerPoll, elapsed: float, limit: float) -> None:
         ranks = [rank for rank in self._ranks.values() if rank.frozen_s < limit]

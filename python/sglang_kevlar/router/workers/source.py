@@ -313,12 +313,15 @@ class ExternalWorkers(GroupSource):
     async def _poll_until_lost(self, g: ExternalWorker) -> Loss:
         """Poll the worker. Returns when its HTTP server has been silent for --lease, or its scheduler hangs."""
         state = self._states[g.id]
-        polled_at, silent_for, tokens = clock.monotonic(), 0.0, 0
+        polled_at = first_unanswered_at = clock.monotonic()
+        silent_for, tokens = 0.0, 0
         #: `WorkerChannel.tokens_to_encode` at the last polls that the worker answered
         encoded = deque([0], maxlen=ENCODE_POLLS)
         while True:
             await asyncio.sleep(FAST_POLL_INTERVAL_S if silent_for else POLL_INTERVAL_S)
             silent, channel = "", state.channel
+            if not silent_for:
+                first_unanswered_at = clock.monotonic()
             waiting, to_encode = (len(channel.on_next_answer), channel.tokens_to_encode) if channel else (0, 0)
             try:
                 status, model_info = await state.http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S)
@@ -339,7 +342,7 @@ class ExternalWorkers(GroupSource):
             tokens = poll.tokens
             just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
             if silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6:
-                return Loss("hang", silent, now - silent_for)
+                return Loss("hang", silent, now - silent_for, first_unanswered_at)
             if not silent and channel is not None:
                 encoded.append(to_encode)
                 for callback in channel.on_next_answer[:waiting]:
@@ -347,7 +350,8 @@ class ExternalWorkers(GroupSource):
                 del channel.on_next_answer[:waiting]
                 loss, silent_requests = state.silence.look(poll, now)
                 if loss is not None:
-                    return Loss(loss.kind, f"{g.url}: {loss.cause}", loss.since)
+                    certain_since = loss.certain_since if state.paused_since is None else state.paused_since
+                    return Loss(loss.kind, f"{g.url}: {loss.cause}", loss.since, certain_since)
                 channel.report_silent(silent_requests)
                 if not state.silence.needs_probe:
                     _stop_probe(state)

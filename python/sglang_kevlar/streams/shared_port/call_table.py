@@ -48,7 +48,7 @@ _Json = dict[str, Any]
 CALLS: dict[str, Signature] = {
     # From any frontend to all others
     "drained": Signature("siblings", tuple[()], dict[int, float]),
-    "suspects": Signature("siblings", tuple[int, int], int),
+    "poison_found": Signature("siblings", tuple[bytes, str, list[tuple[int, int]]]),
     "kevlar_status": Signature("manager", tuple[()], _Json),
     "kevlar_history": Signature("manager", tuple[str | None, int], _Json),
     # From the first frontend to the followers

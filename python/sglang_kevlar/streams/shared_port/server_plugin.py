@@ -13,6 +13,7 @@ from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service, Sibling
 from sglang_kevlar.streams.shared_port import forwarding
 from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.metrics import SharedMetrics
+from sglang_kevlar.streams.shared_port.poison import FileTrialLock, PoisonBroadcast
 from sglang_kevlar.streams.shared_port.ports import PrivatePort
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.weights.server_plugin import WeightsPlugin
@@ -32,11 +33,12 @@ class SharedPortPlugin(ServerPlugin):
 
     def attach(self, frontend: Frontend) -> None:
         failover, admin = frontend.failover, self._weights.admin
-        self._spawn = failover.spawn
         self._stores_responses = bool(frontend.manager.server_args.enable_response_store)
         self._others = SiblingFrontends(
-            self._plan, self._paths, frontend.manager, admin, frontend.groups, failover.journal
+            self._plan, self._paths, frontend.manager, admin, frontend.groups, failover.dispatcher
         )
+        failover.dispatcher.trials.lock = FileTrialLock(self._paths.trial_lock)
+        failover.hooks.append(PoisonBroadcast(self._others, failover.spawn))
         if not self._others.is_first:
             self._follower = Follower(failover, admin, self._others.first.calls)
         admin.share_with(self._others, self._follower)
@@ -57,9 +59,6 @@ class SharedPortPlugin(ServerPlugin):
     async def prepare_group(self, channel: Channel) -> None:
         if self._follower is not None:
             await self._follower.prepare(channel)
-
-    def on_group_lost(self, group: int, epoch: int) -> None:
-        self._spawn(self._others.check_only_suspect(group, epoch))  # the task runs after the failover
 
     async def close(self) -> None:
         await self._others.close()

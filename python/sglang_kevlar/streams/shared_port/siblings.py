@@ -30,8 +30,9 @@ from sglang_kevlar.weights.rolling_plan import InUse
 if TYPE_CHECKING:
     from sglang.srt.managers.tokenizer_manager import TokenizerManager
 
+    from sglang_kevlar.core.dispatcher import Dispatcher
+    from sglang_kevlar.core.evidence import EpochId
     from sglang_kevlar.core.groups import WorkerGroups
-    from sglang_kevlar.core.journal import Journal
     from sglang_kevlar.weights.admin import WeightsAdmin
 
 logger = logging.getLogger(__name__)
@@ -40,8 +41,6 @@ logger = logging.getLogger(__name__)
 CALL_TIMEOUT_S = 5.0
 #: for the response to a client's request that is repeated to another frontend
 RESPONSE_TIMEOUT_S = 30.0
-#: how often, and how many times, to check whether this frontend has noticed the loss of a group
-LOSS_POLL_INTERVAL_S, MAX_LOSS_POLLS = 0.02, 50
 #: An unresponsive frontend is assumed to use the old weights and every group.
 _UNKNOWN = InUse(1, None)
 
@@ -56,15 +55,15 @@ class SiblingFrontends:
         manager: TokenizerManager,
         weights: WeightsAdmin,
         groups: WorkerGroups,
-        journal: Journal,
+        dispatcher: Dispatcher[Any],
     ) -> None:
         """``paths`` identifies this frontend. The other frontends call methods of ``manager`` and of the rolling update
-        in ``weights``. They also ask for the drained ``groups``, and for the requests in ``journal`` that may have
-        crashed a group."""
+        in ``weights``. They also ask for the drained ``groups``, and tell the ``dispatcher`` of their poison
+        requests."""
         self._plan = plan
         self._weights = weights
         self._groups = groups
-        self._journal = journal
+        self._dispatcher = dispatcher
         self.is_first = paths.frontend == 0
         self._manager = manager
         self._paths = paths
@@ -226,20 +225,9 @@ class SiblingFrontends:
         """Whether a change of all groups' weights is under way."""
         return self._changing.locked()
 
-    # ---- lost groups ---------------------------------------------------------------------------------------------
+    # ---- poison requests -----------------------------------------------------------------------------------------
 
-    async def check_only_suspect(self, group: int, epoch: int) -> None:
-        """If this frontend has the only request that may have crashed the group, mark that request as the only
-        suspect."""
-        _, blamed = self._journal.blamed.get(group, (epoch, []))
-        if len(blamed) == 1 and not any((await self.call_others("suspects", group, epoch)).values()):
-            self._journal.confirm_only_suspect(blamed[0])
-
-    async def suspects(self, group: int, epoch: int) -> int:
-        """How many requests of this frontend may have crashed this epoch of the group."""
-        blamed = self._journal.blamed
-        for _ in range(MAX_LOSS_POLLS):
-            if (lost := blamed.get(group)) is not None and lost[0] >= epoch:
-                return len(lost[1]) if lost[0] == epoch else 0
-            await asyncio.sleep(LOSS_POLL_INTERVAL_S)
-        return 1  # this frontend has not noticed the loss, so it cannot rule out a suspect
+    def poison_found(self, digest: bytes, refusal: str, epochs: list[EpochId]) -> None:
+        """Another frontend has refused a poison request, see `RequestHooks.on_poison`."""
+        self._dispatcher.poison_cache.add(digest, refusal, clock.monotonic())
+        self._dispatcher.judge.on_poison_elsewhere(epochs)

@@ -1,0 +1,126 @@
+"""Decides when a held suspect may run, so that the next failure points at one request (`core.blame`)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from sglang_kevlar.core.blame import Judge, Standing
+from sglang_kevlar.core.in_flight import InFlight
+
+#: how long a request with `Standing.PACED` waits at most; after one failure the cause is mostly something else
+MAX_PACED_WAIT_S = 1.0
+#: A trial ends when its request has started, and has then shown no progress for this long plus twice the time after
+#: which it failed before. Its client may not be reading.
+MAX_SILENT_TRIAL_S = 10.0
+
+
+class TrialLock:
+    """Lets one frontend of a launch at a time try a suspect. This class is for a frontend that is alone."""
+
+    def acquire(self) -> bool:
+        """Never waits. Returns whether this frontend has the lock now."""
+        return True
+
+    def release(self) -> None: ...
+
+
+@dataclass
+class _Trial:
+    request: InFlight
+    #: how many tokens the request had at ``progressed_at``; None until it has started
+    tokens: int | None = None
+    progressed_at: float = math.inf
+
+
+class SuspectTrials:
+    """The suspects in the hold queue, and those that are being tried. Other requests pass them."""
+
+    def __init__(self, judge: Judge) -> None:
+        self._judge = judge
+        self.lock = TrialLock()
+        #: the standing of each held suspect, as of `hold` or `review`
+        self._held: dict[str, tuple[InFlight, Standing]] = {}
+        #: since when the paced requests could have been dispatched; None until a group could take one
+        self._paced_since: float | None = None
+        #: the paced request that went last
+        self._paced: InFlight | None = None
+        self._trial: _Trial | None = None
+
+    def __len__(self) -> int:
+        return len(self._held)
+
+    def __contains__(self, rid: str) -> bool:
+        return rid in self._held
+
+    def standing(self, rid: str) -> Standing:
+        """That of a held request."""
+        return self._held[rid][1] if rid in self._held else Standing.FREE
+
+    def hold(self, request: InFlight) -> None:
+        """The request was taken off its group, and is about to be held."""
+        request.tried_until = -math.inf
+        if self._trial is not None and self._trial.request is request:
+            self._trial = None
+        if (standing := self._judge.standing(request)) is not Standing.FREE:
+            self._held[request.entry.rid] = request, standing
+        if standing is Standing.PACED:
+            self._paced_since = None
+
+    def remove(self, rid: str) -> None:
+        """The request is no longer held."""
+        self._held.pop(rid, None)
+
+    def review(self) -> list[str]:
+        """Follow new verdicts. Returns the held requests whose standing has changed."""
+        changed = []
+        for rid, (request, before) in list(self._held.items()):
+            if (standing := self._judge.standing(request)) is not before:
+                changed.append(rid)
+                self.remove(rid)
+                if standing is not Standing.FREE:
+                    self._held[rid] = request, standing
+        return changed
+
+    def may_dispatch(self, rid: str, now: float, streams_have_resumed: Callable[[], bool]) -> bool:
+        """Whether a held request may go now. Ask only while a group could take it."""
+        standing = self.standing(rid)
+        if standing is Standing.PACED:
+            # If the wait had begun before a group came back, all suspects would go there at once.
+            self._paced_since = now if self._paced_since is None else self._paced_since
+            if now - self._paced_since > MAX_PACED_WAIT_S:
+                return True
+            paced = None if self._paced is None else self._paced.entry
+            return (paced is None or paced.attempt is None or paced.had_token) and streams_have_resumed()
+        if standing is Standing.NEEDS_TRIAL:
+            self.poll(now)
+            return self._trial is None and self.lock.acquire()
+        return standing is Standing.FREE
+
+    def begin(self, request: InFlight) -> None:
+        """A held request is about to be dispatched."""
+        standing = self.standing(request.entry.rid)
+        if standing is Standing.PACED:
+            self._paced = request
+        elif standing is Standing.NEEDS_TRIAL:
+            self._trial, request.tried_until = _Trial(request), math.inf
+
+    def poll(self, now: float) -> None:
+        """End the trial if its request has ended, is cleared, or has been silent for too long."""
+        if self._paced is not None and self._paced.entry.attempt is None:
+            self._paced = None
+        if (trial := self._trial) is not None and self._is_over(trial, now):
+            self._trial, trial.request.tried_until = None, now
+        if self._trial is None:
+            self.lock.release()
+
+    def _is_over(self, trial: _Trial, now: float) -> bool:
+        request, entry = trial.request, trial.request.entry
+        if entry.attempt is None or self._judge.standing(request) is not Standing.NEEDS_TRIAL:
+            return True
+        if entry.started and trial.tokens != request.delivered_tokens:
+            trial.tokens, trial.progressed_at = request.delivered_tokens, now
+        # A request that shows no output has no client to wait for.
+        grace_s = 0.0 if entry.is_progress_presumed else MAX_SILENT_TRIAL_S
+        return now - trial.progressed_at > grace_s + 2 * self._judge.longest_run_s(request)

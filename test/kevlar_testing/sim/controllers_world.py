@@ -1,0 +1,341 @@
+"""The frontend's controllers together: failover, trials, stall relief, slow-group relief, switches and safe mode.
+
+A run is a series of episodes in any order. In each, one kind of fault strikes while streams run, new requests arrive
+and an operator may drain a group. The checks look at the replicas and the clients, and not at what the frontend knows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import msgspec
+
+from kevlar_testing.event_loops import VirtualLoop
+from kevlar_testing.fakes.actor_world import World, play
+from kevlar_testing.fakes.frontend_fakes import FakeChannel
+from kevlar_testing.sim.controllers_replica import STEP_S, Poison, Replica
+from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.failure_detection import Loss
+from sglang_kevlar.core.feature_switches import Switch, with_culprit
+from sglang_kevlar.core.group_messages import HAD_CRASHED, HARDWARE, SWITCHES
+from sglang_kevlar.core.heartbeat import Observation
+from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership
+from sglang_kevlar.server.feature_switches import SwitchesPlugin
+
+HANG_TIMEOUT_S, HOLD_TIMEOUT_S = 6.0, 30.0
+#: the feature that some episodes break
+FEATURE = "kv-replication"
+#: the prompt length of ordinary requests; each bad request has a longer one of its own
+PROMPT = 3
+
+
+class ControllersWorld(World):
+    def __init__(self, loop: VirtualLoop, args: KevlarArgs) -> None:
+        super().__init__(loop, args)
+        self.args, self.random, self.is_external = args, random.Random(0), False
+        self.table = GroupMembership(args)
+        self.known = [*self.table.groups.values()]
+        self.replicas: dict[int, Replica] = {}
+        #: by the length of their prompts
+        self.poisons: dict[int, Poison] = {}
+        #: how many replicas each bad request has crashed or hung
+        self.harm: Counter[Poison] = Counter()
+        #: the length of each response that has to be complete
+        self.wanted: dict[str, int] = {}
+        self.submitted = 0
+        #: multiplies each group's step time
+        self.slowness = [1.0] * len(self.known)
+        #: from when until when each group is frozen, or cut off
+        self.outages = [(0.0, 0.0)] * len(self.known)
+        #: what each group has in its run directory
+        self.switches: list[dict[str, Switch]] = [{} for _ in self.known]
+        #: whether `FEATURE` crashes each decode step, and whether its rank can tell
+        self.has_faulty_feature = self.feature_is_named = False
+        self._had_crashed: set[int] = set()
+        config = SimpleNamespace(model_config=SimpleNamespace(dtype="torch.float32"))
+        SwitchesPlugin(Paths("run")).attach(SimpleNamespace(failover=self.actor, manager=config))
+
+    # ---- the replicas' side --------------------------------------------------------------------------------------
+
+    def opened(self, channel: FakeChannel) -> None:
+        replica = self.replicas[channel.group] = Replica(self, channel)
+        self.actor.spawn(replica.run())
+
+    def sent(self, channel: FakeChannel, message: Any) -> None:
+        self.replicas[channel.group].receive(message)
+
+    def report(self, events: list[Event]) -> None:
+        for event in events:
+            self.actor.on_event(event)
+            if isinstance(event, GroupLost):
+                self.replicas[event.group].wake()
+                down_s = max(0.0, self.outages[event.group][1] - self.loop.now) + self.random.choice([0.3, 2, 8])
+                self.loop.call_later(down_s, self.start, event.group)
+
+    def start(self, group: int) -> None:
+        info = {"max_total_num_tokens": 10**7, HARDWARE: "A10", HAD_CRASHED: group in self._had_crashed}
+        info[SWITCHES] = msgspec.to_builtins(self.switches[group])
+        self._had_crashed.discard(group)
+        self.report(self.table.begins(self.known[group], info, self.loop.now))
+
+    def end(self, group: int, kind: Any, cause: str = "sim", since: float | None = None) -> None:
+        known, now = self.known[group], self.loop.now
+        self.report(self.table.ends(known, known.epoch, Loss(kind, cause, now if since is None else since), now))
+
+    def crash(self, group: int, cause: str = "rank0 exited") -> None:
+        self._had_crashed.add(group)
+        self.end(group, "exit", cause)
+
+    def observe(self, replica: Replica, observation: Observation) -> None:
+        replica.channel.lifecycle.watch.on_report()
+        self.report(self.table.on_observation(replica.group, replica.channel.epoch, observation, self.loop.now))
+
+    def is_frozen(self, group: int) -> bool:
+        return self.outages[group][0] <= self.loop.now < self.outages[group][1]
+
+    def feature_crashes(self, replica: Replica) -> bool:
+        switches = self.switches[replica.group]
+        if not self.has_faulty_feature or FEATURE in switches:
+            return False
+        if self.feature_is_named:
+            switches[FEATURE] = Switch("off", "crash", "sim", replica.channel.epoch)
+        self.crash(replica.group, with_culprit("rank0 exited", FEATURE) if self.feature_is_named else "rank0 exited")
+        return True
+
+    # ---- the clients' side ---------------------------------------------------------------------------------------
+
+    def ask(self, tokens: int, poison: Poison | None = None) -> str:
+        self.submitted += 1
+        rid, prompt = f"r{self.submitted}", PROMPT
+        if poison is None:
+            self.wanted[rid] = tokens
+        else:
+            prompt = next((n for n, each in self.poisons.items() if each is poison), PROMPT + 1 + len(self.poisons))
+            self.poisons[prompt] = poison
+        self.submit(rid, prompt, max_new_tokens=tokens)
+        return rid
+
+    async def streams(self, count: int, shortest: int = 40, longest: int = 90) -> None:
+        """Begin some streams, and wait until each has had tokens."""
+        for _ in range(count):
+            self.ask(self.random.randint(shortest, longest))
+        await asyncio.sleep(self.random.uniform(3, 8) * STEP_S)
+
+    async def arrivals(self, count: int) -> None:
+        for _ in range(count):
+            await asyncio.sleep(self.random.uniform(0, 2))
+            self.ask(self.random.randint(1, 40))
+
+    async def maybe_drain(self) -> bool:
+        if drains := self.random.random() < 0.2:
+            await asyncio.sleep(self.random.uniform(0, 3))
+            self.drain(self.random.randrange(len(self.known)), migrates_at=self.loop.now)
+            self.actor.route()
+            await asyncio.sleep(self.random.uniform(0, 3))
+            self.drain()
+            self.actor.route()
+        return drains
+
+    async def until(self, condition: Callable[[], object], what: str, timeout_s: float = 3000) -> None:
+        deadline = self.loop.now + timeout_s
+        while not condition():
+            assert self.loop.now < deadline, f"never: {what}"
+            await asyncio.sleep(0.5)
+
+    async def settle(self, may_lose: int = 0) -> None:
+        """Every ordinary request is complete, and the server is at full strength."""
+        await self.until(lambda: not self.actor.dispatcher.in_flight, "all requests end")
+        lost = {rid: self.refusals().get(rid) for rid, n in self.wanted.items() if self.text.get(rid) != "x" * n}
+        assert len(lost) <= may_lose, f"requests beside the fault are lost: {lost}"
+        self.wanted.clear()
+        self.batches.clear()
+        await self.until(lambda: all(known.lifecycle.serves for known in self.known), "all groups serve", 100)
+        await asyncio.sleep(1.5)
+
+    def check_features_are_on(self) -> None:
+        assert not any(self.switches), f"features are switched off: {self.switches}"
+
+    def enable_features(self) -> None:
+        """As `ctl enable all` and `ctl restart --all` do."""
+        board = next(hook._board for hook in self.actor.hooks if hasattr(hook, "_board"))
+        for feature in {feature for switches in self.switches for feature in switches}:
+            board.enable(feature)
+        for group, switches in enumerate(self.switches):
+            board.take_orders(group)
+            switches.clear()
+            self.end(group, "operator")
+
+
+# ---- episodes ------------------------------------------------------------------------------------------------------
+
+
+async def bad_request(w: ControllersWorld, poison: Poison, bound: int, beside: int, arrivals: int = 0) -> None:
+    """``bound``: how many replicas it may crash or hang."""
+    length = 400 if poison.survives > 32 else 90
+    await w.streams(beside, length // 2, length)
+    rid = w.ask(10_000, poison)
+    _, has_drained = await asyncio.gather(w.arrivals(arrivals), w.maybe_drain())
+    bound += has_drained and poison.how == "hangs"  # a drain may take it off a group whose hang is not noticed yet
+    await w.until(lambda: rid in w.refusals() or w.harm[poison] > bound, "the bad request ends")
+    assert w.harm[poison] <= bound, f"{poison} has cost {w.harm[poison]} replicas"
+    harm, retry = w.harm.pop(poison), w.ask(10_000, poison)
+    await w.settle()
+    assert w.refusals()[retry] == "poison" and not w.harm[poison], f"the retry of {poison} has cost replicas ({harm})"
+    w.check_features_are_on()
+
+
+async def poison_episode(w: ControllersWorld, beside: int) -> None:
+    draw, arrivals = w.random, w.random.choice([0, 0, 3])
+    at, how = draw.choice([1, 5, 30]), draw.choice(["aborts", "hangs"])
+    poison, bound = draw.choice(
+        [
+            (Poison("raises", draw.choice([None, at])), 1),
+            # A request that arrives meanwhile may be a second one without a token.
+            (Poison(how, None), 2 + bool(arrivals or w.is_external)),
+            # A request that arrives meanwhile may be without a token at two failures, and so be accused first.
+            (Poison(how, at, draw.choice([0, 0, 7, 31])), 3 + bool(arrivals)),
+            (Poison("aborts", at, draw.randint(33, 45)), w.args.max_redirects + 1),
+        ]
+    )
+    await bad_request(w, poison, bound, beside, arrivals)
+
+
+async def expensive_episode(w: ControllersWorld, beside: int) -> None:
+    await w.streams(min(beside, 8), 10**5, 10**5)
+    await asyncio.sleep(14)
+    poison = Poison("is expensive")
+    w.ask(10**5, poison)
+
+    shared_at = w.loop.now
+
+    def stays_apart() -> bool:
+        nonlocal shared_at
+        if not any(len(each.running) == 1 and each.running[0].poison for each in w.replicas.values()):
+            shared_at = w.loop.now
+        return w.loop.now - shared_at > 60
+
+    await w.until(stays_apart, "the expensive request stays apart from the others", 500)
+    await _abort_all(w)
+
+
+async def slow_gpu_episode(w: ControllersWorld, beside: int) -> None:
+    await w.streams(min(beside, 8), 10**5, 10**5)
+    await asyncio.sleep(14)
+    w.slowness[group := w.random.randrange(len(w.known))] = 6
+    await w.until(lambda: not w.replicas[group].running, "the streams leave the slow GPU", 200)
+    w.slowness[group] = 1
+    await _abort_all(w)
+
+
+async def _abort_all(w: ControllersWorld) -> None:
+    """End the endless streams. The restarts reset what is known of the groups' speeds."""
+    for request in [*w.actor.dispatcher.in_flight.values()]:
+        w.actor.dispatcher.abort_attempt(request)
+        w.actor.dispatcher.close(request.entry)
+    w.wanted.clear()
+    for group in range(len(w.known)):
+        w.end(group, "operator")
+    await w.settle()
+
+
+async def crash_episode(w: ControllersWorld, beside: int) -> None:
+    """One group crashes or hangs for a reason of its own, or two crash one after the other."""
+    await w.streams(beside)
+    first, second = w.random.sample(range(len(w.known)), 2)
+    if w.random.random() < 0.3:
+        w.outages[first] = w.loop.now, w.loop.now + w.random.choice([4, 20])
+        w.replicas[first].wake()
+    else:
+        w.end(first, "exit")
+        if w.random.random() < 0.5:
+            await asyncio.sleep(w.random.uniform(3, 30) * STEP_S)
+            w.end(second, "exit")
+    await asyncio.gather(w.arrivals(3), w.maybe_drain())
+    await w.settle()
+    await w.until(lambda: not w.is_frozen(first), "the hang ends")
+    await w.settle()
+    w.check_features_are_on()
+
+
+async def outage_episode(w: ControllersWorld, beside: int, without_token: int | None = None) -> None:
+    """All groups fall silent for one cause, within a second. Nobody has a failover to spare for that."""
+    await w.streams(w.random.choice([0, 1, beside]))
+    ends_at = w.loop.now + w.random.uniform(2, HOLD_TIMEOUT_S - 10)
+    epochs = [known.epoch for known in w.known]
+    is_partition = w.random.random() < 0.3
+    for group, replica in w.replicas.items():
+        w.outages[group] = (began_at := w.loop.now + w.random.random()), ends_at
+        w.loop.call_at(began_at + 1e-3, replica.wake)
+        if is_partition:
+            w.loop.call_at(began_at + 1, w.end, group, "network", "sim", began_at)
+    await asyncio.sleep(w.random.uniform(1.01, 1.5))
+    for _ in range(w.random.choice([0, 1, 1, 4]) if without_token is None else without_token):
+        w.ask(4)
+    await w.until(lambda: w.loop.now > ends_at and all(each.lifecycle.serves for each in w.known), "the outage ends")
+    lost = sum(known.epoch > epoch for known, epoch in zip(w.known, epochs, strict=True))
+    left = {w.actor.journal.attempts_left(request.entry) for request in w.actor.dispatcher.in_flight.values()}
+    assert min(left, default=w.args.max_redirects) == w.args.max_redirects or lost < 2, "failovers are used up"
+    await w.settle()
+    w.check_features_are_on()
+
+
+async def feature_episode(w: ControllersWorld, beside: int) -> None:
+    """A feature crashes each decode step. If it does so by a signal, only safe mode can end that."""
+    w.has_faulty_feature, w.feature_is_named = True, w.random.random() < 0.6
+    for _ in range(10):
+        await w.streams(min(beside, 8))
+        await w.settle(may_lose=0 if w.feature_is_named else 8)
+        w.actor.dispatcher.poison_cache._refusals.clear()  # all ordinary requests are equal here
+        if all(FEATURE in switches for switches in w.switches):
+            break
+    else:
+        raise AssertionError(f"the faulty feature stays on: {w.switches}")
+    await w.streams(2)
+    await w.settle()
+    w.has_faulty_feature = False
+    w.enable_features()
+    await w.settle()
+
+
+EPISODES = {
+    poison_episode: 10,
+    outage_episode: 4,
+    crash_episode: 3,
+    feature_episode: 1.5,
+    expensive_episode: 0.4,
+    slow_gpu_episode: 0.3,
+}
+
+
+def play_controllers(
+    script: Callable[[ControllersWorld], Coroutine[Any, Any, None]], groups: int, seed: int = 0, **flags: Any
+) -> None:
+    async def main(w: ControllersWorld) -> None:
+        w.random, w.is_external = random.Random(seed), seed % 4 == 3
+        for group in range(groups):
+            w.start(group)
+        await asyncio.sleep(1)
+        await script(w)
+
+    args = KevlarArgs(worker_groups=groups, hang_timeout=HANG_TIMEOUT_S, hold_timeout=HOLD_TIMEOUT_S, **flags)
+    with patch.dict(os.environ):
+        os.environ.pop(NO_SLOW_DETECTION_ENVIRONMENT, None)
+        play(main, args, ControllersWorld)
+
+
+def simulate(seed: int) -> None:
+    async def script(w: ControllersWorld) -> None:
+        is_crowded = seed % 100 == 50
+        for episode in w.random.choices([*EPISODES], [*EPISODES.values()], k=2):
+            print(episode.__name__)
+            await episode(w, 256 if is_crowded else w.random.choice([1, 3, 8]))
+
+    play_controllers(script, 2 + seed % 2, seed)

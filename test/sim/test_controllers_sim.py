@@ -1,0 +1,72 @@
+"""All controllers of the frontend together, in the simulated world of `controllers_world`."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from kevlar_testing.sim.controllers_replica import Poison
+from kevlar_testing.sim.controllers_world import (
+    bad_request,
+    expensive_episode,
+    outage_episode,
+    play_controllers,
+    simulate,
+)
+from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
+from sglang_kevlar.core import blame, slow_groups
+from sglang_kevlar.core.blame import Judge
+
+pytestmark = pytest.mark.gate
+
+
+def test_faults_in_any_order_do_bounded_harm() -> None:
+    simulate_from_run_seed(simulate, 30)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("first", range(0, 2000, 500))
+def test_2000_seeds(first: int) -> None:
+    for seed in range(first, first + 500):
+        print(f"seed {seed}")
+        simulate(seed)
+
+
+@pytest.mark.parametrize("groups", [2, 3])
+@pytest.mark.parametrize("how", ["aborts", "hangs"])
+def test_request_that_fails_each_decode_step_costs_three_replicas(how: str, groups: int) -> None:
+    play_controllers(partial(bad_request, poison=Poison(how, 30), bound=3, beside=8), groups)
+
+
+def test_256_requests_beside_a_bad_one_all_finish() -> None:
+    play_controllers(partial(bad_request, poison=Poison("aborts", 30), bound=3, beside=256), 2)
+
+
+@pytest.mark.parametrize("groups", [2, 3])
+def test_expensive_request_ends_up_apart_from_its_neighbours(groups: int) -> None:
+    play_controllers(partial(expensive_episode, beside=8), groups)
+
+
+@pytest.mark.parametrize("without_token", [0, 1, 20])
+@pytest.mark.parametrize("seed", [0, 3], ids=["own groups", "external workers"])
+def test_outage_of_all_replicas_is_blamed_on_no_request(without_token: int, seed: int) -> None:
+    play_controllers(partial(outage_episode, beside=8, without_token=without_token), 2, seed)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "noticed"),
+    [
+        (blame, "CLEAN_TOKENS", 0, "has cost|are lost"),
+        (Judge, "_find_common_cause", lambda *_: None, "failovers are used up"),
+        (Judge, "is_unexplained", lambda *_: True, "features are switched off"),
+        (slow_groups, "leavers_of_slow_group", list, "stays apart"),
+    ],
+    ids=["a token clears a suspect", "no common cause", "hasty safe mode", "all leave a slow group"],
+)
+def test_planted_bug_is_detected(monkeypatch, owner, name, bug, noticed) -> None:
+    monkeypatch.setattr(owner, name, bug)
+    if name == "CLEAN_TOKENS":
+        monkeypatch.setattr(Judge._streak, "__defaults__", (bug,))
+    assert_bug_is_detected(simulate, noticed, first=15 if owner is slow_groups else 0)

@@ -1,0 +1,248 @@
+"""Who is to blame for the loss of a group, and how suspects are tried. The groups act only when a test says so."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from kevlar_testing.fakes.actor_world import ARGS, World, play
+from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_CONVICTIONS
+from sglang_kevlar.core.failure_detection import STALLED
+from sglang_kevlar.core.membership import GroupLost
+from sglang_kevlar.core.trials import MAX_PACED_WAIT_S, MAX_SILENT_TRIAL_S
+from sglang_kevlar.worker.messages import StartedReqOutput
+
+
+def entry_of(w: World, rid: str) -> Any:
+    return w.actor.dispatcher.in_flight[rid].entry
+
+
+def running(w: World) -> list[str]:
+    return sorted(rid for rid in w.actor.dispatcher.in_flight if entry_of(w, rid).attempt)
+
+
+async def advance(w: World, tokens: int, *rids: str) -> None:
+    """The requests start, and get so many tokens."""
+    for rid in rids:
+        attempt, entry = w.attempt(rid), entry_of(w, rid)
+        w.actor.groups.channels[attempt.group].put(StartedReqOutput(rid=attempt.wire_rid, recomputed_tokens=0))
+        text = "x" * (tokens if entry.had_token else tokens + len(entry.delivered))
+        await (w.output(attempt.group, (attempt.wire_rid, [7] * tokens, text, None)) if tokens else asyncio.sleep(0.01))
+
+
+async def crash(w: World, rid: str = "a", after_s: float = 0.1, restarts: bool = True) -> None:
+    """The group of this request crashes."""
+    attempt = w.attempt(rid)
+    await asyncio.sleep(after_s)
+    w.lose(attempt.group, attempt.epoch)
+    await asyncio.sleep(0.01)
+    if restarts:
+        await w.ready(attempt.group, epoch=attempt.epoch + 1)
+
+
+async def two_strikes(w: World, *rids: str) -> None:
+    await w.ready(0)
+    for number, rid in enumerate(rids):
+        w.submit(rid, prompt=number + 1)
+    for _ in range(2):
+        await advance(w, 1, *rids)
+        await crash(w, rids[0])
+
+
+def message(w: World) -> str:
+    return w.aborted[-1].finished_reason["message"]
+
+
+def test_request_is_poison_after_two_crashes_without_a_token() -> None:
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.submit()
+        for _ in range(2):
+            assert not w.aborted
+            await advance(w, 0, "a")
+            await crash(w)
+        assert w.refusals() == {"a": "poison"} and "request a: worker groups 0, 1 died" in message(w)
+
+    play(script)
+
+
+@pytest.mark.parametrize(("tokens", "refusal", "crashes"), [(CLEAN_TOKENS, "poison", 3), (33, "redirect_limit", 9)])
+def test_suspicion_ends_after_32_clean_tokens(tokens: int, refusal: str, crashes: int) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit()
+        for _ in range(crashes):
+            assert not w.aborted
+            await advance(w, tokens, "a")
+            await crash(w)
+        w.submit("retry")
+        await asyncio.sleep(0.01)
+        assert w.refusals() == {"a": refusal, "retry": "poison"}
+
+    play(script)
+
+
+@pytest.mark.parametrize("after_s", [0.0001, 60.0])
+def test_crash_right_at_or_long_after_dispatch_makes_no_queued_request_a_suspect(after_s: float) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.submit()
+        await crash(w, after_s=after_s)
+        assert not any(strike.is_evidence for strike in entry_of(w, "a").strikes)
+
+    play(script)
+
+
+def test_request_that_was_scheduled_once_is_not_suspected_of_an_intake_crash() -> None:
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.submit()
+        await advance(w, 0, "a")
+        for _ in range(4):
+            await crash(w)
+        assert not w.aborted
+
+    play(script)
+
+
+def test_after_a_first_crash_a_request_without_a_token_waits_a_second_at_most() -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("stream"), w.submit("a")
+        await advance(w, 1, "stream")
+        await advance(w, 0, "a")
+        await crash(w)
+        w.submit("new")
+        assert running(w) == ["new", "stream"]
+        await asyncio.sleep(MAX_PACED_WAIT_S)
+        assert "a" in running(w)
+
+    play(script)
+
+
+def test_suspects_of_two_crashes_are_tried_one_at_a_time_and_a_conviction_frees_the_rest() -> None:
+    async def script(w: World) -> None:
+        await two_strikes(w, "a", "b", "c", "d")
+        await w.ready(1)
+        w.submit("new", prompt=9)
+        (first,) = set(running(w)) - {"new"}
+        await advance(w, CLEAN_TOKENS, first)
+        assert len(running(w)) == 2
+        await advance(w, 1, first)
+        (second,) = set(running(w)) - {"new", first}
+        await advance(w, 1, second)
+        await crash(w, second)
+        assert w.refusals() == {second: "poison"} and len(running(w)) == 4
+        assert {w.actor.journal.attempts_left(entry_of(w, rid)) for rid in running(w)} == {ARGS.max_redirects}
+
+    play(script)
+
+
+def test_trial_of_a_silent_request_ends_and_waiting_for_trials_times_no_request_out() -> None:
+    async def script(w: World) -> None:
+        await two_strikes(w, "a", "b", "c")
+        await w.ready(1)
+        for tried in (1, 2):
+            assert len(running(w)) == tried
+            await advance(w, 0, *running(w))
+            await asyncio.sleep(MAX_SILENT_TRIAL_S + 2)
+        assert len(running(w)) == 3 and not w.aborted
+
+    play(script)
+
+
+@pytest.mark.parametrize("ends_by", ["another group", "no streams", "a drain", "time"])
+def test_trial_spares_the_last_group_while_it_has_streams_and_another_is_due_back(ends_by: str) -> None:
+    async def script(w: World) -> None:
+        await two_strikes(w, "a", "b")
+        (first,) = running(w)
+        await advance(w, CLEAN_TOKENS + 1, first)
+        await asyncio.sleep(ARGS.hold_timeout / 2)
+        assert running(w) == [first]
+        if ends_by == "another group":
+            await w.ready(1)
+        elif ends_by == "no streams":
+            await w.output(0, (w.wire(first), [7], "x", {"type": "length"}))
+        elif ends_by == "a drain":
+            w.drain(1)
+        await asyncio.sleep(ARGS.hold_timeout / 2 if ends_by == "time" else 0.3)
+        assert set(running(w)) - {first} and not w.aborted
+
+    play(script)
+
+
+def test_only_request_without_a_token_is_cleared_if_a_stream_beside_it_is_the_poison() -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("a"), w.submit("bad", prompt=9)
+        await advance(w, 1, "a", "bad")
+        await crash(w)
+        await advance(w, 0, "a")
+        for _ in range(2):
+            await advance(w, 1, "bad")
+            await crash(w, "bad")
+        assert w.refusals() == {"bad": "poison"} and running(w) == ["a"]
+
+    play(script)
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_failure_that_began_before_a_request_arrived_is_no_evidence_and_an_outage_costs_no_failover(first: int) -> None:
+    async def script(w: World) -> None:
+        await w.ready(first)
+        w.submit()
+        await w.ready(1 - first)
+        for group in (first, 1 - first):
+            await advance(w, 0, "a")
+            await asyncio.sleep(1)
+            w.known[group].lifecycle.end("silent")
+            w.actor.on_event(GroupLost(group, 1, "silent", "hang", 1.4, 1.4))
+            await asyncio.sleep(0.01)
+        await w.ready(0, epoch=2)
+        assert w.attempt() and not w.aborted
+
+    play(script, replace(ARGS, max_redirects=1))
+
+
+def test_stall_relief_moves_a_request_once_and_a_stall_that_ends_is_forgotten() -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit()
+        await w.ready(1, 2)
+        for group in (0, 1):
+            await advance(w, 1, "a")
+            w.suspect(group, STALLED)
+            await asyncio.sleep(1)
+            assert w.attempt().group == 1
+        w.trust(0)
+        await asyncio.sleep(1)
+        assert w.attempt().group != 1
+
+    play(script, replace(ARGS, worker_groups=3))
+
+
+@pytest.mark.parametrize(
+    ("tokens", "others_succeed", "is_doubted"), [(0, False, False), (1, True, False), (1, False, True)]
+)
+def test_poison_requests_explain_crashes_unless_every_request_fails_its_trial(
+    tokens: int, others_succeed: bool, is_doubted: bool
+) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        judge, requests = w.actor.dispatcher.judge, w.actor.dispatcher.in_flight
+        for number in range(DOUBTFUL_CONVICTIONS):
+            if others_succeed:
+                w.submit("good", prompt=20)
+                await w.output(0, (w.wire("good"), [7], "x", {"type": "length"}))
+            w.submit(rid := str(number), prompt=number + 1)
+            while rid in requests:
+                await advance(w, tokens, rid)
+                await crash(w, rid)
+                crashes = [judge.incident(0, epoch) for epoch in range(1, w.known[0].epoch)][-3:]
+                is_last = number == DOUBTFUL_CONVICTIONS - 1 and rid not in requests
+                assert judge.is_unexplained(crashes, requests.values()) == (is_doubted and is_last)
+
+    play(script)
