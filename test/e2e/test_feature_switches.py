@@ -173,6 +173,21 @@ def test_unexplained_crashes_lead_to_safe_mode_and_kills_do_not(serve, tmp_path)
         assert "safe mode" in ctl(server, "status").stdout
 
 
+@pytest.mark.slow
+def test_errors_of_the_gpu_that_surface_in_a_feature_switch_nothing_off(serve, tmp_path):
+    errors = ["CUDA error: uncorrectable ECC error encountered"] * SAFE_MODE_CRASHES + ["CUDA out of memory."]
+    with serve("cpu", "--dtype", "float32", groups=1) as server:
+        expected = run_all(server, cases(0))
+        for error in errors:
+            streams, draft = start_on(server, 0, cases(0)), tmp_path / "draft"
+            draft.write_text(error)
+            draft.rename(tmp_path / f"{server.pid(0, 'rank')}.sampling-guard.reports")
+            assert_same(expected, streams.answers())
+            assert causes(server, 0) == {}
+        blames_gpu = [each["cause"].startswith("a GPU has failed: ") for each in server.status()["failovers"]]
+        assert sorted(blames_gpu) == [False, *[True] * SAFE_MODE_CRASHES]
+
+
 def test_an_operator_disables_all_features_of_a_pipeline_under_load(serve):
     with serve("cpu", "--dtype", "float32", "--pp-size", "2", *ALL_FEATURES) as server:
         checked = {(row["feature"], row["state"], row["reason"]) for row in server.status()["features"]}

@@ -24,7 +24,6 @@ from typing import NamedTuple
 
 from sglang_kevlar.core.evidence import EpochId, Incident, Stage, Strike, Verdict
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.core.feature_switches import culprit_in
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupLost
@@ -307,7 +306,7 @@ def _evidence_against(request: InFlight) -> list[Strike]:
 def _verdict_on(loss: GroupLost) -> Verdict:
     if loss.is_on_purpose or loss.kind == "network":
         return Verdict.NOBODY
-    return Verdict.FEATURE if culprit_in(loss.cause) else Verdict.OPEN
+    return Verdict.OPEN if loss.diagnosis is None else loss.diagnosis.verdict
 
 
 def _stage_of(request: InFlight, began_at: float, is_crash: bool) -> Stage:

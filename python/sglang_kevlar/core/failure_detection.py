@@ -14,6 +14,7 @@ from collections.abc import Hashable, Sequence
 import msgspec
 
 from sglang_kevlar.core.activity_log import ActivityLog
+from sglang_kevlar.core.causes import Symptom, decode_symptoms
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, LossKind
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.settings import FailoverSettings
@@ -43,10 +44,6 @@ STARVED_SHARE = 0.25
 #: stops and continues it. It is slow, and has not crashed. So its requests migrate, and the deadlines of its epoch are
 #: extended by this many seconds.
 HELD_UP_EXTENSION_S = 240.0
-#: the suffix of the suspicion that names such a process
-HELD_UP = "is held up by a debugger or a CPU limiter"
-#: the suffix of the suspicion of a remote group that exits when its requests have migrated
-EXITING = "is told to end"
 #: Seconds of stopped time that are counted beyond ``stop_grace``. They decay at half speed when the process runs again,
 #: so that a group under a CPU limiter does not get its requests back at once.
 HELD_UP_HYSTERESIS_S = 1.0
@@ -59,8 +56,6 @@ LONG_PHASE_S = 1.0
 CPU_SAMPLE_INTERVAL_S = 0.5
 #: A forward pass has stalled after this multiple of its usual time, and at least these seconds. Its streams migrate.
 STALL_FACTOR, MIN_STALL_S = 5.0, 3.0
-#: the suffix of the suspicion that names such a pass
-STALLED = "has stalled in a forward pass"
 #: the multiple of a pass's usual time that a wait for the GPU gets besides --hang-timeout
 DEVICE_DEADLINE_FACTOR = 10.0
 
@@ -169,6 +164,9 @@ class EpochWatch:
         #: times of errors, each with the fingerprint of its request
         self._errors: deque[tuple[float, frozenset[Hashable]]] = deque(maxlen=max(1, args.error_budget))
         self.suspicions: tuple[str, ...] = ()
+        #: what the suspicions mean for the group's requests
+        self.symptoms: frozenset[Symptom] = frozenset()
+        self._symptoms_elsewhere: frozenset[Symptom] = frozenset()
         self.activity = ActivityLog()
 
     def on_report(self, busy_elsewhere: bool = False, suspicions_elsewhere: Sequence[str] = ()) -> None:
@@ -177,11 +175,16 @@ class EpochWatch:
         self._silence = 0.0
         self._busy_elsewhere = busy_elsewhere
         self._suspicions_elsewhere = suspicions_elsewhere
+        self._symptoms_elsewhere = decode_symptoms(suspicions_elsewhere)
+
+    def adopt(self, suspicions: Sequence[str]) -> None:
+        """Take the suspicions of the host that observes the group's processes."""
+        self.suspicions, self.symptoms = tuple(suspicions), decode_symptoms(suspicions)
 
     @property
     def held_up(self) -> list[str]:
         """A suspicion for each process of this host that is held up."""
-        return [f"{name} {HELD_UP}" for name in sorted(self._held_up)]
+        return [Symptom.HELD_UP.of(name) for name in sorted(self._held_up)]
 
     def on_internal_error(self, now: float, fingerprint: frozenset[Hashable] = frozenset()) -> Loss | None:
         """Count a request that this group failed with an internal error, and that another group served.
@@ -219,6 +222,7 @@ class EpochWatch:
         loss = self._observe_stopped(obs, tick, now, suspicions)
         self._observe_held_up(obs.stopped | obs.traced, tick)
         suspicions += [*self.held_up, *self._suspicions_elsewhere]
+        self.symptoms = self._symptoms_elsewhere | ({Symptom.HELD_UP} if self._held_up else set())
         hang = self._observe_phases(obs, tick, now, suspicions)
         hung_device = self._observe_passes(obs, tick, now, suspicions)
         self.suspicions = tuple(suspicions)
@@ -261,7 +265,7 @@ class EpochWatch:
         loss = None
         # The loops of all ranks step together, so an idle rank may be waiting for a busy one.
         busy = self._busy_elsewhere or any(beat.phase in _BUSY for beat in obs.beats.values())
-        held_up = any(why.endswith(HELD_UP) for why in suspicions)
+        held_up = Symptom.HELD_UP in self.symptoms
         for name, beat in obs.beats.items():
             watch = self._phases.get(name)
             if watch is None or not watch.same_phase(beat):
@@ -289,13 +293,14 @@ class EpochWatch:
     def _observe_passes(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
         """Judge by measured times. Ranks wait for each other, so one with a reason to take longer excuses all."""
         ranks = {name: (beat, self._phases[name]) for name, beat in obs.beats.items() if beat.phase in _BUSY}
-        if not ranks or any(why.endswith(HELD_UP) for why in suspicions):
+        if not ranks or Symptom.HELD_UP in self.symptoms:
             return None
         name, (slowest, watch) = max(ranks.items(), key=lambda item: item[1][0].usual_s)
         usual_s = slowest.usual_s if all(beat.usual_s for beat, _ in ranks.values()) else math.inf
         stalled_s = min(each.watched for _, each in ranks.values())
         if stalled_s > max(MIN_STALL_S, STALL_FACTOR * usual_s) and self._args.detects_slow_groups:
-            suspicions.append(f"{name} {STALLED}")
+            suspicions.append(Symptom.STALLED.of(name))
+            self.symptoms |= {Symptom.STALLED}
         # A stall alone kills nothing: Triton compiles inside the rank's process, which looks the same.
         watch.on_device = watch.on_device + tick if all(beat.waits_for_device for beat, _ in ranks.values()) else 0.0
         limit = self._args.hang_timeout + DEVICE_DEADLINE_FACTOR * usual_s

@@ -6,13 +6,13 @@ what only a frontend can know: that a second group has confirmed a crash, or tha
 
 from __future__ import annotations
 
-import re
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
 import msgspec
 
+from sglang_kevlar.core.causes import Diagnosis
 from sglang_kevlar.core.evidence import Incident, Verdict
 
 #: the features with which a resumed request reuses KV
@@ -24,19 +24,18 @@ SAFE_MODE_CRASHES = 3
 #: The failure of an epoch that has served for this long is unrelated to earlier failures.
 UNRELATED_AFTER_S = 600.0
 
-_CULPRIT = re.compile(r"(?:node \d+[^:]*: )?the feature ([a-z-]+) has failed: ")
-#: in the errors with which gloo and NCCL report that another rank has gone
-_PEER_LOSS = re.compile(
-    r"by peer|Broken pipe|gloo/transport|ncclRemoteError|remote process exited|was aborted|Dist(Network|Store)Error"
-)
+#: A feature that crashes have switched off is checked again after this long, and after twice as long each further time.
+RECHECK_AFTER_S = 3600.0
 
 Cause = Literal["", "flag", "operator", "self-check", "no gain", "crash", "other groups", "safe mode"]
+#: These causes rest on where a traceback ended, or on no evidence about the feature at all.
+_WEAK_CAUSES = ("crash", "other groups", "safe mode")
 
 
 class Switch(msgspec.Struct, frozen=True):
     """The state of one feature in one group. It lasts across epochs."""
 
-    #: "pending": an operator has enabled the feature, which stays off until the group's next planned restart
+    #: "pending": the feature is to be checked again, and stays off until the group's next planned restart
     state: Literal["checking", "on", "off", "pending"]
     #: empty unless the feature is off
     cause: Cause = ""
@@ -52,19 +51,6 @@ class Switch(msgspec.Struct, frozen=True):
 PENDING = Switch("pending", "operator", "it is enabled, and starts with `ctl restart`")
 
 
-def with_culprit(cause: str, feature: str) -> str:
-    """The cause of an epoch's end, which also tells remote frontends that no request is to blame."""
-    return cause if culprit_in(cause) else f"the feature {feature} has failed: {cause}"
-
-
-def culprit_in(cause: str) -> str | None:
-    return found[1] if (found := _CULPRIT.match(cause)) else None
-
-
-def is_peer_loss(error: str) -> bool:
-    return _PEER_LOSS.search(error) is not None
-
-
 class SwitchBoard:
     def __init__(self, is_unexplained: Callable[[Sequence[Incident]], bool]) -> None:
         """``is_unexplained``: the verdict of `blame.Judge` on a group's last crashes."""
@@ -77,6 +63,9 @@ class SwitchBoard:
         self._orders: defaultdict[int, dict[str, Switch]] = defaultdict(dict)
         #: by group: its last crashes in a row
         self._crashes: defaultdict[int, deque[Incident]] = defaultdict(lambda: deque(maxlen=SAFE_MODE_CRASHES))
+        #: by feature: since when it is off for a weak cause in any group, and how often it was checked again before
+        self._off_since: dict[str, float] = {}
+        self._rechecks: Counter[str] = Counter()
 
     def on_ready(self, group: int, switches: Mapping[str, Switch], had_crashed: bool) -> None:
         """``had_crashed``: whether a rank of the group's previous epoch failed by itself."""
@@ -88,11 +77,11 @@ class SwitchBoard:
         for feature in switches:
             self._confirm(feature)
 
-    def on_lost(self, incident: Incident, cause: str, served_s: float) -> None:
+    def on_lost(self, incident: Incident, diagnosis: Diagnosis | None, cause: str, served_s: float) -> None:
         group = incident.group
         if served_s > UNRELATED_AFTER_S:
             self._crashes[group].clear()
-        if (feature := culprit_in(cause)) is not None:
+        if diagnosis is not None and (feature := diagnosis.feature):
             self.switches[group][feature] = Switch("off", "crash", cause)
             self._confirm(feature)
         elif incident.verdict in (Verdict.OPEN, Verdict.REQUEST):  # a request may be cleared later
@@ -112,6 +101,30 @@ class SwitchBoard:
         why = f"the group has crashed {SAFE_MODE_CRASHES} times in a row, and no request or device explains that"
         for feature in SWITCHABLE:
             self._order_off(group, feature, Switch("off", "safe mode", why))
+
+    def recheck_due(self, now: float) -> None:
+        """Let each group check the features again that have been off on weak evidence for long enough.
+
+        That waits for the group's next planned restart, because a self-check would delay the recovery from a crash.
+        """
+        weak = [
+            (group, feature, switch)
+            for group, switches in self.switches.items()
+            for feature, switch in switches.items()
+            if switch.state == "off" and switch.cause in _WEAK_CAUSES
+        ]
+        self._off_since = {feature: self._off_since.get(feature, now) for _, feature, _ in weak}
+        due = {
+            feature
+            for feature, since in self._off_since.items()
+            if now - since >= RECHECK_AFTER_S * 2 ** self._rechecks[feature]
+        }
+        self._rechecks.update(due)
+        for group, feature, switch in (each for each in weak if each[1] in due):
+            if feature in self._everywhere and self._everywhere[feature].cause in _WEAK_CAUSES:
+                del self._everywhere[feature]
+            reason = f"it is checked again at the next `ctl restart`; {switch.reason}"
+            self.switches[group][feature] = self._orders[group][feature] = Switch("pending", switch.cause, reason)
 
     def disable(self, feature: str, switch: Switch) -> None:
         self._everywhere[feature] = switch
@@ -133,11 +146,14 @@ class SwitchBoard:
         return self._orders.pop(group, {})
 
     def _confirm(self, feature: str) -> None:
-        crashed = [group for group, each in self.switches.items() if feature in each and each[feature].cause == "crash"]
+        switches = ((group, each[feature]) for group, each in self.switches.items() if feature in each)
+        crashed = [group for group, switch in switches if (switch.state, switch.cause) == ("off", "crash")]
         if len(crashed) > 1 and feature not in self._everywhere:
             why = f"it has crashed worker groups {crashed[0]} and {crashed[1]}"
             self.disable(feature, Switch("off", "other groups", why))
 
     def _order_off(self, group: int, feature: str, switch: Switch) -> None:
-        if feature not in self.switches[group] or self.switches[group][feature].state != "off":
+        before = self.switches[group].get(feature)
+        # An order that is meant to last replaces a switch that would be checked again.
+        if before is None or before.state != "off" or (before.cause in _WEAK_CAUSES and switch.cause == "operator"):
             self.switches[group][feature] = self._orders[group][feature] = switch

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Literal
 
-from sglang_kevlar.core.failure_detection import EXITING, HELD_UP, STALLED, EpochWatch
+from sglang_kevlar.core.causes import Diagnosis, Symptom
+from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
@@ -45,6 +46,8 @@ class GroupLifecycle:
         self.ended_in: State | None = None
         #: why the previous epoch ended, until this one is ready; later, why this one ended
         self.cause = cause
+        #: what a rank has found out about the crash that ended this epoch
+        self.diagnosis: Diagnosis | None = None
         #: evidence about the processes
         self.watch = watch
         #: whether the frontend was told that the group is suspect, and that it is held up
@@ -139,19 +142,18 @@ class GroupLifecycle:
 
     @property
     def held_up(self) -> bool:
-        """Whether its requests should migrate, because a process is held up or the group `is_exiting`. Remote groups
-        report that in their suspicions."""
-        return any(why.endswith((HELD_UP, EXITING)) for why in self.suspicions)
+        """Whether its requests should migrate, because a process is held up or the group `is_exiting`."""
+        return Symptom.HELD_UP in self.watch.symptoms or self.is_exiting
 
     @property
     def is_stalled(self) -> bool:
         """Whether a forward pass takes far longer than usual, as on a hung GPU."""
-        return any(why.endswith(STALLED) for why in self.suspicions)
+        return Symptom.STALLED in self.watch.symptoms
 
     @property
     def is_exiting(self) -> bool:
         """Whether the group ends as soon as it has no request."""
-        return any(why.endswith(EXITING) for why in self.suspicions)
+        return Symptom.EXITING in self.watch.symptoms
 
     # ---- what happens --------------------------------------------------------------------------------------------
 

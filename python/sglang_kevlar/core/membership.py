@@ -14,6 +14,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from sglang_kevlar.core.causes import Diagnosis, decode_diagnosis
 from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_TIMEOUT_S, EpochWatch, Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, GroupReportMessage, KillGroupMessage, LossKind
@@ -53,6 +54,7 @@ class GroupLost(msgspec.Struct, frozen=True):
     detect_s: float
     #: seconds for which the failure had certainly lasted, so that no request that was sent since can have caused it
     certain_for_s: float = 0.0
+    diagnosis: Diagnosis | None = None
 
     @property
     def is_crash(self) -> bool:
@@ -148,18 +150,19 @@ class GroupTable(Generic[G]):
             return [g.lifecycle.kill or KillGroupMessage(g.id, g.epoch, g.lifecycle.cause, "report")]
         return []
 
-    def explain(self, group: int, epoch: int, cause: str) -> str:
-        """Lets a subclass add to the cause of an epoch's end."""
-        return cause
+    def diagnose(self, group: int, epoch: int) -> Diagnosis | None:
+        """What the ranks of a lost epoch have left behind. Those of other hosts put it into the reported cause."""
+        return None
 
     def _lose(self, g: G, loss: Loss, now: float, *, planned: bool = False, kill: bool = True) -> list[Event]:
         """``kill``: the group does not know yet that this epoch is over."""
         events: list[Event] = []
-        loss = msgspec.structs.replace(loss, cause=self.explain(g.id, g.epoch, loss.cause))
+        if (diagnosis := self.diagnose(g.id, g.epoch) or decode_diagnosis(loss.cause)) is not None:
+            g.lifecycle.diagnosis, loss = diagnosis, msgspec.structs.replace(loss, cause=diagnosis.encode(loss.cause))
         if g.lifecycle.is_ready:
             certain_since = loss.since if loss.certain_since is None else loss.certain_since
             detect_s, certain_for_s = max(0.0, now - loss.since), max(0.0, now - certain_since)
-            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s))
+            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s, diagnosis))
         g.lifecycle.end(loss.cause)
         if kill:
             g.lifecycle.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import re
 
 import msgspec
 
 from sglang_kevlar.config.files import read_json, read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S, is_peer_loss
+from sglang_kevlar.core.causes import ErrorKind, kind_of_error, quotes_device_error
+from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
 from sglang_kevlar.devices.protocol import Faults, GroupHealth, Orders
 from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
@@ -21,8 +21,6 @@ VERDICT_TIMEOUT_S = 180.0
 #: A hardware error is related to the last one for this long. A GPU may fail only at the peaks of its load.
 HARDWARE_UNRELATED_AFTER_S = 86_400.0
 _MAX_CAUSE_LENGTH = 300
-#: CUDA's texts for cudaErrorECCUncorrectable, cudaErrorNvlinkUncorrectable and cudaErrorContained
-_HARDWARE_ERROR = re.compile("uncorrectable (ECC|NVLink) error|over nvlink or a hardware error")
 
 
 class _Revision(msgspec.Struct):
@@ -83,11 +81,11 @@ def _cause_of(end: EpochEnd) -> str:
 
 
 def _faults_after(end: EpochEnd, health: GroupHealth, now: float) -> Faults:
-    earlier, is_hardware = health.faults, _HARDWARE_ERROR.search(end.cause) is not None
+    earlier, is_hardware = health.faults, quotes_device_error(end.cause)
     related_for_s = HARDWARE_UNRELATED_AFTER_S if is_hardware and earlier.is_hardware else UNRELATED_AFTER_S
     if end.planned or (health.is_ready and now - health.since > related_for_s):
         earlier = Faults()
-    if not end.by_itself or (is_peer_loss(end.cause) and not is_hardware):
+    if not end.by_itself or (kind_of_error(end.cause) is ErrorKind.PEER_LOSS and not is_hardware):
         return earlier
     return Faults(
         count=earlier.count + 1,

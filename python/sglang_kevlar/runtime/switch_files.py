@@ -1,6 +1,6 @@
 """Keeps a worker group's feature switches in the run directory, where its later epochs find them.
 
-Each feature has its own file, so that ranks and supervisor need no lock.
+Each feature has its own file, so that ranks and supervisor need no lock. Beside them, a rank notes an error of its GPU.
 """
 
 from __future__ import annotations
@@ -12,7 +12,12 @@ from pathlib import Path
 import msgspec
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.feature_switches import Switch, with_culprit
+from sglang_kevlar.core.causes import Diagnosis
+from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.feature_switches import Switch
+
+#: holds the last epoch that an error of a GPU has ended
+_DEVICE_ERROR = "device-error"
 
 
 class SwitchFiles:
@@ -37,11 +42,20 @@ class SwitchFiles:
     def blame_unfinished_check(self, epoch: int, cause: str) -> None:
         """An epoch has failed by itself. A rank that hangs or gets a fatal signal cannot blame a feature."""
         switches = {feature: switch for feature, switch in self.read().items() if switch.epoch == epoch}
-        if not any(switch.is_off for switch in switches.values()):
+        if self.diagnose(epoch) is None:
             for feature in switches:
                 self.write(feature, Switch("off", "self-check", cause, epoch))
 
-    def explain(self, epoch: int, cause: str) -> str:
-        """The cause of an epoch's end, with the feature that is to blame, if one is."""
+    def blame_device(self, epoch: int) -> None:
+        """An error of a GPU is about to end this epoch."""
+        with contextlib.suppress(OSError):
+            self._directory.mkdir(exist_ok=True)
+            (self._directory / _DEVICE_ERROR).write_text(str(epoch), encoding="ascii")
+
+    def diagnose(self, epoch: int) -> Diagnosis | None:
+        """What the ranks have blamed for the end of this epoch."""
+        with contextlib.suppress(OSError):
+            if (self._directory / _DEVICE_ERROR).read_text(encoding="ascii") == str(epoch):
+                return Diagnosis(Verdict.DEVICE)
         blamed = (feature for feature, switch in self.read().items() if switch.is_off and switch.epoch == epoch)
-        return cause if (feature := next(blamed, None)) is None else with_culprit(cause, feature)
+        return None if (feature := next(blamed, None)) is None else Diagnosis(Verdict.FEATURE, feature)

@@ -120,7 +120,7 @@ class _Hooks(RequestHooks):
         for entry in entries:
             self._mark_approximate(entry, lifecycle, KV_REUSE)
         incident = self._failover.dispatcher.judge.incident(group, epoch)
-        self._board.on_lost(incident, lifecycle.cause, clock.monotonic() - since)
+        self._board.on_lost(incident, lifecycle.diagnosis, lifecycle.cause, clock.monotonic() - since)
         self._follow(lifecycle)
         self.send_all_orders()  # ahead of the requests that migrate
 
@@ -141,6 +141,7 @@ class _Hooks(RequestHooks):
                 self._board.switches[group] = SwitchFiles(self._paths, group).read()
             elif self.may_order(channel) and self._board.needs_safe_mode(group) and not self._has_doubtful_device(name):
                 self._board.enter_safe_mode(group)
+        self._board.recheck_due(clock.monotonic())
         self.send_all_orders()
 
     def send_all_orders(self) -> None:

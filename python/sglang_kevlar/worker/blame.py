@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from traceback import walk_tb
 
-from sglang_kevlar.core.feature_switches import is_peer_loss
+from sglang_kevlar.core.causes import ErrorKind, kind_of_error
 from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.upstream import contract
 
@@ -27,8 +27,8 @@ _CALLERS = (".connector", ".self_check")
 
 
 def feature_of(error: BaseException) -> str | None:
-    """None if no feature that is on has caused ``error``."""
-    if is_peer_loss(describe(error)):
+    """The feature that is on, and in whose code ``error`` was raised; None if there is none."""
+    if kind_of_error(describe(error)) is ErrorKind.PEER_LOSS:
         return None
     names = (str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__))
     modules = [name.removeprefix("sglang_kevlar.") for name in names if name.startswith("sglang")]

@@ -31,7 +31,8 @@ from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.feature_switches import Switch, is_peer_loss
+from sglang_kevlar.core.causes import ErrorKind, kind_of_error
+from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.group_messages import GPU_NAME, HARDWARE, KV_REUSE_TOKENS, QUEUE_RULES, REQUEST_PLACES, SWITCHES
 from sglang_kevlar.core.pass_times import PassTimes
 from sglang_kevlar.core.queue_rules import QUEUE_FLAG_NAMES, QueueRules
@@ -350,6 +351,10 @@ class KevlarScheduler(scheduler_api.Scheduler):
                 # A kernel's error surfaces later, in the code that waits for it.
                 checked = self._self_check.feature
                 self._blame(checked if "kernel" in checked else feature_of(error) or checked, error, is_serving=False)
+            elif (kind := kind_of_error(describe(error))) is ErrorKind.DEVICE:
+                self._blame(None, error, is_serving=True)
+            elif kind is ErrorKind.MEMORY:  # its traceback says nothing, but a request may reproduce it
+                self._find_poison(error, loop)
             else:
                 self._blame(feature_of(error) or self._find_poison(error, loop), error, is_serving=True)
             raise error
@@ -367,7 +372,11 @@ class KevlarScheduler(scheduler_api.Scheduler):
         return next((audit_feature(probe.sampling_params.max_new_tokens) for probe in probes), None)
 
     def _blame(self, feature: str | None, error: Exception, is_serving: bool) -> None:
-        if feature is not None and self._switches is not None and not is_peer_loss(describe(error)):
+        if self._switches is None or (kind := kind_of_error(describe(error))) is ErrorKind.PEER_LOSS:
+            return
+        if kind is ErrorKind.DEVICE:
+            self._switches.blame_device()
+        elif feature is not None:
             self._switches.blame(feature, describe(error), is_serving)
 
     def stop_exposing_kv(self) -> None:

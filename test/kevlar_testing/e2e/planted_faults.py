@@ -1,6 +1,7 @@
 """Faults in a rank's optional features and forward passes. Files in KEVLAR_TEST_PLANTED turn them on, at any time.
 
 ``FEATURE.raises`` and ``FEATURE.wrong`` apply to all ranks. ``PID.spins`` and ``PID.aborts`` apply to decode steps.
+``PID.FEATURE.reports`` holds the message of a GPU's error, which surfaces in that feature's code.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ def _plant(feature: str, owner, name: str, wrong) -> None:
     def faulty(*args, **options):
         if _is_planted(f"{feature}.raises"):
             raise RuntimeError(f"planted in {feature}")
+        if _is_planted(report := f"{os.getpid()}.{feature}.reports"):
+            raise RuntimeError(Path(os.environ["KEVLAR_TEST_PLANTED"], report).read_text())
         return wrong(original, *args, **options) if _is_planted(f"{feature}.wrong") else original(*args, **options)
 
     setattr(owner, name, faulty)

@@ -140,12 +140,12 @@ class World(ResponseSink):
 
     def suspect(self, group: int, why: str = "why") -> None:
         lifecycle = self.known[group].lifecycle
-        lifecycle.watch.suspicions = (why,)
+        lifecycle.watch.adopt((why,))
         self.actor.on_event(GroupSuspect(group, lifecycle.epoch, why, lifecycle.held_up))
 
     def trust(self, group: int) -> None:
         lifecycle = self.known[group].lifecycle
-        lifecycle.watch.suspicions = ()
+        lifecycle.watch.adopt(())
         self.actor.on_event(GroupTrusted(group, lifecycle.epoch))
 
     def drain(self, *groups: int, migrates_at: float = math.inf) -> None:

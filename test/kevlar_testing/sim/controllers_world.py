@@ -23,8 +23,10 @@ from kevlar_testing.fakes.frontend_fakes import FakeChannel
 from kevlar_testing.sim.controllers_replica import STEP_S, Poison, Replica
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.causes import Diagnosis
+from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.failure_detection import Loss
-from sglang_kevlar.core.feature_switches import Switch, with_culprit
+from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.group_messages import HAD_CRASHED, HARDWARE, SWITCHES
 from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership
@@ -90,9 +92,9 @@ class ControllersWorld(World):
         known, now = self.known[group], self.loop.now
         self.report(self.table.ends(known, known.epoch, Loss(kind, cause, now if since is None else since), now))
 
-    def crash(self, group: int, cause: str = "rank0 exited") -> None:
+    def crash(self, group: int, diagnosis: Diagnosis | None = None) -> None:
         self._had_crashed.add(group)
-        self.end(group, "exit", cause)
+        self.end(group, "exit", "rank0 exited" if diagnosis is None else diagnosis.encode("rank0 exited"))
 
     def observe(self, replica: Replica, observation: Observation) -> None:
         replica.channel.lifecycle.watch.on_report()
@@ -107,7 +109,7 @@ class ControllersWorld(World):
             return False
         if self.feature_is_named:
             switches[FEATURE] = Switch("off", "crash", "sim", replica.channel.epoch)
-        self.crash(replica.group, with_culprit("rank0 exited", FEATURE) if self.feature_is_named else "rank0 exited")
+        self.crash(replica.group, Diagnosis(Verdict.FEATURE, FEATURE) if self.feature_is_named else None)
         return True
 
     # ---- the clients' side ---------------------------------------------------------------------------------------
@@ -265,6 +267,17 @@ async def crash_episode(w: ControllersWorld, beside: int) -> None:
     w.check_features_are_on()
 
 
+async def broken_gpu_episode(w: ControllersWorld, beside: int) -> None:
+    """ECC errors end epoch after epoch, in any group, as soon as it runs something."""
+    await w.streams(beside)
+    for _ in range(4):
+        await w.until(lambda: any(each.running and not each.is_over for each in w.replicas.values()), "a group runs")
+        busy = [group for group, each in w.replicas.items() if each.running and not each.is_over]
+        w.crash(w.random.choice(busy), Diagnosis(Verdict.DEVICE))
+    await w.settle()
+    w.check_features_are_on()
+
+
 async def outage_episode(w: ControllersWorld, beside: int, without_token: int | None = None) -> None:
     """All groups fall silent for one cause, within a second. Nobody has a failover to spare for that."""
     await w.streams(w.random.choice([0, 1, beside]))
@@ -310,6 +323,7 @@ EPISODES = {
     outage_episode: 4,
     crash_episode: 3,
     feature_episode: 1.5,
+    broken_gpu_episode: 1,
     expensive_episode: 0.4,
     slow_gpu_episode: 0.3,
 }

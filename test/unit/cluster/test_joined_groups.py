@@ -7,7 +7,7 @@ from typing import Any
 from sglang_kevlar.cluster.protocol import GroupState, Identity
 from sglang_kevlar.cluster.sessions.table import FORGET_AFTER_S, JoinedGroups
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import HELD_UP
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
 
@@ -82,7 +82,7 @@ def test_silence_and_suspicions_deprioritize_a_group_without_losing_it() -> None
     t.joined("s1", identity(), state(), 0.0)
     assert kinds(t.on_silence("s1", True)) == [GroupSuspect] and t.groups[2].shown == "suspect"
     assert t.on_state("s1", state(suspicions=["rank0 stopped"]), 1.0) == [], "it was suspect before"
-    (held_up,) = t.on_state("s1", state(suspicions=["rank0 stopped", f"rank0 {HELD_UP}"]), 1.0)
+    (held_up,) = t.on_state("s1", state(suspicions=["rank0 stopped", f"rank0 {Symptom.HELD_UP.value}"]), 1.0)
     assert isinstance(held_up, GroupSuspect) and held_up.held_up, "its requests should move"
     assert t.on_silence("s1", False) == []
     assert kinds(t.on_state("s1", state(), 2.0)) == [GroupTrusted]

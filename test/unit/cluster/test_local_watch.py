@@ -13,7 +13,8 @@ import pytest
 from kevlar_testing.debugger import stopped_by_a_debugger
 from sglang_kevlar.cluster.multinode.node_supervisor import LocalWatch
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failure_detection import HELD_UP, HELD_UP_EXTENSION_S, Loss
+from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.failure_detection import HELD_UP_EXTENSION_S, Loss
 from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.processes.process import identify
@@ -71,7 +72,7 @@ def test_stopped_rank_is_reported_as_a_loss(rank: Rank) -> None:
 def test_rank_paused_by_a_debugger_gets_a_longer_deadline(rank: Rank) -> None:
     rank.page.forward(0)
     with stopped_by_a_debugger(rank.process.pid):
-        assert rank.poll(HELD_UP_EXTENSION_S) is None and rank.watch.held_up == [f"rank1 {HELD_UP}"]
+        assert rank.poll(HELD_UP_EXTENSION_S) is None and rank.watch.held_up == [f"rank1 {Symptom.HELD_UP.value}"]
         loss = rank.poll(1000)
     assert loss is not None and loss.kind == "hang"
 

@@ -19,7 +19,7 @@ from kevlar_testing.fakes.supervised_group import LAUNCH_ID, alive, pid_of, supe
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths
-from sglang_kevlar.core.failure_detection import HELD_UP
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
@@ -239,7 +239,7 @@ def test_ranks_of_the_second_node_wait_for_a_rank_paused_by_a_debugger(group: Gr
         report = stays_ready(1.5)
         while traced and not report.suspicions_elsewhere:
             report = stays_ready(REPORT_INTERVAL_S)
-        assert report.suspicions_elsewhere == [f"node 1 (h1): rank1 {HELD_UP}"] * traced
+        assert report.suspicions_elsewhere == [f"node 1 (h1): rank1 {Symptom.HELD_UP.value}"] * traced
         (second.run_dir / "step").touch()
         stays_ready(2 * HANG_TIMEOUT)
     down = group.report("down")

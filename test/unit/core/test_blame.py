@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kevlar_testing.fakes.actor_world import ARGS, World, play
 from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_CONVICTIONS
-from sglang_kevlar.core.failure_detection import STALLED
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.membership import GroupLost
 from sglang_kevlar.core.trials import MAX_PACED_WAIT_S, MAX_SILENT_TRIAL_S
 from sglang_kevlar.worker.messages import StartedReqOutput
@@ -214,7 +214,7 @@ def test_stall_relief_moves_a_request_once_and_a_stall_that_ends_is_forgotten() 
         await w.ready(1, 2)
         for group in (0, 1):
             await advance(w, 1, "a")
-            w.suspect(group, STALLED)
+            w.suspect(group, Symptom.STALLED.value)
             await asyncio.sleep(1)
             assert w.attempt().group == 1
         w.trust(0)

@@ -6,7 +6,8 @@ import pytest
 
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import STALLED, EpochWatch
+from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.pass_times import MAX_IN_FLIGHT, PassTimes
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
@@ -27,7 +28,7 @@ def test_spinning_ranks_stall_and_are_killed_in_time(monkeypatch, ranks, tokens,
     beats = {f"rank{n}": Heartbeat(Phase.FORWARD, tokens, 0, 0, 1, *each) for n, each in enumerate(ranks)}
     watch, now, stalled_at = EpochWatch(KevlarArgs(**flags), 0.0), 0.0, None
     while watch.observe(Observation(beats, cpu=dict.fromkeys(beats, CpuTime(now))), now) is None:
-        if stalled_at is None and any(why.endswith(STALLED) for why in watch.suspicions):
+        if stalled_at is None and Symptom.STALLED in watch.symptoms:
             stalled_at = round(now)
         now += 0.1
     assert (stalled_at, round(now)) == (stalled_s, killed_s)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.failure_detection import (
-    HELD_UP,
     HELD_UP_EXTENSION_S,
     MAX_TICK_S,
     SUPERVISOR_TIMEOUT_S,
@@ -224,7 +224,7 @@ def test_process_paused_by_a_debugger_is_suspect_but_not_lost():
     beats = {name: watcher.beat(Phase.FORWARD) for name in ("rank0", "rank1")}  # rank 1 waits for rank 0
     assert watcher.watch(HELD_UP_EXTENSION_S, beats=beats, traced=["rank0"]) is None
     (suspect,) = watcher.events
-    assert suspect.held_up and suspect.why == f"rank0 {HELD_UP}"
+    assert suspect.held_up and suspect.why == f"rank0 {Symptom.HELD_UP.value}"
     assert watcher.watch(3.0) is None  # the debugger has detached, and the rank runs again
     assert watcher.events[1:] == [GroupTrusted(0, 1)] and watcher.membership.groups[0].lifecycle.is_ready
 
@@ -232,7 +232,7 @@ def test_process_paused_by_a_debugger_is_suspect_but_not_lost():
 def test_rank_may_wait_for_a_paused_rank_on_another_node():
     watcher = Watcher(ready())
     beats = {"rank0": watcher.beat(Phase.FORWARD)}
-    there = {"suspicions_elsewhere": [f"node 1: rank1 {HELD_UP}"]}
+    there = {"suspicions_elsewhere": [f"node 1: rank1 {Symptom.HELD_UP.value}"]}
     watcher.membership.on_report(report(1, "ready", **there), watcher.now)
     assert watcher.watch(HELD_UP_EXTENSION_S, report_too=False, beats=beats) is None
     assert next(e.held_up for e in watcher.events if isinstance(e, GroupSuspect))

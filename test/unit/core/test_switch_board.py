@@ -6,24 +6,25 @@ import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.blame import Judge
+from sglang_kevlar.core.causes import Diagnosis, decode_diagnosis
 from sglang_kevlar.core.evidence import Incident, Verdict
 from sglang_kevlar.core.feature_switches import (
     PENDING,
+    RECHECK_AFTER_S,
     SAFE_MODE_CRASHES,
     UNRELATED_AFTER_S,
     Switch,
     SwitchBoard,
-    culprit_in,
-    with_culprit,
 )
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.runtime.switch_files import SwitchFiles
 
-CRASH = with_culprit("rank0 exited", "kv-promotion")
+CRASH = Diagnosis(Verdict.FEATURE, "kv-promotion").encode("rank0 exited")
 
 
 def lose(board: SwitchBoard, group: int, cause: str, served_s: float = 1.0, verdict: Verdict = Verdict.OPEN) -> None:
-    board.on_lost(Incident(group, 1, Verdict.FEATURE if culprit_in(cause) else verdict), cause, served_s)
+    diagnosis = decode_diagnosis(cause)
+    board.on_lost(Incident(group, 1, diagnosis.verdict if diagnosis else verdict), diagnosis, cause, served_s)
 
 
 @pytest.fixture
@@ -54,7 +55,7 @@ def test_a_feature_that_is_enabled_while_its_groups_are_down_is_not_confirmed_ag
 
 
 def test_a_clients_text_in_an_error_blames_no_feature():
-    assert culprit_in(f"rank0 exited: ValueError: {CRASH}") is None
+    assert decode_diagnosis(f"rank0 exited: ValueError: {CRASH}") is None
 
 
 @pytest.mark.parametrize(
@@ -64,6 +65,7 @@ def test_a_clients_text_in_an_error_blames_no_feature():
         ("rank0 exited", 1.0, Verdict.OPEN, False, False),
         ("rank0 exited", 1.0, Verdict.REQUEST, True, False),
         ("rank0 exited", UNRELATED_AFTER_S + 1, Verdict.OPEN, True, False),
+        ("a GPU has failed: rank0 exited", 1.0, Verdict.OPEN, True, False),
         (CRASH, 1.0, Verdict.OPEN, True, False),
     ],
 )
@@ -80,4 +82,35 @@ def test_a_check_that_its_rank_does_not_survive_is_blamed_for_that_epoch_only(tm
     files.blame_unfinished_check(4, "out of memory")
     assert not files.read()["kv-audit"].is_off
     files.blame_unfinished_check(3, "SIGSEGV")
-    assert [culprit_in(files.explain(epoch, "exit")) for epoch in (3, 4)] == ["kv-audit", None]
+    assert [files.diagnose(epoch) for epoch in (3, 4)] == [Diagnosis(Verdict.FEATURE, "kv-audit"), None]
+
+
+def test_a_check_that_a_gpu_error_ends_is_not_blamed(tmp_path):
+    files = SwitchFiles(Paths(str(tmp_path)), 0)
+    files.write("kv-audit", Switch("checking", epoch=3))
+    files.blame_device(3)
+    files.blame_unfinished_check(3, "rank0 exited")
+    assert not files.read()["kv-audit"].is_off
+    assert [files.diagnose(epoch) for epoch in (3, 4)] == [Diagnosis(Verdict.DEVICE), None]
+
+
+def test_a_feature_that_crashes_have_switched_off_is_checked_again_ever_more_seldom(board):
+    board.disable("kv-audit", Switch("off", "operator"))
+    for hours in (1, 2):
+        for group in (0, 1):
+            lose(board, group, CRASH)
+        for now in (0.0, hours * RECHECK_AFTER_S - 1, hours * RECHECK_AFTER_S):
+            assert {each["kv-promotion"].state for each in board.switches.values()} == {"off"}
+            board.recheck_due(now)
+        assert {board.take_orders(group)["kv-promotion"].state for group in range(3)} == {"pending"}
+        board.recheck_due(now)
+    board.on_ready(3, {}, had_crashed=False)
+    assert [*board.take_orders(3)] == ["kv-audit"] and board.switches[0]["kv-audit"].state == "off"
+
+
+def test_a_feature_that_an_operator_disables_after_its_crash_is_not_checked_again(board):
+    lose(board, 0, CRASH)
+    board.disable("kv-promotion", Switch("off", "operator"))
+    for now in (0.0, RECHECK_AFTER_S):
+        board.recheck_due(now)
+    assert board.switches[0]["kv-promotion"] == Switch("off", "operator")

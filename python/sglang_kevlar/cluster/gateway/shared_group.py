@@ -35,7 +35,7 @@ from sglang_kevlar.cluster.sessions.link import Ended, Event, NotJoined
 from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.failure_detection import EXITING
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.worker.messages import StartedReqOutput, SwitchFeaturesReq
@@ -140,7 +140,7 @@ class SharedGroup:
     def leave(self, why: str) -> None:
         """Ask the frontends to migrate their requests to other groups."""
         self._leaving = True
-        self.doubt(f"{why}: the group {EXITING}")
+        self.doubt(Symptom.EXITING.of(f"{why}: the group"))
 
     @property
     def is_needed(self) -> bool:

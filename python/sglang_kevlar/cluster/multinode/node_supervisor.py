@@ -11,7 +11,8 @@ from typing import Any
 from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, HELD_UP, EpochWatch, Loss, is_in_long_phase
+from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, EpochWatch, Loss, is_in_long_phase
 from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
@@ -53,7 +54,7 @@ class LocalWatch:
         # An idle rank waits for the first rank, which runs on another node. That node judges the first rank.
         obs, _ = observe(self._processes, self._args, now, leave_out=Phase.IDLE, compilers=self._compilers)
         self.busy = any(is_in_long_phase(beat, self._args, now) for beat in obs.beats.values())
-        self._evidence.on_report(suspicions_elsewhere=[f"another node {HELD_UP}"] if held_up_elsewhere else [])
+        self._evidence.on_report(suspicions_elsewhere=[Symptom.HELD_UP.of("another node")] if held_up_elsewhere else [])
         return self._evidence.observe(obs, now)
 
     def close(self) -> None:

@@ -92,7 +92,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
             return []
         events = self._lose(g, Loss(kind, cause, since), now, kill=False)
         g.session, g.link, g.unreachable_since = None, "down", now
-        g.lifecycle.watch.suspicions = ()
+        g.lifecycle.watch.adopt(())
         if kind == "left":
             self._forget(g)
         return events
@@ -142,7 +142,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
 
     def _update_suspicions(self, g: JoinedGroup) -> list[Event]:
         """Recompute the group's suspicions: the gateway reports on the processes, and we detect a silent host."""
-        g.lifecycle.watch.suspicions = () if g.state is None else tuple(g.state.suspicions)
+        g.lifecycle.watch.adopt(() if g.state is None else g.state.suspicions)
         if g.link == "silent":
             g.lifecycle.watch.suspicions += ("its host is silent",)
         return self._suspicion_event(g)

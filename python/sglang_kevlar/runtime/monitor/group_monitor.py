@@ -18,6 +18,7 @@ import zmq.asyncio
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.causes import Diagnosis
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, SUPERVISOR, SUSPECT_POLL_INTERVAL_S
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.group_source import GroupSource, processes
@@ -54,14 +55,14 @@ class _Watched:
 
 
 class _Membership(GroupMembership):
-    """A rank's exit is seen before its supervisor's report, which would name a faulty feature."""
+    """A rank's exit is seen before its supervisor's report, which would name a faulty feature or GPU."""
 
     def __init__(self, args: KevlarArgs, paths: Paths) -> None:
         super().__init__(args)
         self._paths = paths
 
-    def explain(self, group: int, epoch: int, cause: str) -> str:
-        return SwitchFiles(self._paths, group).explain(epoch, cause)
+    def diagnose(self, group: int, epoch: int) -> Diagnosis | None:
+        return SwitchFiles(self._paths, group).diagnose(epoch)
 
 
 class GroupMonitor(GroupSource):

@@ -28,7 +28,7 @@ import zmq
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, EXIT_WEIGHTS_GONE, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.feature_switches import culprit_in, is_peer_loss
+from sglang_kevlar.core.causes import ErrorKind, decode_diagnosis, kind_of_error
 from sglang_kevlar.core.group_messages import (
     HAD_CRASHED,
     REPORT_INTERVAL_S,
@@ -279,14 +279,15 @@ class Supervisor(EpochController[Member]):
         return self._progress.has_progressed()
 
     def _end_epoch(self, end: EpochEnd) -> None:
-        is_own_fault = end.by_itself and not is_peer_loss(end.cause)
+        is_own_fault = end.by_itself and kind_of_error(end.cause) is not ErrorKind.PEER_LOSS
         if self._phase == "ready":
             self._had_crashed = is_own_fault and "--allow-chaos" not in end.cause
         elif is_own_fault:
             self._switches.blame_unfinished_check(self._epoch, end.cause)
-        if culprit_in(cause := self._switches.explain(self._epoch, end.cause)):
-            # The next epoch lacks that feature, and the restart method is not to blame.
-            end = dataclasses.replace(end, cause=cause, by_itself=False, passing=True)
+        if (diagnosis := self._switches.diagnose(self._epoch) or decode_diagnosis(end.cause)) is not None:
+            end = dataclasses.replace(end, cause=diagnosis.encode(end.cause))
+            if diagnosis.feature:  # the next epoch lacks that feature, and the restart method is not to blame
+                end = dataclasses.replace(end, by_itself=False, passing=True)
         for plugin in self._plugins:
             plugin.on_epoch_end(end)
         super()._end_epoch(end)

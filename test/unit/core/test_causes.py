@@ -1,0 +1,42 @@
+"""Typed causes, and the texts from which they are read."""
+
+from __future__ import annotations
+
+import pytest
+
+from sglang_kevlar.core.causes import Diagnosis, ErrorKind, Symptom, decode_diagnosis, decode_symptoms, kind_of_error
+from sglang_kevlar.core.evidence import Verdict
+
+WATCHDOG = "[PG ID 2 PG GUID 3 Rank 1] Process group watchdog thread terminated with exception"
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        ("AcceleratorError: CUDA error: uncorrectable ECC error encountered", ErrorKind.DEVICE),
+        ("RuntimeError: CUDA error: uncorrectable NVLink error detected during the execution", ErrorKind.DEVICE),
+        ("RuntimeError: Triton Error [CUDA]: uncorrectable ECC error encountered", ErrorKind.DEVICE),
+        (f"DistBackendError: {WATCHDOG}: CUDA error: uncorrectable ECC error encountered", ErrorKind.DEVICE),
+        ("RuntimeError: CUDA error: GPU has fallen off the bus", ErrorKind.DEVICE),
+        ("OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB", ErrorKind.MEMORY),
+        ("AcceleratorError: CUDA error: an illegal memory access was encountered", ErrorKind.MEMORY),
+        ("RuntimeError: CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling cublasCreate(handle)", ErrorKind.MEMORY),
+        ("RuntimeError: Connection closed by peer [127.0.0.1]:1234", ErrorKind.PEER_LOSS),
+        ("ValueError: bad regex: CUDA error: uncorrectable ECC error encountered", ErrorKind.OTHER),
+        ("IndexError: list index out of range", ErrorKind.OTHER),
+    ],
+)
+def test_an_error_is_classified_by_its_message_but_not_by_a_text_that_it_quotes(error: str, kind: ErrorKind) -> None:
+    assert kind_of_error(error) is kind
+
+
+def test_the_phrases_that_hosts_exchange_stay_as_they_are() -> None:
+    """Another wording needs another `CLUSTER_VERSION`."""
+    reported = ["node 1 (b): rank1 is held up by a debugger or a CPU limiter", "SIGTERM: the group is told to end"]
+    assert decode_symptoms([*reported, "rank0 has stalled in a forward pass", "rank0 stopped"]) == set(Symptom)
+    for diagnosis, cause in (
+        (Diagnosis(Verdict.FEATURE, "kv-audit"), "the feature kv-audit has failed: rank0 exited"),
+        (Diagnosis(Verdict.DEVICE), "a GPU has failed: rank0 exited"),
+    ):
+        assert diagnosis.encode("rank0 exited") == diagnosis.encode(cause) == cause
+        assert decode_diagnosis(f"node 1 (b): {cause}") == diagnosis
