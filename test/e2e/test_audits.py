@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -185,6 +187,25 @@ def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Ser
     assert ctl(server, "drain", "0").returncode == 0
     assert all(is_healthy(each, expected) and "kevlar" not in each.meta_info for each in baselines(server))
     assert ctl(server, "undrain", "0").returncode == 0
+
+
+@pytest.mark.slow
+def test_a_drain_a_finding_and_the_known_answer_outlive_the_frontend(models: Path, tmp_path: Path) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", "--allow-chaos") as server:
+        expected = baselines(server)
+        audit(server)
+        inject(server, 1, CorruptWeightsCommand())
+        server.wait(lambda _: any(row["result"] == "corrupt" for row in audit(server)), "a wrong answer")
+        assert ctl(server, "drain", "1").returncode == 0
+        uptime_s = server.status()["uptime_s"]
+        os.kill(server.frontend_pid(), signal.SIGKILL)
+        server.wait(lambda s: s["uptime_s"] < uptime_s and s["groups"][0]["state"] == "ready", "the next frontend")
+        assert server.group(1)["drained_by"] == ["operator"]
+        assert [(finding["group"], finding["state"]) for finding in findings(server)] == [(1, "reported")]
+        assert all(is_healthy(response, expected) for response in baselines(server))
+        server.wait(lambda _: any(row["result"] == "corrupt" for row in audit(server)), "the wrong answer again")
+        assert ctl(server, "restart", "1").returncode == 0
+        assert [finding["group"] for finding in wait_repaired(server)] == [1]
 
 
 @pytest.mark.parametrize("groups", [1, pytest.param(2, marks=pytest.mark.slow)])

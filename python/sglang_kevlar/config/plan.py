@@ -271,6 +271,16 @@ class Paths:
         return f"{self.run_dir}/g{group}.health"
 
     @property
+    def drains(self) -> str:
+        """See `server.saved_drains`."""
+        return f"{self.run_dir}/drains.json"
+
+    @property
+    def audits(self) -> str:
+        """See `integrity.memory`."""
+        return f"{self.run_dir}/audits.msgpack"
+
+    @property
     def trial_lock(self) -> str:
         """Locked by the frontend that is trying a suspected poison request."""
         return f"{self.run_dir}/trial.lock"

@@ -1,4 +1,4 @@
-"""Drain: migrates the requests of groups that leave, stall, are drained by an operator, or get new weights."""
+"""Drain: migrates the requests of groups that leave, stall, are drained, or get new weights."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
-from sglang_kevlar.core.group_lifecycle import REMOVED, GroupLifecycle
+from sglang_kevlar.core.group_lifecycle import REMOVED, DrainOwner, GroupLifecycle
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
@@ -17,6 +17,12 @@ from sglang_kevlar.core.journal import Entry
 
 #: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
 RETRY_INTERVAL_S = 1.0
+
+_DRAIN_CAUSES: dict[DrainOwner, str] = {
+    "operator": "drained by an operator",
+    "audit": "drained because it gives a wrong answer",
+    "device": "drained to restart on other devices",
+}
 
 
 class Drainer:
@@ -127,4 +133,5 @@ def _drain_cause(lifecycle: GroupLifecycle) -> str:
         return "emptied for a weight update"
     if lifecycle.known.withheld == REMOVED:
         return REMOVED
-    return "drained by an operator" if lifecycle.known.migrates_in(clock.monotonic()) == 0 else ""
+    due = (owner for owner, migrates_at in lifecycle.known.drains.items() if migrates_at <= clock.monotonic())
+    return next((_DRAIN_CAUSES[owner] for owner in due), "")

@@ -27,6 +27,8 @@ State = Literal["starting", "joining", "out_of_rotation", "serving", "over"]
 WorkerType = Literal["", "prefill", "decode"]
 #: what users see in /kevlar/status
 ShownState = Literal["starting", "ready", "suspect", "down", "draining"]
+#: Who has drained a group; each ends only its own drain. A rolling update has `GroupLifecycle.is_updating_weights`.
+DrainOwner = Literal["operator", "audit", "device"]
 #: `KnownGroup.withheld` of a group that leaves for good
 REMOVED = "it was removed"
 
@@ -197,8 +199,8 @@ class KnownGroup:
     def __init__(self, group: int, role: Role, args: FailoverSettings) -> None:
         self.id = group
         self.role: Role = role
-        #: during a drain by an operator: when the remaining requests migrate (monotonic time)
-        self.migrates_at: float | None = None
+        #: for each owner of a drain: when the remaining requests migrate (monotonic time)
+        self.drains: dict[DrainOwner, float] = {}
         #: any other reason why the group gets no requests although it could serve: it leaves, or its pod is not ready
         self.withheld = ""
         self.worker_type: WorkerType = ""
@@ -210,13 +212,18 @@ class KnownGroup:
         return self.lifecycle.epoch
 
     @property
+    def key(self) -> str:
+        """Identifies the group for the next frontend, which may give it another id."""
+        return str(self.id)
+
+    @property
     def draining(self) -> bool:
-        """Whether an operator keeps new requests away."""
-        return self.migrates_at is not None
+        """Whether a drain keeps new requests away."""
+        return bool(self.drains)
 
     def migrates_in(self, now: float) -> float | None:
         """Seconds until the requests of a draining group migrate."""
-        return None if self.migrates_at is None else max(0.0, self.migrates_at - now)
+        return max(0.0, min(self.drains.values()) - now) if self.drains else None
 
     @property
     def shown(self) -> ShownState:

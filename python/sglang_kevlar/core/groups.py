@@ -28,7 +28,7 @@ class WorkerGroups:
     def _source(self, group: int) -> GroupSource | None:
         return next((source for source in self.sources if group in source.table.groups), None)
 
-    def _known(self) -> Iterator[KnownGroup]:
+    def all_known(self) -> Iterator[KnownGroup]:
         for source in self.sources:
             yield from source.table.groups.values()
 
@@ -39,7 +39,7 @@ class WorkerGroups:
     @property
     def active(self) -> int:
         """How many groups should serve. When fewer do, new requests may have to wait."""
-        return sum(known.role == "active" and known.worker_type != "prefill" for known in self._known())
+        return sum(known.role == "active" and known.worker_type != "prefill" for known in self.all_known())
 
     def open(self, ready: GroupReady) -> Channel:
         source = self._source(ready.group)
@@ -68,7 +68,7 @@ class WorkerGroups:
 
     def ids(self) -> list[int]:
         """All known groups, including those that are lost and may come back."""
-        return sorted(known.id for known in self._known())
+        return sorted(known.id for known in self.all_known())
 
     def snapshot(self) -> list[dict[str, Any]]:
         """Each group's part of /kevlar/status."""
@@ -76,4 +76,4 @@ class WorkerGroups:
 
     def states(self) -> list[tuple[int, str, int]]:
         """Id, state and epoch of each group, as in `snapshot`, but cheaper."""
-        return sorted((known.id, known.shown, known.epoch) for known in self._known())
+        return sorted((known.id, known.shown, known.epoch) for known in self.all_known())

@@ -115,13 +115,15 @@ class DevicesPlugin(ServerPlugin):
 
     async def _follow_drains(self) -> None:
         manager, wanted = self._frontend.manager, {drain.group_name: drain for drain in self._pool.drains.values()}
-        for name in self._drained.keys() - wanted.keys():
-            await manager.undrain_group(self._drained.pop(name))
+        self._drained = {name: group for name, group in self._drained.items() if name in wanted}
+        for known in list(self._frontend.groups.all_known()):  # also the drains of an earlier frontend
+            if "device" in known.drains and known.id not in self._drained.values():
+                await manager.undrain_group(known.id, "device")
         for channel in list(self._frontend.failover.groups.channels.values()):
-            # An operator's drain stays as it is.
-            if (drain := wanted.get(channel.place.name)) is not None and not channel.lifecycle.known.draining:
+            drain = wanted.get(channel.place.name)
+            if drain is not None and "device" not in channel.lifecycle.known.drains:
                 self._drained[drain.group_name] = channel.group
-                await manager.drain_group(channel.group, drain.grace_s)
+                await manager.drain_group(channel.group, drain.grace_s, "device")
 
     def check_restart(self, group: int) -> None:
         channel = self._frontend.failover.groups.channels.get(group)

@@ -11,7 +11,6 @@ from functools import partial
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.budget import Account
@@ -19,6 +18,7 @@ from sglang_kevlar.integrity.calibration import measure_rounding
 from sglang_kevlar.integrity.candidates import MIN_CONTEXT_TOKENS, Audit, Context, SharedPrefix
 from sglang_kevlar.integrity.known_answer import KnownAnswer
 from sglang_kevlar.integrity.kv_audit import KvAudit, Verdict
+from sglang_kevlar.integrity.memory import AuditMemory, Model
 from sglang_kevlar.integrity.probe import Ask, InconclusiveError, Probe
 from sglang_kevlar.integrity.repair import Repairs, WrongAnswer
 from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
@@ -57,14 +57,19 @@ class _Schedule:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
-    def model(self) -> tuple[WeightsName, Layout | None, str]:
-        """What a known answer is valid for. Another layout or GPU type rounds differently."""
+    def model(self) -> Model:
         return self.weights, self.channel.lifecycle.reduced_layout, self.channel.lifecycle.gpu_name
 
 
 class Auditor:
     def __init__(
-        self, failover: SglangFailover, report: IntegrityReport, repairs: Repairs, floor: float, prompt: array[int]
+        self,
+        failover: SglangFailover,
+        report: IntegrityReport,
+        repairs: Repairs,
+        floor: float,
+        prompt: array[int],
+        memory: AuditMemory,
     ) -> None:
         """
         Args:
@@ -73,11 +78,14 @@ class Auditor:
             repairs: acts on findings.
             floor: the lowest threshold (`scores.floor_for`).
             prompt: the tokens of the known-answer probe.
+            memory: has what an earlier frontend knew.
         """
         self._failover, self._report, self._repairs, self._prompt = failover, report, repairs, prompt
         self._traffic, self._probes = failover.hook(Traffic), failover.hook(SglangProbes)
         self._kv_level, self._answer_level = HealthyLevel(floor), HealthyLevel(floor)
-        self._known: OrderedDict[tuple[WeightsName, Layout | None, str], KnownAnswer] = OrderedDict()
+        self._memory, remembered = memory, memory.load()
+        self._known: OrderedDict[Model, KnownAnswer] = OrderedDict(remembered.known_answers)
+        repairs.inherit(remembered.findings)
         self._schedules: dict[int, _Schedule] = {}
         #: when each group last gave the known answer, in any epoch
         self._right_at: dict[int, float] = {}
@@ -92,6 +100,7 @@ class Auditor:
         async with asyncio.TaskGroup() as rounds:
             while True:
                 await asyncio.sleep(POLL_INTERVAL_S)
+                self._remember()
                 now = clock.monotonic()
                 for schedule in self._current_schedules(now):
                     if now >= schedule.next_round_at and not schedule.lock.locked() and self._may_begin(schedule):
@@ -104,7 +113,12 @@ class Auditor:
         while self._probes.obstacle() is not None and clock.monotonic() < deadline:
             await asyncio.sleep(POLL_INTERVAL_S / 10)
         rounds = map(self._round_on_demand, self._current_schedules(clock.monotonic()))
-        return [row for rows in await asyncio.gather(*rounds) for row in rows]
+        results = await asyncio.gather(*rounds)
+        self._remember()
+        return [row for rows in results for row in rows]
+
+    def _remember(self) -> None:
+        self._memory.save(self._known.items(), self._report.findings)
 
     def _current_schedules(self, now: float) -> list[_Schedule]:
         before, self._schedules = self._schedules, {}
@@ -115,7 +129,7 @@ class Auditor:
             if is_ours and lifecycle.is_up_to_date and lifecycle.weights != CHANGING:
                 schedule = before.get(group)
                 if schedule is None or schedule.channel is not channel or schedule.weights != lifecycle.weights:
-                    delay_s = 0.0 if self._repairs.is_restarting(group) else TAKEOVER_DELAY_S
+                    delay_s = 0.0 if "audit" in lifecycle.known.drains else TAKEOVER_DELAY_S
                     schedule = _Schedule(channel, lifecycle.weights, now + delay_s)
                     if (known := self._known.get(schedule.model)) and known.is_in_doubt_without(group):
                         del self._known[schedule.model]  # the restart may have repaired the only witness

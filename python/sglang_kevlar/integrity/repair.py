@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
 from fastapi import HTTPException
 
+from sglang_kevlar.core.group_lifecycle import DrainOwner
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.integrity.report import Finding, IntegrityReport
@@ -25,13 +26,13 @@ NameRequests: TypeAlias = Callable[[int, float, int | None, str], Awaitable[list
 
 
 class GroupActions(Protocol):
-    """The operator's actions, which reach all frontends of the launch (`server.admin_mixin`)."""
+    """These reach all frontends of the launch (`server.admin_mixin`)."""
 
-    async def drain_group(self, group: int, grace: float) -> None: ...
+    async def drain_group(self, group: int, grace: float, owner: DrainOwner) -> None: ...
 
-    async def undrain_group(self, group: int) -> None: ...
+    async def undrain_group(self, group: int, owner: DrainOwner) -> None: ...
 
-    async def restart_group(self, group: int) -> None: ...
+    async def restart_group(self, group: int, owner: DrainOwner) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -61,12 +62,24 @@ class Repairs:
         self._wrong: dict[int, _WrongGroup] = {}
         #: how many findings of corrupt KV wait for their discard
         self.discards = 0
+        #: an earlier frontend's findings of wrong answers, until their groups have answered again
+        self._inherited: list[Finding] = []
+
+    def inherit(self, findings: Iterable[Finding]) -> None:
+        """Take over the open findings of an earlier frontend. Its repairs have ended with it."""
+        for finding in findings:
+            finding.state = "reported" if finding.state == "repairing" else finding.state
+            self._report.findings.append(finding)
+            if finding.kind == "known_answer":
+                self._inherited.append(finding)
+
+    def _take_inherited(self, group: int) -> list[Finding]:
+        taken = [finding for finding in self._inherited if finding.group == group]
+        self._inherited = [finding for finding in self._inherited if finding.group != group]
+        return taken
 
     def is_wrong(self, group: int) -> bool:
         return group in self._wrong
-
-    def is_restarting(self, group: int) -> bool:
-        return group in self._wrong and self._wrong[group].is_restarting
 
     async def _name(self, finding: Finding, since: float, first_block: int | None, warns: bool) -> None:
         warns = warns and not finding.verdict.is_uncertain
@@ -106,6 +119,9 @@ class Repairs:
             if wrong.is_restarting:
                 wrong.answers.put_nowait((channel, False))
             return
+        for earlier in self._take_inherited(group):
+            if earlier in self._report.findings:
+                self._report.findings.remove(earlier)
         finding = Finding(group, "known_answer", answer.verdict)
         restarts = self._args.on_corruption == "restart" and not answer.verdict.is_uncertain
         wrong = self._wrong[group] = _WrongGroup(finding, restarts)
@@ -119,26 +135,36 @@ class Repairs:
     def on_right_answer(self, channel: Channel) -> None:
         if (wrong := self._wrong.get(channel.group)) is not None:
             wrong.answers.put_nowait((channel, True))
+        elif (inherited := self._take_inherited(channel.group)) or "audit" in channel.lifecycle.known.drains:
+            self._failover.spawn(self._end_inherited_repair(channel.group, inherited))
+
+    async def _end_inherited_repair(self, group: int, findings: list[Finding]) -> None:
+        problem = None if self._args.on_corruption == "report" else await self._discard_kv_of(group)
+        await self._try(self._actions.undrain_group(group, "audit"))
+        for finding in findings:
+            self._report.settle(finding, "repair failed" if problem else "repaired")
+
+    async def _discard_kv_of(self, group: int) -> str | None:
+        """Other groups may have copied its KV, or have computed theirs with the same weights."""
+        return await self._failover.discards.now(f"Worker group {group} computed wrong KV, and is healthy again")
 
     async def _follow(self, wrong: _WrongGroup, channel: Channel, since: float) -> None:
         """Runs until the group gives the right answer again."""
         finding, group = wrong.finding, channel.group
         await self._name(finding, since, None, warns=True)
-        was_drained = channel.lifecycle.known.draining
         restarts = wrong.is_restarting
         if not (restarts and await self._restart_until_right(wrong, channel)):
             wrong.is_restarting = False
             if restarts:
-                await self._give_up(finding, was_drained)
+                await self._give_up(finding)
             while not (await wrong.answers.get())[1]:
                 pass
         problem = None
         if self._args.on_corruption != "report" and not finding.verdict.is_uncertain:
-            # Other groups may have copied its KV, or have computed theirs with the same weights.
-            problem = await self._failover.discards.now(f"Worker group {group} computed wrong KV, and is healthy again")
+            problem = await self._discard_kv_of(group)
         await self._name(finding, finding.found_at, None, warns=False)
-        if restarts and not was_drained:
-            await self._try(self._actions.undrain_group(group))
+        if restarts or "audit" in channel.lifecycle.known.drains:
+            await self._try(self._actions.undrain_group(group, "audit"))
         del self._wrong[group]
         self._report.settle(finding, "repair failed" if problem else "repaired")
 
@@ -146,8 +172,8 @@ class Repairs:
         """The group stays drained meanwhile. If it is the last one, requests are held as during any restart."""
         group = channel.group
         for _ in range(MAX_RESTARTS):
-            await self._try(self._actions.restart_group(group))
-            await self._try(self._actions.drain_group(group, 0.0))
+            await self._try(self._actions.drain_group(group, 0.0, "audit"))
+            await self._try(self._actions.restart_group(group, "audit"))
             if self._failover.groups.router.any_serves():  # the migrated requests copy this group's KV
                 await self._failover.discards.now(f"An audit has found that {wrong.finding.description}")
             restarted = channel
@@ -161,14 +187,14 @@ class Repairs:
                 return True
         return False
 
-    async def _give_up(self, finding: Finding, was_drained: bool) -> None:
+    async def _give_up(self, finding: Finding) -> None:
         group = finding.group
         self._report.settle(finding, "repair failed")
-        if was_drained or self._failover.groups.router.any_serves():
+        if self._failover.groups.router.any_serves():
             logger.error("Restarts have not repaired worker group %d, and it stays drained. Check its GPUs", group)
         else:
             logger.error("Restarts have not repaired worker group %d. It serves, because no other group does", group)
-            await self._try(self._actions.undrain_group(group))
+            await self._try(self._actions.undrain_group(group, "audit"))
 
     @staticmethod
     async def _try(action: Awaitable[None]) -> None:

@@ -41,6 +41,10 @@ class Finding:
     rids: dict[str, None] = field(default_factory=dict)
 
     @property
+    def is_open(self) -> bool:
+        return self.state != "repaired"
+
+    @property
     def description(self) -> str:
         return f"worker group {self.group} {_WHAT[self.kind]}"
 

@@ -12,6 +12,7 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.auditor import Auditor
+from sglang_kevlar.integrity.memory import AuditMemory
 from sglang_kevlar.integrity.repair import Repairs
 from sglang_kevlar.integrity.report import log_affected
 from sglang_kevlar.integrity.scores import floor_for
@@ -33,6 +34,7 @@ class IntegrityPlugin(ServerPlugin):
     def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
         self._sends_probes = False
         self._is_first = paths.frontend == 0
+        self._memory = AuditMemory(paths.audits, plan.kevlar.worker_groups)
         self._audits_groups = plan.kevlar.audit_share > 0 and not plan.kevlar.only_routes
 
     def attach(self, frontend: Frontend) -> None:
@@ -55,7 +57,8 @@ class IntegrityPlugin(ServerPlugin):
             failover.hooks.append(SglangProbes(failover, frontend.control, bool(discards)))
             repairs = Repairs(failover, manager, self.service.report, self._name_in_all_frontends)
             floor = floor_for(manager.model_config.dtype)
-            self.service.audits.append(Auditor(failover, self.service.report, repairs, floor, self._prompt()))
+            auditor = Auditor(failover, self.service.report, repairs, floor, self._prompt(), self._memory)
+            self.service.audits.append(auditor)
 
     def _prompt(self) -> array[int]:
         tokenizer, config = self._manager.tokenizer, self._manager.model_config

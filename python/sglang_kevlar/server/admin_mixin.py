@@ -15,7 +15,7 @@ from sglang.srt.managers.io_struct import (
     PauseGenerationReqInput,
 )
 
-from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_lifecycle import DrainOwner, GroupLifecycle
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.server.endpoints import first_success
@@ -23,6 +23,7 @@ from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import RefusedCallError
 from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.plugin import Rollout, ServerPlugin, Siblings
+from sglang_kevlar.server.saved_drains import SavedDrains
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.worker.messages import HEALTH_PROBE_PREFIX
 
@@ -39,6 +40,7 @@ class AdminMixin(frontend_api.TokenizerManager):
     admin: GroupAdmin
     others: Siblings | None
     rolling: Rollout
+    saved_drains: SavedDrains
 
     def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:
         """The JSON of GET /kevlar/history."""
@@ -69,30 +71,33 @@ class AdminMixin(frontend_api.TokenizerManager):
         """Whether any group currently accepts requests."""
         return self.failover.groups.router.any_serves()
 
-    async def drain_group(self, group: int, grace: float) -> None:
+    async def drain_group(self, group: int, grace: float, owner: DrainOwner = "operator") -> None:
         """`GroupAdmin.drain`, in all frontends of the launch. So are the next two methods."""
         self.rolling.refuse_if_in_progress()
-        self.admin.drain(group, grace)
+        self.admin.drain(group, grace, owner)
+        self.saved_drains.save()
         if self.others is not None:
-            await self.others.too("drain_group", group, grace)
+            await self.others.too("drain_group", group, grace, owner)
 
-    async def undrain_group(self, group: int) -> None:
-        self.admin.drain(group, None)
+    async def undrain_group(self, group: int, owner: DrainOwner = "operator") -> None:
+        self.admin.drain(group, None, owner)
+        self.saved_drains.save()
         if self.others is not None:
-            await self.others.too("undrain_group", group)
+            await self.others.too("undrain_group", group, owner)
 
-    async def restart_group(self, group: int) -> None:
+    async def restart_group(self, group: int, owner: DrainOwner = "operator") -> None:
         self.rolling.refuse_if_in_progress()
         epoch = self.admin.epoch_to_restart(group)
         for plugin in self.plugins:
             plugin.check_restart(group)
         if self.others is not None:
             # The other frontends must learn the cause before they see the group exit.
-            await self.others.too("end_for_operator", group, epoch)
-        await self.end_for_operator(group, epoch)
+            await self.others.too("end_for_operator", group, epoch, owner)
+        await self.end_for_operator(group, epoch, owner)
 
-    async def end_for_operator(self, group: int, epoch: int) -> None:
-        self.admin.restart(group, epoch)
+    async def end_for_operator(self, group: int, epoch: int, owner: DrainOwner) -> None:
+        self.admin.restart(group, epoch, owner)
+        self.saved_drains.save()
 
     async def name_affected_requests(self, group: int, since: float, first_block: int | None, warning: str) -> None:
         """The first frontend calls this in the others."""

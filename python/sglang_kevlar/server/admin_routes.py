@@ -11,6 +11,7 @@ from fastapi.responses import JSONResponse, Response
 
 from sglang_kevlar.config.plan import DRAIN_GRACE_S
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.group_lifecycle import DrainOwner
 from sglang_kevlar.observability import dashboard
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
@@ -30,7 +31,7 @@ class AdminApi(Protocol):
 
     async def drain_group(self, group: int, grace: float) -> None: ...
 
-    async def undrain_group(self, group: int) -> None: ...
+    async def undrain_group(self, group: int, owner: DrainOwner) -> None: ...
 
     async def restart_group(self, group: int) -> None: ...
 
@@ -69,7 +70,9 @@ def install(app: FastAPI, source: AdminApi, takes_requests: Callable[[], bool], 
         await source.drain_group(group, grace_of(query))
 
     async def undrain(group: int, query: Mapping[str, str]) -> None:
-        await source.undrain_group(group)
+        if (owner := query.get("owner", "operator")) not in ("operator", "audit"):
+            raise HTTPException(400, f"owner: must be operator or audit, got {owner[:64]!r}")
+        await source.undrain_group(group, "audit" if owner == "audit" else "operator")
 
     async def restart(group: int, query: Mapping[str, str]) -> None:
         await source.restart_group(group)

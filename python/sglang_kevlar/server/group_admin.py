@@ -8,7 +8,7 @@ from fastapi import HTTPException
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.group_lifecycle import KnownGroup
+from sglang_kevlar.core.group_lifecycle import DrainOwner, KnownGroup
 from sglang_kevlar.observability.events import FailoverEvents, StallRecord
 from sglang_kevlar.version import __version__
 
@@ -31,6 +31,7 @@ class GroupAdmin:
             group["work"] = failover.groups.router.roles.get(known.id) or known.worker_type or None
             group["grace_left_s"] = known.migrates_in(clock.monotonic())
             group["moves_in_s"] = group["grace_left_s"]  # the former name
+            group["drained_by"] = sorted(known.drains)
             outage = failover.outages.last.get(known.id)
             group["last_outage"] = None if outage is None else outage.rounded()
         return {
@@ -56,12 +57,16 @@ class GroupAdmin:
             "features": [],
         }
 
-    def drain(self, group: int, grace: float | None) -> None:
+    def drain(self, group: int, grace: float | None, owner: DrainOwner = "operator") -> None:
         """Stop routing requests to this group, and migrate its running requests after ``grace`` seconds.
 
-        The drain persists across restarts of the group. A later call replaces the deadline, and None ends the drain.
+        The drain persists across restarts of the group. A later call for the same ``owner`` replaces the deadline, and
+        None ends that owner's drain.
         """
-        self.known(group).migrates_at = None if grace is None else clock.monotonic() + grace
+        if grace is None:
+            self.known(group).drains.pop(owner, None)
+        else:
+            self.known(group).drains[owner] = clock.monotonic() + grace
         self._failover.route()
 
     def epoch_to_restart(self, group: int) -> int:
@@ -71,9 +76,13 @@ class GroupAdmin:
             raise HTTPException(409, f"group {group} starts again by itself (down: {lifecycle.cause})")
         return lifecycle.epoch
 
-    def restart(self, group: int, epoch: int) -> None:
-        """Migrate the group's requests and restart it, even if it hangs during startup."""
-        self.known(group).migrates_at = None
+    def restart(self, group: int, epoch: int, owner: DrainOwner = "operator") -> None:
+        """Migrate the group's requests and restart it, even if it hangs during startup.
+
+        An operator's restart ends the operator's drain.
+        """
+        if owner == "operator":
+            self.known(group).drains.pop(owner, None)
         self._groups.kill(group, epoch, "restart asked for by an operator", planned=True)
 
     def known(self, group: int) -> KnownGroup:

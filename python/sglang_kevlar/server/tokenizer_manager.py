@@ -72,6 +72,7 @@ from sglang_kevlar.server.output_event import OutputEvent
 from sglang_kevlar.server.output_mixin import OutputMixin
 from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPlugin, first_result, overriding
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
+from sglang_kevlar.server.saved_drains import SavedDrains
 from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.worker.messages import HEALTH_PROBE_PREFIX, CloseSessionsReq
@@ -190,6 +191,9 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         hooks = [make for plugin in plugins for make in plugin.request_hooks()]
         self.failover = SglangFailover(self, self.groups, plan, journal, FailoverEvents(metrics), metrics, hooks)
         self.admin = GroupAdmin(self.failover, self.failover.events, self.failover.outputs.stalls.record)
+        self.saved_drains = SavedDrains(self.paths, self.groups)
+        self.saved_drains.restore()
+        self.failover.hooks.append(self.saved_drains)
         self.history = History(self.failover.outputs.latency, self.groups.states)
         self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.failover.dispatcher.hold)
 

@@ -151,7 +151,7 @@ class World(ResponseSink):
     def drain(self, *groups: int, migrates_at: float = math.inf) -> None:
         """Mark exactly these groups as draining."""
         for known in self.known:
-            known.migrates_at = migrates_at if known.id in groups else None
+            known.drains = {"operator": migrates_at} if known.id in groups else {}
 
     def lose(self, group: int, epoch: int = 1, kind: Any = "exit") -> None:
         if self.known[group].epoch == epoch:

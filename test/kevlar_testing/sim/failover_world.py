@@ -368,7 +368,7 @@ class Sim(ResponseSink):
             group.end_epoch()
             group.report("down")
         elif ready and should_inject("restart by the operator", 0.002, group):
-            self.membership.groups[group.id].migrates_at = None
+            self.membership.groups[group.id].drains.clear()
             self.lose(group, "operator")
         elif ready and should_inject("hang", 0.004, group):
             group.hung = draw.randrange(2, 12)
@@ -388,7 +388,7 @@ class Sim(ResponseSink):
         known = self.membership.groups[group.id]
         if known.draining and not draining:
             self.drained_until[group.id] = self.loop.now
-        known.migrates_at = self.loop.now + self.random.randrange(10) if draining else None
+        known.drains = {"operator": self.loop.now + self.random.randrange(10)} if draining else {}
 
     def should_inject(self, kind: str, probability: float, group: SimGroup | None = None) -> bool:
         struck = self.faults.should_inject(kind, probability)

@@ -164,7 +164,7 @@ def test_drain_migrates_at_its_deadline_and_retries_while_requests_remain() -> N
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit("a")
-        w.known[0].migrates_at = w.loop.time() + 5
+        w.known[0].drains["operator"] = w.loop.time() + 5
         w.actor.route()
         await w.ready(1)
         w.submit("b")
@@ -172,11 +172,11 @@ def test_drain_migrates_at_its_deadline_and_retries_while_requests_remain() -> N
         assert _on(w, "a", 0) and _on(w, "b", 1)
         await asyncio.sleep(1)
         assert _on(w, "a", 1), "its time is over"
-        w.known[1].migrates_at = w.loop.time()
+        w.known[1].drains["operator"] = w.loop.time()
         w.actor.route()
         await asyncio.sleep(5)
         assert _on(w, "a", 1) and _on(w, "b", 1), "no other group serves"
-        w.known[0].migrates_at = None
+        w.known[0].drains.clear()
         w.actor.route()
         await asyncio.sleep(RETRY_INTERVAL_S + 0.3)
         assert _on(w, "a", 0) and _on(w, "b", 0)
@@ -188,7 +188,7 @@ def test_error_during_migration_ends_the_frontend() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         w.actor.drainer.migrate_away = None  # type: ignore[assignment, method-assign]
-        w.known[0].migrates_at = 0.0
+        w.known[0].drains["operator"] = 0.0
         await asyncio.sleep(1)
 
     with pytest.raises(TypeError):

@@ -177,7 +177,7 @@ def test_supervisor_exit_is_a_loss():
 
 def test_drain_persists_across_restarts():
     membership = ready()
-    membership.groups[0].migrates_at = 100.0
+    membership.groups[0].drains["operator"] = 100.0
     assert membership.groups[0].shown == "draining"
     events = membership.declare_lost(0, 1, "restart", 101, planned=True)
     assert lost(events).kind == "operator"
@@ -188,13 +188,13 @@ def test_drain_persists_across_restarts():
     assert membership.groups[0].shown == "down"
     membership.on_report(report(2, "ready"), 102)
     assert membership.groups[0].shown == "draining"
-    membership.groups[0].migrates_at = None
+    membership.groups[0].drains.clear()
     assert membership.groups[0].lifecycle.is_ready
 
 
 def test_crash_of_a_draining_group_is_detected():
     membership = ready()
-    membership.groups[0].migrates_at = 100.0
+    membership.groups[0].drains["operator"] = 100.0
     assert lost(membership.on_process_exit(0, 1, "rank0", 101)).kind == "exit"
 
 

@@ -62,7 +62,7 @@ def apply(membership: GroupMembership, step: tuple, now: float) -> list:
     if kind == "declare_lost":
         return membership.declare_lost(*rest, "because", now)
     if kind in ("drain", "undrain"):
-        membership.groups[rest[0]].migrates_at = now if kind == "drain" else None
+        membership.groups[rest[0]].drains = {"operator": now} if kind == "drain" else {}
         return []
     if kind == "repeat":
         group, epoch, obs, times = rest

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
 from array import array
 from types import SimpleNamespace
 
@@ -16,6 +17,7 @@ from sglang.srt.managers import io_struct
 from sglang_kevlar.core.weights_name import AT_START, WeightsName
 from sglang_kevlar.integrity import traffic
 from sglang_kevlar.integrity.auditor import MAX_INCONCLUSIVE_ANSWERS, MAX_KNOWN_ANSWERS, ROUND_INTERVAL_S, Auditor
+from sglang_kevlar.integrity.memory import AuditMemory
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.repair import Repairs
 from sglang_kevlar.integrity.report import IntegrityReport
@@ -46,13 +48,14 @@ class ScriptedProbes(SglangProbes):
 class Audits:
     """The audits of a frontend, wired as in `integrity.server_plugin`."""
 
-    def __init__(self, world: World, may_have_stale_kv: bool = False) -> None:
+    def __init__(self, world: World, directory: str, may_have_stale_kv: bool = False) -> None:
         self.world, failover = world, world.actor
         self.traffic, self.probes = Traffic(failover, may_have_stale_kv), ScriptedProbes(failover)
         failover.hooks += [self.traffic, self.probes]
         self.report = IntegrityReport(NoMetrics())
+        memory = AuditMemory(f"{directory}/audits", local_groups=1)
         repairs = Repairs(failover, None, self.report, self._name_requests)
-        self.auditor = Auditor(failover, self.report, repairs, FLOAT32_FLOOR, array("q", range(40)))
+        self.auditor = Auditor(failover, self.report, repairs, FLOAT32_FLOOR, array("q", range(40)), memory)
 
     async def _name_requests(self, *arguments) -> list[str]:
         return self.traffic.affected(*arguments)[0]
@@ -71,11 +74,30 @@ def play_audits(script, **options) -> None:
 
     async def main(world: World) -> None:
         world.actor.journal.weights = AT_START
-        audits = Audits(world, **options)
+        audits = Audits(world, directory, **options)
         await world.ready(0)
         await script(audits)
 
-    play(main)
+    with tempfile.TemporaryDirectory() as directory:
+        play(main)
+
+
+def test_the_next_frontend_has_the_known_answer_and_the_open_finding(tmp_path):
+    def frontend(*logprobs: float, inherited: int, result: str) -> None:
+        async def script(world: World) -> None:
+            world.actor.journal.weights = AT_START
+            audits = Audits(world, str(tmp_path))
+            assert len(audits.report.findings) == inherited
+            await world.ready(0)
+            for logprob in logprobs:
+                audits.probes.logprob = logprob
+                last = await audits.result_of("known_answer")
+            assert last == result and len(audits.report.findings) == 1
+
+        play(script)
+
+    frontend(-1.0, -9.0, inherited=0, result="corrupt")
+    frontend(-9.0, inherited=1, result="corrupt")
 
 
 def test_a_group_whose_probes_keep_failing_is_not_probed_beyond_its_budget():

@@ -12,7 +12,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.kv_discards import KvDiscards
 from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.integrity.repair import MAX_RESTARTS, Repairs, WrongAnswer
-from sglang_kevlar.integrity.report import IntegrityReport
+from sglang_kevlar.integrity.report import Finding, IntegrityReport
 from sglang_kevlar.observability.metrics import NoMetrics
 
 CORRUPT = Verdict(1.0, 0.15, True)
@@ -24,6 +24,7 @@ class World:
     def __init__(self, mode: str, others_serve: bool = True, discard_problem: str | None = None) -> None:
         self.done: list[str] = []
         self.warning = ""
+        self.drains = {"operator": 0.0}
         self._discard_problem = discard_problem
         self._tasks: list[asyncio.Task] = []
         self.report = IntegrityReport(NoMetrics())
@@ -46,14 +47,16 @@ class World:
         self.warning = warning
         return ["a"]
 
-    async def restart_group(self, group) -> None:
+    async def restart_group(self, group, owner) -> None:
         self.done.append("restart")
 
-    async def drain_group(self, group, grace) -> None:
+    async def drain_group(self, group, grace, owner) -> None:
         self.done.append("drain")
+        self.drains[owner] = grace
 
-    async def undrain_group(self, group) -> None:
+    async def undrain_group(self, group, owner) -> None:
         self.done.append("undrain")
+        self.drains.pop(owner, None)
 
     async def settle(self) -> str:
         """Returns the state of the only finding."""
@@ -65,7 +68,7 @@ class World:
 
     async def answer(self, is_right: bool) -> str:
         """A new epoch of the group answers."""
-        channel = SimpleNamespace(group=0, lifecycle=SimpleNamespace(known=SimpleNamespace(draining=False)))
+        channel = SimpleNamespace(group=0, lifecycle=SimpleNamespace(known=SimpleNamespace(drains=self.drains)))
         if is_right:
             self.repairs.on_right_answer(channel)
         else:
@@ -104,3 +107,14 @@ async def test_after_the_last_restart_only_the_last_group_serves_again(others_se
 
     assert await world.answer(True) == "repaired"
     assert world.done[-2:] == ["discard", "undrain"] and not world.repairs.is_wrong(0)
+    assert [*world.drains] == ["operator"]
+
+
+@pytest.mark.parametrize("answers", [[True], [False, True]])
+async def test_the_repair_of_an_earlier_frontend_is_finished(answers):
+    world = World("restart")
+    world.drains["audit"] = 0.0
+    world.repairs.inherit([Finding(0, "known_answer", CORRUPT, "repairing")])
+    assert await world.settle() == "reported"
+    assert [await world.answer(is_right) for is_right in answers] == ["repairing", "repaired"][-len(answers) :]
+    assert world.done[-2:] == ["discard", "undrain"] and [*world.drains] == ["operator"]

@@ -59,8 +59,8 @@ class Source:
         self.actions.append(("drain", group))
         self.grace = grace
 
-    async def undrain_group(self, group: int) -> None:
-        self.actions.append(("undrain", group))
+    async def undrain_group(self, group: int, owner: str) -> None:
+        self.actions.append((f"undrain of {owner}", group))
 
     async def restart_group(self, group: int) -> None:
         self.actions.append(("restart", group))
@@ -258,7 +258,9 @@ def test_a_drain_takes_a_grace_period_and_can_be_undone() -> None:
         response = call(app, ("POST", f"/kevlar/groups/0/drain?grace={bad}"))[0]
         assert response.status_code == 400 and "grace: must be" in response.json()["error"]["message"]
     assert call(app, ("POST", "/kevlar/groups/0/undrain"))[0].status_code == 202
-    assert source.actions == [*[("drain", 0)] * 3, ("undrain", 0)]
+    for owner, status in (("audit", 202), ("device", 400)):
+        assert call(app, ("POST", f"/kevlar/groups/0/undrain?owner={owner}"))[0].status_code == status
+    assert source.actions == [*[("drain", 0)] * 3, ("undrain of operator", 0), ("undrain of audit", 0)]
 
 
 def roll(source: Source, body: bytes, key: str = "", **keys: str) -> httpx.Response:

@@ -47,7 +47,7 @@ from sglang_kevlar.weights.update_log import UpdateLog
 def siblings_of(paths: Paths, frontends: int, dispatcher: Any = None) -> SiblingFrontends:
     plan: Any = SimpleNamespace(frontends=frontends, kevlar=KevlarArgs())
     unused: Any = SimpleNamespace(rolling=None)
-    return SiblingFrontends(plan, paths, unused, unused, unused, dispatcher)
+    return SiblingFrontends(plan, paths, unused, unused, dispatcher)
 
 
 @pytest.mark.parametrize("rid", ["r", "~1~", "~x", "", "~", "~-1~"])
@@ -192,7 +192,7 @@ async def test_calls_return_results_raise_errors_and_release_contexts() -> None:
     """A held context is released on exit, and a caller that disconnects without a request does no harm."""
     held: list[bool] = []
 
-    async def refuse(group: int, epoch: int) -> None:
+    async def refuse(*_: object) -> None:
         raise HTTPException(409, "not now")
 
     @asynccontextmanager
@@ -203,20 +203,20 @@ async def test_calls_return_results_raise_errors_and_release_contexts() -> None:
 
     async def main(path: str) -> None:
         with pytest.raises(FrontendGoneError):
-            await call(path, "drained")
+            await call(path, "ping")
         server = CallServer(
             path,
             {
                 "discard_kv": lambda _: "done",
                 "end_for_operator": refuse,
                 "hold": hold,
-                "drained": lambda: {0: 7.0},
+                "kevlar_status": lambda: {"held": 7},
             }.__getitem__,
         )
         await server.start()
-        assert await call(path, "discard_kv", None) == "done" and await call(path, "drained") == {0: 7.0}
+        assert await call(path, "discard_kv", None) == "done" and await call(path, "kevlar_status") == {"held": 7}
         with pytest.raises(HTTPException, match="not now"):
-            await call(path, "end_for_operator", 1, 0)
+            await call(path, "end_for_operator", 1, 0, "operator")
         async with during(path, "hold", False):
             assert held == [True]
         assert held == [True, False]
@@ -240,7 +240,7 @@ def test_a_frontend_with_a_full_backlog_is_not_reported_as_gone(run: Callable[..
         with socket.socket(socket.AF_UNIX) as stalled:
             stalled.bind(path)
             stalled.listen(0)
-            calling = [asyncio.create_task(call(path, "drained")) for _ in range(4)]
+            calling = [asyncio.create_task(call(path, "ping")) for _ in range(4)]
             done, _ = await asyncio.wait(calling, timeout=0.5)
             assert not done
         ends = await asyncio.gather(*calling, return_exceptions=True)
@@ -263,7 +263,7 @@ async def test_a_stalled_frontend_does_not_make_others_hold_their_requests() -> 
                 await asyncio.sleep(1000)
             holding.remove(number)
 
-        return CallServer(paths.calls, {"drained": dict, "hold": hold}.__getitem__)
+        return CallServer(paths.calls, {"ping": lambda: None, "hold": hold}.__getitem__)
 
     async def change(others: SiblingFrontends, running: asyncio.Event, end: asyncio.Event) -> None:
         async def do() -> None:

@@ -35,13 +35,13 @@ ADAPTERS = io.LoRAUpdateOutput(success=True, loaded_adapters={"a": "/a", "b": Lo
 TENSORS = [b"\x80\x00\xff"]
 #: name, arguments and result
 EXAMPLES: list[tuple[str, tuple[Any, ...], Any]] = [
-    ("drained", (), {0: 1.5, 2: math.inf}),
+    ("ping", (), None),
     ("poison_found", (b"\x00\xff", "why", [(0, 3)]), None),
     ("kevlar_status", (), {"groups": [{"id": 0, "state": "ready"}], "uptime_s": 1.5, "weights": None}),
     ("kevlar_history", (None, -1), {"seconds": [[5, 10, 1.0, None]]}),
-    ("drain_group", (1, math.inf), None),
-    ("undrain_group", (1,), None),
-    ("end_for_operator", (1, 2), None),
+    ("drain_group", (1, math.inf, "audit"), None),
+    ("undrain_group", (1, "device"), None),
+    ("end_for_operator", (1, 2, "operator"), None),
     ("name_affected_requests", (1, 12.5, None, "worker group 1 gives a wrong answer"), None),
     ("catch_up", (PROGRESS, False), InUse(2, [0, 1])),
     ("catch_up", (None, True), InUse(1, None)),
@@ -123,7 +123,7 @@ def test_arguments_and_result_round_trip(name: str, arguments: tuple[Any, ...], 
 def test_every_call_reaches_a_method_of_its_owner() -> None:
     owners = {"siblings": SiblingFrontends, "follower": Follower, "manager": KevlarTokenizerManager}
     parts: Any = (SimpleNamespace(frontends=2), Paths("unused"), owners["manager"], SimpleNamespace(rolling=Follower))
-    siblings = SiblingFrontends(*parts, MagicMock(), MagicMock())
+    siblings = SiblingFrontends(*parts, MagicMock())
     for name, signature in CALLS.items():
         handler = siblings._handler_of(name)
         assert getattr(handler, "__func__", handler) is getattr(owners[signature.owner], name)
@@ -145,8 +145,8 @@ def test_every_control_call_that_runs_in_the_first_frontend_is_in_the_table() ->
     [
         ("close", (), "not in the table"),
         ("__init__", (), "not in the table"),
-        ("undrain_group", ("0",), "Expected `int`"),
-        ("undrain_group", (0, 1), "of length 1"),
+        ("undrain_group", ("0", "audit"), "Expected `int`"),
+        ("undrain_group", (0, "audit", 1), "of length 2"),
         ("abort_all", (io.EndWeightUpdateReqInput(),), "ValidationError"),
     ],
 )
@@ -167,13 +167,13 @@ def test_unknown_calls_and_wrong_arguments_are_refused(name: str, arguments: tup
 )
 def test_an_http_error_keeps_its_class_status_and_detail(error: HTTPException) -> None:
     with pytest.raises(HTTPException) as raised:
-        call_once(MagicMock(side_effect=error), "drained")
+        call_once(MagicMock(side_effect=error), "ping")
     assert (type(raised.value), vars(raised.value), str(raised.value)) == (type(error), vars(error), str(error))
 
 
 def test_other_errors_and_unencodable_results_become_runtime_errors() -> None:
     with pytest.raises(RuntimeError, match=r"^ValueError: wrong$"):
-        call_once(MagicMock(side_effect=ValueError("wrong")), "drained")
+        call_once(MagicMock(side_effect=ValueError("wrong")), "ping")
     with pytest.raises(RuntimeError, match=r"^TypeError"):
         call_once(object, "kevlar_status")
 

@@ -137,7 +137,7 @@ async def test_silent_frontend_is_assumed_to_need_the_old_weights(
 ) -> None:
     monkeypatch.setattr(siblings, "CALL_TIMEOUT_S", 0.1)
     manager, weights = SimpleNamespace(is_pause=False), SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None))
-    all_of_them = SiblingFrontends(SimpleNamespace(frontends=3), Paths(str(tmp_path)), manager, weights, None, None)
+    all_of_them = SiblingFrontends(SimpleNamespace(frontends=3), Paths(str(tmp_path)), manager, weights, None)
     assert await all_of_them.have_all_catch_up() == InUse(0, set()), "the requests of both have ended"
     silent = await asyncio.start_unix_server(lambda reader, writer: asyncio.sleep(9), Paths(str(tmp_path), 1).calls)
     answer = await all_of_them.have_all_catch_up()

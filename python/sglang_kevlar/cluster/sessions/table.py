@@ -46,6 +46,10 @@ class JoinedGroup(KnownGroup):
         """Whether this frontend may change the group and choose where its KV is replicated."""
         return self.state is not None and self.state.primary
 
+    @property
+    def key(self) -> str:
+        return f"joined {self.name}"
+
 
 class JoinedGroups(GroupTable[JoinedGroup]):
     """All remote groups. Their ids start at ``first``."""

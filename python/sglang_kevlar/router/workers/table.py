@@ -64,6 +64,10 @@ class ExternalWorker(KnownGroup):
     def url(self) -> str:
         return self.named.url
 
+    @property
+    def key(self) -> str:
+        return self.url
+
 
 class ExternalWorkerTable(GroupTable[ExternalWorker]):
     _args: KevlarArgs

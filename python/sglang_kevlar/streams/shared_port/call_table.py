@@ -27,6 +27,7 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightsFromTensorReqInput,
 )
 
+from sglang_kevlar.core.group_lifecycle import DrainOwner
 from sglang_kevlar.weights.rolling_plan import InUse, Progress
 
 
@@ -47,14 +48,14 @@ _Json = dict[str, Any]
 
 CALLS: dict[str, Signature] = {
     # From any frontend to all others
-    "drained": Signature("siblings", tuple[()], dict[int, float]),
+    "ping": Signature("siblings", tuple[()]),
     "poison_found": Signature("siblings", tuple[bytes, str, list[tuple[int, int]]]),
     "kevlar_status": Signature("manager", tuple[()], _Json),
     "kevlar_history": Signature("manager", tuple[str | None, int], _Json),
     # From the first frontend to the followers
-    "drain_group": Signature("manager", tuple[int, float]),
-    "undrain_group": Signature("manager", tuple[int]),
-    "end_for_operator": Signature("manager", tuple[int, int]),
+    "drain_group": Signature("manager", tuple[int, float, DrainOwner]),
+    "undrain_group": Signature("manager", tuple[int, DrainOwner]),
+    "end_for_operator": Signature("manager", tuple[int, int, DrainOwner]),
     "name_affected_requests": Signature("manager", tuple[int, float, int | None, str]),
     "catch_up": Signature("follower", tuple[Progress | None, bool], InUse),
     "refuse_old": Signature("follower", tuple[tuple[int, int] | None]),

@@ -34,9 +34,7 @@ class SharedPortPlugin(ServerPlugin):
     def attach(self, frontend: Frontend) -> None:
         failover, admin = frontend.failover, self._weights.admin
         self._stores_responses = bool(frontend.manager.server_args.enable_response_store)
-        self._others = SiblingFrontends(
-            self._plan, self._paths, frontend.manager, admin, frontend.groups, failover.dispatcher
-        )
+        self._others = SiblingFrontends(self._plan, self._paths, frontend.manager, admin, failover.dispatcher)
         failover.dispatcher.trials.lock = FileTrialLock(self._paths.trial_lock)
         failover.hooks.append(PoisonBroadcast(self._others, failover.spawn))
         if not self._others.is_first:

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
     from sglang_kevlar.core.dispatcher import Dispatcher
     from sglang_kevlar.core.evidence import EpochId
-    from sglang_kevlar.core.groups import WorkerGroups
     from sglang_kevlar.weights.admin import WeightsAdmin
 
 logger = logging.getLogger(__name__)
@@ -54,15 +53,12 @@ class SiblingFrontends:
         paths: Paths,
         manager: TokenizerManager,
         weights: WeightsAdmin,
-        groups: WorkerGroups,
         dispatcher: Dispatcher[Any],
     ) -> None:
         """``paths`` identifies this frontend. The other frontends call methods of ``manager`` and of the rolling update
-        in ``weights``. They also ask for the drained ``groups``, and tell the ``dispatcher`` of their poison
-        requests."""
+        in ``weights``. They also tell the ``dispatcher`` of their poison requests."""
         self._plan = plan
         self._weights = weights
-        self._groups = groups
         self._dispatcher = dispatcher
         self.is_first = paths.frontend == 0
         self._manager = manager
@@ -80,13 +76,13 @@ class SiblingFrontends:
         return getattr(owners[CALLS[name].owner], name)
 
     async def start(self) -> None:
-        """Begin to serve calls, and adopt the drains that the other frontends know of. Call it on the event loop."""
+        """Begin to serve calls, and catch up with what has changed before. Call it on the event loop."""
         await self._server.start()
         if self.is_first:
             await self.have_all_catch_up()
-        drained = await self.call_others("drained")
-        for group, grace in next(iter(drained.values()), {}).items():
-            await self._manager.drain_group(group, grace)
+        else:
+            self._manager.saved_drains.restore()
+            self._manager.failover.route()
 
     async def close(self) -> None:
         self._server.close()
@@ -146,10 +142,7 @@ class SiblingFrontends:
         names = sorted({self._paths.frontend, *self._others})
         return [{"name": str(n), "state": "current" if n in alive else "gone", "url": ""} for n in names]
 
-    def drained(self) -> dict[int, float]:
-        """The drained groups, each with the seconds until its requests migrate."""
-        now, known = clock.monotonic(), map(self._groups.known, self._groups.ids())
-        return {g.id: seconds for g in known if g is not None and (seconds := g.migrates_in(now)) is not None}
+    def ping(self) -> None: ...
 
     # ---- changes -------------------------------------------------------------------------------------------------
 
@@ -188,8 +181,8 @@ class SiblingFrontends:
         timeout_s = self._plan.kevlar.control_timeout
         try:
             async with asyncio.timeout(timeout_s):
-                while TimeoutError in map(type, (await self._call_all("drained")).values()):
-                    pass  # any cheap call would do as a ping
+                while TimeoutError in map(type, (await self._call_all("ping")).values()):
+                    pass
         except TimeoutError:
             raise HTTPException(503, f"{name}: a frontend has not responded for {timeout_s:g} s; try again") from None
 

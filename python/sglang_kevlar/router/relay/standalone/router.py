@@ -9,6 +9,7 @@ from typing import Any
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.group_lifecycle import DrainOwner
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.journal import Journal
@@ -120,8 +121,8 @@ class StandaloneRouter:
     async def drain_group(self, group: int, grace: float) -> None:
         self._admin.drain(group, grace)
 
-    async def undrain_group(self, group: int) -> None:
-        self._admin.drain(group, None)
+    async def undrain_group(self, group: int, owner: DrainOwner = "operator") -> None:
+        self._admin.drain(group, None, owner)
 
     async def restart_group(self, group: int) -> None:
         self._admin.restart(group, self._admin.epoch_to_restart(group))
