@@ -9,14 +9,18 @@ import pytest
 from kevlar_testing.sim.controllers_replica import Poison
 from kevlar_testing.sim.controllers_world import (
     bad_request,
+    corruption_episode,
     expensive_episode,
     outage_episode,
     play_controllers,
+    poison_episode,
     simulate,
 )
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
-from sglang_kevlar.core import blame, slow_groups
+from sglang_kevlar.core import slow_groups
 from sglang_kevlar.core.blame import Judge
+from sglang_kevlar.integrity.memory import AuditMemory
+from sglang_kevlar.server.saved_drains import SavedDrains
 
 pytestmark = pytest.mark.gate
 
@@ -55,18 +59,22 @@ def test_outage_of_all_replicas_is_blamed_on_no_request(without_token: int, seed
     play_controllers(partial(outage_episode, beside=8, without_token=without_token), 2, seed)
 
 
+ABORTS = partial(bad_request, poison=Poison("aborts", 30), bound=3)
+
+
 @pytest.mark.parametrize(
-    ("owner", "name", "bug", "noticed"),
+    ("owner", "name", "bug", "episode", "noticed"),
     [
-        (blame, "CLEAN_TOKENS", 0, "has cost|are lost"),
-        (Judge, "_find_common_cause", lambda *_: None, "failovers are used up"),
-        (Judge, "is_unexplained", lambda *_: True, "features are switched off"),
-        (slow_groups, "leavers_of_slow_group", list, "stays apart"),
+        pytest.param(Judge._streak, "__defaults__", (0,), ABORTS, "has cost", id="a token clears a suspect"),
+        pytest.param(Judge, "_find_common_cause", lambda *_: None, outage_episode, "used up", id="no common cause"),
+        pytest.param(Judge, "is_unexplained", lambda *_: True, poison_episode, "switched off", id="hasty safe mode"),
+        pytest.param(slow_groups, "leavers_of_slow_group", list, expensive_episode, "apart", id="all streams leave"),
+        pytest.param(SavedDrains, "restore", lambda _: None, corruption_episode, "known to be", id="lost drain"),
+        pytest.param(
+            AuditMemory, "save", lambda *_: None, corruption_episode, "corrupt replica|known to be", id="lost answer"
+        ),
     ],
-    ids=["a token clears a suspect", "no common cause", "hasty safe mode", "all leave a slow group"],
 )
-def test_planted_bug_is_detected(monkeypatch, owner, name, bug, noticed) -> None:
+def test_planted_bug_is_detected(monkeypatch, owner, name, bug, episode, noticed) -> None:
     monkeypatch.setattr(owner, name, bug)
-    if name == "CLEAN_TOKENS":
-        monkeypatch.setattr(Judge._streak, "__defaults__", (bug,))
-    assert_bug_is_detected(simulate, noticed, first=15 if owner is slow_groups else 0)
+    assert_bug_is_detected(partial(play_controllers, partial(episode, beside=3), 2), noticed)

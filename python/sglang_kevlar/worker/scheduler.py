@@ -360,7 +360,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
             raise error
 
     def _find_poison(self, error: Exception, loop: Callable[[], None]) -> str | None:
-        """Report the request that has caused ``error``. Returns a feature if that was probably an audit's probe."""
+        """Report the request that has caused ``error``. Returns a feature if that was an audit's probe."""
         suspects = suspects_of(error)
         try:
             with self.without_metrics():
@@ -368,8 +368,9 @@ class KevlarScheduler(scheduler_api.Scheduler):
             suspects = suspects if poison is None else [poison]
         except Exception:
             logger.exception("Could not determine whether a request crashed the scheduler.")
-        probes = filter(is_audit_probe, suspects)
-        return next((audit_feature(probe.sampling_params.max_new_tokens) for probe in probes), None)
+        if not suspects or not all(map(is_audit_probe, suspects)):
+            return None  # a client's request in the same batch may be the cause
+        return audit_feature(suspects[0].sampling_params.max_new_tokens)
 
     def _blame(self, feature: str | None, error: Exception, is_serving: bool) -> None:
         if self._switches is None or (kind := kind_of_error(describe(error))) is ErrorKind.PEER_LOSS:

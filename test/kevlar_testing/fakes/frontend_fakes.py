@@ -77,6 +77,9 @@ class FakeGroups:
     def known(self, group: int) -> Any:
         return self._world.known[group]
 
+    def all_known(self) -> list[Any]:
+        return [self.known(group) for group in self._ids]
+
     def open(self, ready: GroupReady) -> FakeChannel:
         place = Place(
             str(ready.group), standby=ready.lifecycle.known.role == "standby", endpoints=tuple(ready.shadow_endpoints)

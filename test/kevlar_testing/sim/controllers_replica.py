@@ -79,7 +79,7 @@ class Replica:
 
     @property
     def is_over(self) -> bool:
-        return self.channel.lifecycle.is_over
+        return self.channel.closed or self.channel.lifecycle.is_over
 
     async def run(self) -> None:
         while not self.is_over:
@@ -132,6 +132,7 @@ class Replica:
                 self.running.remove(job)
             rows.append((job.message.rid, [1], text, LENGTH if has_ended else None))
         if rows:
+            self.world.served_at[self.group] = self.world.loop.now
             self.channel.put(str_batch(*rows))
         if not is_prefill:
             steps, requests, seconds, *_ = self._totals

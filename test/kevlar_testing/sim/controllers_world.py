@@ -1,4 +1,4 @@
-"""The frontend's controllers together: failover, trials, stall relief, slow-group relief, switches and safe mode.
+"""The frontend's controllers together: failover, trials, stall relief, slow-group relief, switches, audits and drains.
 
 A run is a series of episodes in any order. In each, one kind of fault strikes while streams run, new requests arrive
 and an operator may drain a group. The checks look at the replicas and the clients, and not at what the frontend knows.
@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -20,9 +20,10 @@ import msgspec
 from kevlar_testing.event_loops import VirtualLoop
 from kevlar_testing.fakes.actor_world import World, play
 from kevlar_testing.fakes.frontend_fakes import FakeChannel
+from kevlar_testing.sim.controllers_frontend import Controllers
 from kevlar_testing.sim.controllers_replica import STEP_S, Poison, Replica
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
-from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Diagnosis
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.failure_detection import Loss
@@ -30,7 +31,8 @@ from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.group_messages import HAD_CRASHED, HARDWARE, SWITCHES
 from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership
-from sglang_kevlar.server.feature_switches import SwitchesPlugin
+from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.integrity.repair import MAX_RESTARTS
 
 HANG_TIMEOUT_S, HOLD_TIMEOUT_S = 6.0, 30.0
 #: the feature that some episodes break
@@ -41,10 +43,9 @@ PROMPT = 3
 
 class ControllersWorld(World):
     def __init__(self, loop: VirtualLoop, args: KevlarArgs) -> None:
-        super().__init__(loop, args)
+        self._run_dir = tempfile.TemporaryDirectory()
+        self._start_frontend(loop, args)
         self.args, self.random, self.is_external = args, random.Random(0), False
-        self.table = GroupMembership(args)
-        self.known = [*self.table.groups.values()]
         self.replicas: dict[int, Replica] = {}
         #: by the length of their prompts
         self.poisons: dict[int, Poison] = {}
@@ -62,8 +63,27 @@ class ControllersWorld(World):
         #: whether `FEATURE` crashes each decode step, and whether its rank can tell
         self.has_faulty_feature = self.feature_is_named = False
         self._had_crashed: set[int] = set()
-        config = SimpleNamespace(model_config=SimpleNamespace(dtype="torch.float32"))
-        SwitchesPlugin(Paths("run")).attach(SimpleNamespace(failover=self.actor, manager=config))
+        #: through how many more starts each group's weights are corrupt, and when each last gave a client a token
+        self.corrupt_for, self.served_at = [0] * len(self.known), [0.0] * len(self.known)
+
+    def _start_frontend(self, loop: VirtualLoop, args: KevlarArgs) -> None:
+        super().__init__(loop, args)
+        self.table = GroupMembership(args)
+        self.known = [*self.table.groups.values()]
+        self.actor.journal.weights = AT_START
+        self.controllers = Controllers(self, self._run_dir.name)
+
+    async def crash_frontend(self) -> None:
+        """Its requests end with it. The next frontend finds the groups as they are."""
+        running = [known.id for known in self.known if known.lifecycle.is_ready]
+        self.actor.close()
+        self.actor.hooks.clear()
+        self.wanted.clear()
+        self._start_frontend(self.loop, self.args)
+        self.actor.spawn(self.actor.run())
+        for group in running:
+            self._announce(group)
+        await asyncio.sleep(0.5)
 
     # ---- the replicas' side --------------------------------------------------------------------------------------
 
@@ -82,7 +102,14 @@ class ControllersWorld(World):
                 down_s = max(0.0, self.outages[event.group][1] - self.loop.now) + self.random.choice([0.3, 2, 8])
                 self.loop.call_later(down_s, self.start, event.group)
 
+    def kill(self, group: int, epoch: int, cause: str, planned: bool = False) -> None:
+        self.end(group, "operator" if planned else "unfit", cause)
+
     def start(self, group: int) -> None:
+        self.corrupt_for[group] = max(0, self.corrupt_for[group] - 1)
+        self._announce(group)
+
+    def _announce(self, group: int) -> None:
         info = {"max_total_num_tokens": 10**7, HARDWARE: "A10", HAD_CRASHED: group in self._had_crashed}
         info[SWITCHES] = msgspec.to_builtins(self.switches[group])
         self._had_crashed.discard(group)
@@ -139,11 +166,9 @@ class ControllersWorld(World):
     async def maybe_drain(self) -> bool:
         if drains := self.random.random() < 0.2:
             await asyncio.sleep(self.random.uniform(0, 3))
-            self.drain(self.random.randrange(len(self.known)), migrates_at=self.loop.now)
-            self.actor.route()
+            await self.controllers.drain_group(group := self.random.randrange(len(self.known)), 0.0)
             await asyncio.sleep(self.random.uniform(0, 3))
-            self.drain()
-            self.actor.route()
+            await self.controllers.undrain_group(group)
         return drains
 
     async def until(self, condition: Callable[[], object], what: str, timeout_s: float = 3000) -> None:
@@ -167,7 +192,7 @@ class ControllersWorld(World):
 
     def enable_features(self) -> None:
         """As `ctl enable all` and `ctl restart --all` do."""
-        board = next(hook._board for hook in self.actor.hooks if hasattr(hook, "_board"))
+        board = self.controllers.board
         for feature in {feature for switches in self.switches for feature in switches}:
             board.enable(feature)
         for group, switches in enumerate(self.switches):
@@ -318,7 +343,31 @@ async def feature_episode(w: ControllersWorld, beside: int) -> None:
     await w.settle()
 
 
+async def corruption_episode(w: ControllersWorld, beside: int) -> None:
+    """A group's weights go bad, and the frontend may crash at any time of the repair."""
+    await w.controllers.auditor.audit_now()
+    await w.streams(min(beside, 8))
+    w.corrupt_for[group := w.random.randrange(len(w.known))] = w.random.randint(1, MAX_RESTARTS)
+    if w.random.random() < 0.3:
+        await w.crash_frontend()
+    await w.controllers.auditor.audit_now()
+    await asyncio.sleep(0.01)
+    found_at, operator = w.loop.now, asyncio.ensure_future(w.maybe_drain())
+    while w.corrupt_for[group]:
+        assert w.served_at[group] <= found_at, "a replica that is known to be corrupt serves"
+        assert w.loop.now < found_at + 200, "the corrupt replica is never repaired"
+        if w.random.random() < 0.15:
+            await w.crash_frontend()
+        w.ask(5), w.ask(5)
+        await asyncio.sleep(0.7)
+    await operator
+    await w.settle()
+    findings = w.controllers.report.findings
+    await w.until(lambda: not any(finding.is_open for finding in findings), "the finding is settled", 30)
+
+
 EPISODES = {
+    corruption_episode: 2,
     poison_episode: 10,
     outage_episode: 4,
     crash_episode: 3,
@@ -330,16 +379,19 @@ EPISODES = {
 
 
 def play_controllers(
-    script: Callable[[ControllersWorld], Coroutine[Any, Any, None]], groups: int, seed: int = 0, **flags: Any
+    script: Callable[[ControllersWorld], Coroutine[Any, Any, None]], groups: int, seed: int = 0
 ) -> None:
     async def main(w: ControllersWorld) -> None:
         w.random, w.is_external = random.Random(seed), seed % 4 == 3
         for group in range(groups):
             w.start(group)
         await asyncio.sleep(1)
-        await script(w)
+        with w._run_dir:
+            await script(w)
 
-    args = KevlarArgs(worker_groups=groups, hang_timeout=HANG_TIMEOUT_S, hold_timeout=HOLD_TIMEOUT_S, **flags)
+    args = KevlarArgs(
+        worker_groups=groups, hang_timeout=HANG_TIMEOUT_S, hold_timeout=HOLD_TIMEOUT_S, on_corruption="restart"
+    )
     with patch.dict(os.environ):
         os.environ.pop(NO_SLOW_DETECTION_ENVIRONMENT, None)
         play(main, args, ControllersWorld)
