@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from array import array
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,13 +15,11 @@ import torch
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.replication import promotion_audit as promote
 from sglang_kevlar.kv.replication.blocks import pack
+from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
-from sglang_kevlar.kv.replication.pools import describe_pool
 from sglang_kevlar.kv.replication.promotion_audit import Auditor
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
-
-from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, UnquantizedKVCacheMethod  # isort: skip
 
 BLOCK = 4
 SLOTS = 64
@@ -30,14 +29,9 @@ class World:
     """A full KV pool, a request whose tokens occupy the slots in reverse, and a store with the request's blocks."""
 
     def __init__(self, dtype: torch.dtype) -> None:
-        pool = MHATokenToKVPool.__new__(MHATokenToKVPool)
         generator = torch.Generator().manual_seed(1)
-        pool.k_buffer, pool.v_buffer = (
-            [torch.randn(SLOTS, 2, 8, generator=generator).to(dtype) for _ in range(2)] for _ in range(2)
-        )
-        pool.kv_cache_layout, pool.size, pool.dtype = "nhd", SLOTS, dtype
-        pool.quant_method = UnquantizedKVCacheMethod()
-        self.rows = PoolRows(describe_pool(pool))
+        self.kv = Part("KV", Slots.FULL, [torch.randn(SLOTS, 2, 8, generator=generator).to(dtype) for _ in range(4)])
+        self.rows = PoolRows(Description([replace(self.kv, dtype=dtype)], SLOTS, dtype))
         self.counters = ShadowCounters()
         self.table = torch.arange(SLOTS - 1, -1, -1).view(1, SLOTS)
         self.auditor = Auditor(self.rows, BLOCK, self.table, self.counters)
@@ -155,3 +149,16 @@ def test_out_of_memory_skips_the_audit_and_allows_the_next_one(world: World, mon
     world.expect()
     world.prefill(0, 32)
     assert world.found == (6, 0)
+
+
+def test_packed_rows_and_those_of_a_draft_model_are_not_compared(world: World, caplog) -> None:
+    keys = Part("index keys", Slots.FULL, [torch.zeros(SLOTS // BLOCK, 7, dtype=torch.uint8)], BLOCK)
+    plain = replace(world.kv, dtype=world.kv.buffers[0].dtype)
+    rows = PoolRows(Description([keys, plain, replace(plain, is_draft=True)], SLOTS, torch.float32))
+    one, other = (np.concatenate([[byte] * 7, world.held[0], world.held[byte]]).astype(np.uint8) for byte in (1, 2))
+    assert rows.distance(one, other) == 0
+
+    packed = PoolRows(Description([keys], SLOTS, torch.float32))
+    auditor = Auditor(packed, BLOCK, world.table, world.counters)
+    assert not auditor.choose(1.0) and not auditor.choose(1.0)
+    assert caplog.text.count("--shadow-audit is off") == 1

@@ -137,9 +137,6 @@ def test_the_layout_distinguishes_dtypes_and_shapes():
         "NoOpMHATokenToKVPool",
         "PageMajorMHATokenToKVPool",
         "MLATokenToKVPoolFP4",
-        "DSATokenToKVPool",
-        "MHATokenToKOnlyPool",
-        "MiniMaxSparseKVPool",
     ],
 )
 def test_pool_with_more_than_rows_is_refused_by_name(name):

@@ -38,6 +38,8 @@ class Part:
     is_shared: bool = False
     #: whether only the draft model reads it, so that wrong values cost accepted drafts and change no output
     is_draft: bool = False
+    #: the type of all its values; None if a row mixes types, such as packed values and their scales
+    dtype: torch.dtype | None = None
 
 
 @dataclass(frozen=True)

@@ -104,7 +104,8 @@ class PoolRows:
         self._stream = stream
         self._to_host = None if stream is None else torch.cuda.Stream(stream.device)
         self.capacity_tokens = description.capacity_tokens
-        self._dtype = description.dtype
+        #: for each buffer: the type of its values; None if they are packed, or a draft model's, which may be stale
+        self._dtypes = [None if part.is_draft else part.dtype for part in description.parts for _ in part.buffers]
         self.dtype = str(description.dtype).removeprefix("torch.")
 
     def buffer_bytes(self, tokens: int) -> list[int]:
@@ -177,9 +178,22 @@ class PoolRows:
             return self.kernel
         return self._by_buffer
 
+    @property
+    def has_distance(self) -> bool:
+        return any(self._dtypes)
+
     def distance(self, one: np.ndarray, other: np.ndarray) -> float:
-        """The distance of two blocks (uint8), relative to the norm of the first. NaN if any value is NaN."""
-        first, second = (torch.from_numpy(block).view(self._dtype).float() for block in (one, other))
+        """The distance of two blocks (uint8), relative to the norm of the first. NaN if any value is NaN.
+
+        Only the buffers with plain values of the target model count.
+        """
+        sizes = [size * len(one) // sum(self._unit_bytes) for size in self._unit_bytes]
+
+        def values(block: np.ndarray) -> torch.Tensor:
+            buffers = zip(torch.from_numpy(block).split(sizes), self._dtypes, strict=True)
+            return torch.cat([data.clone().view(dtype).float() for data, dtype in buffers if dtype])
+
+        first, second = values(one), values(other)
         norm = torch.linalg.vector_norm(first)
         return float(torch.linalg.vector_norm(first - second) / norm.clamp_min(1e-30))
 

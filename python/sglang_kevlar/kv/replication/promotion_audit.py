@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import random
 import threading
 from collections.abc import Sequence
@@ -63,6 +64,10 @@ class Auditor:
         """First rank only, which decides for all: whether the next request is to be audited."""
         now = clock.monotonic()
         if now < self._busy_until or random.random() >= share:
+            return False
+        if not self._rows.has_distance:
+            logger.warning("--shadow-audit is off: this model's KV is packed with its scales, and cannot be compared.")
+            self._busy_until = math.inf
             return False
         self._busy_until = now + AUDIT_TIMEOUT_S
         return True

@@ -354,12 +354,6 @@ def _make(
     peers: PeerPools | None,
 ) -> tuple[RankShadow | None, Promoter]:
     """Raises ValueError, TransportError or ClusterKeyError with the reason why replication is not possible."""
-    if not kv_api.has_radix_core(scheduler):
-        raise ValueError("it needs SGLang's unified radix cache")
-    if not scheduler.is_generation:
-        raise ValueError("the model does not generate")
-    if plan.pp_size > 1 and (plan.attn_dp_size > 1 or not scheduler.spec_algorithm.is_none()):
-        raise ValueError("--pp-size with DP attention or speculative decoding is not supported")
     description = describe(scheduler)
     stream = _stream_of_passes(scheduler, plan.pp_size)
     rows, checkpoints = PoolRows(description.only(Slots.FULL), stream), None

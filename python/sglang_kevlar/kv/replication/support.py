@@ -147,7 +147,7 @@ def _flag_refusals(setup: Setup) -> Iterator[str]:
         yield "it needs SGLang's unified radix cache"
     yield from _switches(setup, _REFUSED_SWITCHES)
     for name in ("dcp_size", "attn_cp_size"):
-        if flags.get(name, 1) > 1:
+        if (flags.get(name) or 1) > 1:
             yield f"context parallelism ({_spelling(name)}) is not supported"
     if algorithm and algorithm.upper() not in ALGORITHMS:
         yield f"--speculative-algorithm {algorithm} is not supported"
