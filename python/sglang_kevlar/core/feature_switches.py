@@ -27,7 +27,7 @@ UNRELATED_AFTER_S = 600.0
 #: A feature that crashes have switched off is checked again after this long, and after twice as long each further time.
 RECHECK_AFTER_S = 3600.0
 
-Cause = Literal["", "flag", "operator", "self-check", "no gain", "crash", "other groups", "safe mode"]
+Cause = Literal["", "flag", "operator", "self-check", "inconclusive", "no gain", "crash", "other groups", "safe mode"]
 #: These causes rest on where a traceback ended, or on no evidence about the feature at all.
 _WEAK_CAUSES = ("crash", "other groups", "safe mode")
 
@@ -42,6 +42,8 @@ class Switch(msgspec.Struct, frozen=True):
     reason: str = ""
     #: the epoch that the feature has ended, or in which it is being checked
     epoch: int = -1
+    #: whether an operator has enabled the feature since it was last off, so that it needs no proof
+    is_enabled_by_operator: bool = False
 
     @property
     def is_off(self) -> bool:

@@ -51,6 +51,10 @@ class SchedulerHooks:
         """What has to pass before the group first serves, by the name of the optional feature that it proves."""
         return {}
 
+    def unproven_features(self) -> tuple[str, ...]:
+        """The features among `self_checks` that stay off unless their check passes, or an operator enables them."""
+        return ()
+
     def add_init_info(self, info: dict[str, Any]) -> None:
         """Add to what the rank reports when it is ready (keys in `core.group_messages`)."""
 

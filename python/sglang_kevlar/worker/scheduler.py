@@ -179,6 +179,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         may_check = wait_for_promotion is None and contract.holds("self-check") and can_check(self)
         if switches is not None and may_check and self._due_checks():
             self._self_check = SelfCheck(self, switches, self._due_checks)
+        elif switches is not None:
+            self.switch_off_unproven()
 
     def _start_connector(self, connector: KVConnector) -> bool:
         if not all(map(contract.holds, connector.needs)):
@@ -234,6 +236,13 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self.set_features([each for each in self._connectors if each not in stopped], self._plugins)
         for connector in stopped:
             self._deferred = [*connector.switch_off(), *self._deferred]
+
+    def switch_off_unproven(self) -> None:
+        """All ranks call this before they serve: after the self-check, or in its place."""
+        assert self._switches is not None
+        for name in [name for feature in self._features for name in feature.unproven_features()]:
+            if (verdict := self._switches.verdict_without_proof(name)) is not None:
+                self.set_switches({name: verdict})
 
     def warm_up(self) -> None:
         with self.without_metrics():

@@ -47,7 +47,11 @@ class WrongResultError(Exception):
 
 
 class CannotCheckError(Exception):
-    """The model or its flags do not allow a check. The feature stays on."""
+    """The model or its flags do not allow a check. The feature stays on, unless it is among `unproven_features`."""
+
+
+class InconclusiveError(CannotCheckError):
+    """The check has found no fault, but it might have missed one."""
 
 
 class NoGainError(Exception):
@@ -129,6 +133,7 @@ class SelfCheck:
                     self._switches.set(feature, baseline)
                 else:
                     yield from self._check(feature, check)
+        self._scheduler.switch_off_unproven()
         results = [f"{name} {each.reason or 'passed'}" for name, each in self._switches.switches.items() if name in due]
         if get_parallel().tp_rank == get_parallel().pp_rank == 0:
             logger.info("Self-check in %.1f s: %s.", clock.monotonic() - began, "; ".join(results))
@@ -158,6 +163,8 @@ class SelfCheck:
             return next(steps) if requests is None else steps.send(self.reqs)
         except StopIteration:
             return Switch("on")
+        except InconclusiveError as reason:
+            return Switch("on", reason=f"was not proven: {reason}")
         except CannotCheckError as reason:
             return Switch("on", reason=f"was not checked, because {reason}")
         except NoGainError as reason:

@@ -6,6 +6,8 @@ import logging
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
+from msgspec.structs import replace
+
 from sglang_kevlar.core.feature_switches import SWITCHABLE, Switch
 from sglang_kevlar.runtime.bootstrap import Incarnation
 from sglang_kevlar.runtime.switch_files import SwitchFiles
@@ -37,7 +39,7 @@ class RankSwitches:
         for feature, switch in self.switches.items():
             # The self-check would delay the recovery from a crash, so it waits for a planned restart.
             if switch.state == "pending" and any(restarts):
-                self.switches[feature] = Switch("checking")
+                self.switches[feature] = Switch("checking", is_enabled_by_operator=switch.cause == "operator")
             if self.switches[feature] != own.get(feature) and not self._incarnation.ahead:
                 self._files.write(feature, self.switches[feature])
         self._apply()
@@ -45,7 +47,20 @@ class RankSwitches:
     def is_unchecked(self, feature: str) -> bool:
         return contract.holds(feature) and (feature not in self.switches or self.switches[feature].state == "checking")
 
+    def verdict_without_proof(self, feature: str) -> Switch | None:
+        """For a feature that must not run unproven, when no more checks follow. None if its switch can stay."""
+        switch = self.switches.get(feature, Switch("checking"))
+        if switch.is_off or (switch.state == "on" and (switch.is_enabled_by_operator or not switch.reason)):
+            return None
+        reason = switch.reason or "was not checked, because the self-check is off or cannot run"
+        if switch.is_enabled_by_operator:
+            return Switch("on", reason=reason)
+        advice = f"`ctl enable {feature}` and `ctl restart --all` turn it on at your own risk"
+        return Switch("off", "inconclusive", f"{reason}; it is untested with this kind of model; {advice}")
+
     def set(self, feature: str, switch: Switch) -> None:
+        if not switch.is_off and feature in self.switches and self.switches[feature].is_enabled_by_operator:
+            switch = replace(switch, is_enabled_by_operator=True)
         self.switches[feature] = switch
         self._files.write(feature, switch)
         self._apply()

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from kevlar_testing.e2e import hybrid_drafts, planted_faults
+from kevlar_testing.e2e import hybrid_drafts, planted_faults, planted_models
 from sglang_cpu import pacing
 from sglang_kevlar.kv.replication import (
     checkpoints,
@@ -24,8 +24,8 @@ from sglang_kevlar.kv.replication import (
     promoter,
     promotion_queue,
     rank,
-    self_check,
     sender,
+    speed_check,
 )
 from sglang_kevlar.kv.replication.description import Description, Slots
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
@@ -139,6 +139,15 @@ def with_planted_faults() -> None:
     planted_faults.install()
 
 
+def with_planted_models() -> None:
+    planted_models.install()
+
+
+def with_planted_models_on_simulated_gpu() -> None:
+    on_simulated_gpu()
+    planted_models.install()
+
+
 def with_planted_faults_on_simulated_gpu() -> None:
     on_simulated_gpu()
     small_promotion_rounds()
@@ -234,13 +243,13 @@ def paced_copies() -> None:
         time.sleep(pace.slowdown * len(slots) * pace.kv_bytes_per_token / bytes_per_s)
         write(rows, slots, *args)
 
-    PoolRows.write, self_check.is_worth_timing = write_slowly, lambda *_: True
+    PoolRows.write, speed_check.is_worth_timing = write_slowly, lambda *_: True
     sizes = [(promotion_queue, "INLINE_BYTES"), (promotion_queue, "ROUND_BYTES"), (promoter, "WRITE_BYTES")]
     for module, name in (*sizes, (sender, "WINDOW_BYTES"), (sender, "MAX_STAGED_BYTES"), (lookup, "AHEAD_BYTES")):
         setattr(module, name, int(getattr(module, name) * token_bytes / pace.kv_bytes_per_token))
     for module, name in (
         (payoff, "ATTENTION_PARITY_TOKENS"),
         (payoff, "MIN_PREFILL_TOKENS"),
-        (self_check, "TIMED_TOKENS"),
+        (speed_check, "TIMED_TOKENS"),
     ):
         setattr(module, name, int(getattr(module, name) / scale))

@@ -77,6 +77,8 @@ class Checkpoints:
         self.window_tokens = -(-int(self._tree.sliding_window_size) // page) * page if window.parts else 0
         #: Intervals are multiples of this, because SGLang snapshots a decoding request's state only there.
         self.grid_tokens = math.lcm(self._block, kv_api.state_grid(page) if self.has_state else WINDOW_GRID_TOKENS)
+        #: A prefix hit leaves at least so many tokens of a prompt to be computed.
+        self.min_tail_tokens = max(1, int(self._tree.window_reprefill_tail_tokens()))
         #: the most tokens that the passes in flight can add to a request
         self._lookahead_tokens = 2 * int(scheduler.step_tokens)
         # The oldest tokens of the window come first, because SGLang frees them first.

@@ -15,10 +15,11 @@ from sglang_kevlar.kv.persistent.connector import PersistentKVConnector
 from sglang_kevlar.kv.persistent.prefetch import POLL_INTERVAL_S
 from sglang_kevlar.kv.replication import rank as replication
 from sglang_kevlar.kv.replication.lookup import PromoteReq, PromoteRoundReq
+from sglang_kevlar.kv.replication.loopback_trial import LoopbackTrial
 from sglang_kevlar.kv.replication.payoff import Speeds, prefill_cost
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.rank import RankShadow
-from sglang_kevlar.kv.replication.self_check import ReplicationCheck
+from sglang_kevlar.kv.replication.self_check import check_promotion, check_replication, check_round_trip
 from sglang_kevlar.kv.replication.sender import FaultInjector
 from sglang_kevlar.runtime.bootstrap import Incarnation
 from sglang_kevlar.upstream import contract
@@ -66,15 +67,18 @@ class ReplicationConnector(KVConnector):
         return True
 
     def self_checks(self) -> Mapping[str, Check]:
-        if self.promoter.checkpoints is not None:
-            return {}
-        check = partial(ReplicationCheck, self._scheduler, self.shadow, self.promoter)
+        trial = partial(LoopbackTrial, self._scheduler, self.shadow, self.promoter)
+        segments = [] if self.promoter.checkpoints is None else self.promoter.checkpoints.segments
+        has_kernel = self.promoter.rows.kernel or any(segment.rows.kernel for segment in segments)
         # The kernel comes first. If it fails, the others copy layer by layer.
-        kernel: dict[str, Check] = {"kv-copy-kernel": lambda: check().promotion()} if self.promoter.rows.kernel else {}
+        kernel = {"kv-copy-kernel": lambda: check_round_trip(trial())} if has_kernel else {}
         return kernel | {
-            "kv-replication": lambda: check().replication(),
-            "kv-promotion": lambda: check().promotion_and_speed(self._speeds_file),
+            "kv-replication": lambda: check_replication(trial()),
+            "kv-promotion": lambda: check_promotion(trial(), self._speeds_file),
         }
+
+    def unproven_features(self) -> tuple[str, ...]:
+        return () if self.promoter.description.ran_end_to_end else ("kv-promotion",)
 
     def add_init_info(self, info: dict[str, Any]) -> None:
         if self.shadow is not None:

@@ -132,6 +132,8 @@ class RankShadow:
             needed_gib = KEPT_CHECKPOINTS * checkpoints.blocks * layout.block_bytes / 2**30
             raise ValueError(f"--shadow-memory is too small for one request's checkpoints, of {needed_gib:.3g} GiB")
         self._rank = rank
+        #: False if another rank stores this rank's rows, and the store has only checkpoints
+        self.has_rows = has_rows
         self._only_other_launches = _reads_peer_pools(peers, place.plan)
         self.counters = ShadowCounters(
             ranks=place.sharers if has_rows else 0,
@@ -174,8 +176,7 @@ class RankShadow:
         sent = shape = None
         if checkpoints is not None:
             sent = CheckpointSender(checkpoints, layout.block_tokens, self._sender)
-            tail = max(1, scheduler.tree_cache.window_reprefill_tail_tokens())
-            shape = CheckpointShape(checkpoints.blocks, checkpoints.window_tokens, tail)
+            shape = CheckpointShape(checkpoints.blocks, checkpoints.window_tokens, checkpoints.min_tail_tokens)
         self.exporter = self._make_exporter(self._sender, args.shadow_min_context, self.counters, checkpoints=sent)
         report = CountersFile(paths.shadow_counters(group, epoch, rank), self.counters)
         self._server = ShadowServer(ports, layout, self.store, self.counters, report)
