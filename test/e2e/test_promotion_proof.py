@@ -131,7 +131,9 @@ def slow(model: str, flags: str = ""):
 @pytest.mark.parametrize(
     ("model", "flags"),
     [
-        *(pytest.param(model, "", id=model) for model in ("nemotron-h-f32", "gpt-oss-f32")),
+        pytest.param("nemotron-h-f32", "", id="nemotron-h-f32"),
+        # The check's own context is shorter.
+        pytest.param("gpt-oss-f32", "--shadow-min-context 1000", id="gpt-oss-f32"),
         slow("qwen3.5-f32"),
         slow("qwen3.5-f32", "--tp-size 2 --chunked-prefill-size 200"),
         slow("qwen3.5-f32", "--tp-size 2 --dp-size 2 --enable-dp-attention"),

@@ -192,6 +192,8 @@ class RankShadow:
             shape,
         )
         self.promotions = PromotionQueue(self.lookups, layout.block_bytes, self.promoter.is_round_staged)
+        #: `exporter` is another one during the self-check
+        self._serving_exporter = self.exporter
         self._given_min_context = self.exporter.min_context
         #: A handoff to a decode group waits for all KV, however long its copy takes.
         self._hands_off = bool(args.prefill_groups)
@@ -213,7 +215,7 @@ class RankShadow:
     @contextmanager
     def replicating_to_itself(self, content: str) -> Iterator[None]:
         """For the self-check. Contexts of any length are replicated, with checkpoints at the shortest interval."""
-        serving, sender, sent = self.exporter, LoopbackSender(self.store, self._layout), None
+        sender, sent = LoopbackSender(self.store, self._layout), None
         if (checkpoints := self._checkpoints) is not None:
             sent = CheckpointSender(checkpoints, self._layout.block_tokens, sender, checkpoints.grid_tokens)
         self.exporter = self._make_exporter(sender, 0, ShadowCounters(), checkpoints=sent)
@@ -221,7 +223,7 @@ class RankShadow:
         try:
             yield
         finally:
-            self.exporter = serving
+            self.exporter = self._serving_exporter
 
     def follow(self, plan: ShadowPlanReq) -> None:
         if plan.content != self.content or (self._flushed and not plan.flushing):
@@ -288,7 +290,7 @@ class RankShadow:
         if not self._hands_off:
             even = self.promoter.payoff.min_context(clock.monotonic())
             # A failover may recompute one checkpoint interval in any case.
-            self.exporter.min_context = max(self._given_min_context, even, interval)
+            self._serving_exporter.min_context = max(self._given_min_context, even, interval)
 
     def promotions_ahead(self) -> list[PromoteReq]:
         """First rank only, when the group has nothing else to do."""
