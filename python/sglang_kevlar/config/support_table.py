@@ -133,7 +133,11 @@ _EXTERNAL_CACHE = (
     "All groups share the external cache, as separate servers would, and do not copy KV from each other. Weights "
     "cannot be updated at run time, because the cache would keep KV from the old weights."
 )
-_NOT_REPLICATED = "KV cache replication is off, so on GPUs a migrated request is recomputed from its first token."
+_CHECKPOINTED = "On GPUs, a migrated request is recomputed from its last replicated checkpoint."
+_OTHER_DRAFTS = (
+    "KV cache replication works with DFLASH, DSPARK and DFLY. With the others it is off, so on GPUs a migrated request "
+    "is recomputed from its first token."
+)
 _EXPERIMENTAL = "Experimental in SGLang."
 _WATERMARK = "The watermark continues after the delivered tokens."
 _SESSION = "A session (`/open_session`) lives in one group. If that group fails, so do its current and later requests."
@@ -196,15 +200,15 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Kind(
         "Models with sliding windows",
         lambda config: bool(config.is_hybrid_swa),
-        _NOT_REPLICATED,
+        _CHECKPOINTED,
         ran="test/e2e/test_sliding_window_models.py",
     ),
-    Kind("Models with linear attention or recurrent states", _is_mamba, _NOT_REPLICATED, ran="test/e2e/test_hybrid.py"),
+    Kind("Models with linear attention or recurrent states", _is_mamba, _CHECKPOINTED, ran="test/e2e/test_hybrid.py"),
     # ---- Speculative decoding
     _one_of("speculative_algorithm", TESTED_SPECULATION, ran="test/e2e/test_speculation.py"),
     Served(
         "speculative_algorithm",
-        _NOT_REPLICATED,
+        _OTHER_DRAFTS,
         when="any other",
         applies=lambda value: value is not None and str(value).upper() not in TESTED_SPECULATION,
     ),
