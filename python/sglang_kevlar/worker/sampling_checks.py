@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import os
+from array import array
+from statistics import fmean
 from typing import TYPE_CHECKING
 
 from sglang_kevlar.core.resume_state import ResumeState
@@ -19,14 +21,18 @@ from sglang_kevlar.worker.self_check import (
 )
 
 if TYPE_CHECKING:
+    from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
+    from sglang.srt.managers.schedule_batch import Req
     from sglang.srt.managers.scheduler import Scheduler
 
 _NAN_VARIABLES = ("SGLANG_SANITIZE_NAN_LOGITS", "SGLANG_ENABLE_NAN_LOGITS_CHECK", "SGLANG_ENABLE_ASYNC_ASSERT")
 #: a logit bias that decides the token
 _DECISIVE_BIAS = 10_000.0
 _DELIVERED_TOKENS = 4
-#: In nats. Decode and prefill differ by less, even in FP8; after other tokens, logprobs differ by more.
-_MAX_ROUNDING = 0.5
+#: Forced decode may differ from its control by this multiple of what the control differs from a prefill.
+_ROUNDING_MULTIPLE = 2.0
+#: In nats. One prefill may miss a rare rounding event, such as another choice of expert.
+_MIN_TOLERANCE = 0.25
 
 
 def check_sampling_guard(scheduler: Scheduler) -> CheckSteps:
@@ -45,22 +51,45 @@ def check_sampling_guard(scheduler: Scheduler) -> CheckSteps:
 
 
 def check_forced_decode(scheduler: Scheduler) -> CheckSteps:
-    """After forced tokens, the model must predict what it predicts after a prefill of the same tokens."""
+    """After forced tokens, the model must predict what it predicts after sampling the same tokens itself.
+
+    That control runs the same kernels on the same shapes, so it rounds alike however coarse the quantization is. For
+    kernels that do not repeat themselves, a prefill of the same tokens shows how much rounding matters.
+    """
     prompt = prompt_for(scheduler)
-    delivered = prompt[1 : 1 + _DELIVERED_TOKENS]
-    resumed = as_resumed(greedy(prompt, _DELIVERED_TOKENS + 1), ResumeState(output_ids=delivered))
-    prefilled = greedy(prompt + delivered, 1)
-    prefilled.cache_salt = "self-check"
-    for request in (resumed, prefilled):
-        request.return_logprob, request.token_ids_logprob = True, sorted(set(prompt))
-    reference = yield from run_one(prefilled)
+    scored = sorted(set(prompt))
+
+    def scoring(request: TokenizedGenerateReqInput, cache_salt: str | None = None) -> TokenizedGenerateReqInput:
+        request.return_logprob, request.token_ids_logprob, request.cache_salt = True, scored, cache_salt
+        return request
+
+    # Like the resumed request, the control begins with the KV of the prompt, and one more token.
+    first = (yield from run_one(scoring(greedy(prompt, 1), "control"))).output_ids[0]
+    control = yield from run_one(scoring(greedy(prompt + array("q", [first]), _DELIVERED_TOKENS), "control"))
+    delivered = array("q", [first, *control.output_ids[: _DELIVERED_TOKENS - 1]])
+    prefilled = yield from run_one(scoring(greedy(prompt + delivered, 1), "prefill"))
+
+    # Without the bias, the resumed request would sample the delivered tokens even if nothing forced them.
+    other = next((token for token in prompt if token not in delivered), prompt[0])
+    biased = greedy(prompt, _DELIVERED_TOKENS + 1, logit_bias={str(other): _DECISIVE_BIAS})
     yield from run_one(greedy(prompt, 1))
-    forced = yield from run_one(resumed)
+    forced = yield from run_one(scoring(as_resumed(biased, ResumeState(output_ids=delivered))))
     if forced.output_ids[:_DELIVERED_TOKENS] != delivered:
         raise WrongResultError("a delivered token has changed")
-    scores = [req.logprob.output_token_ids_logprobs_val[-1] for req in (forced, reference)]
-    gaps = [gap for one, other in zip(*scores, strict=True) if math.isfinite(gap := abs(float(one) - float(other)))]
+
+    unbiased = [position for position, token in enumerate(scored) if token != other]
+    difference, rounding = (_distance(control, req, unbiased) for req in (forced, prefilled))
+    if difference > max(_MIN_TOLERANCE, _ROUNDING_MULTIPLE * rounding):
+        raise WrongResultError(
+            f"logprobs after the forced tokens are off by {difference:.2f} nats, and rounding explains {rounding:.2f}"
+        )
+
+
+def _distance(one: Req, other: Req, positions: list[int]) -> float:
+    """The mean difference of two requests' last logprobs, in nats, without the constant that a logit bias adds."""
+    ones, others = (req.logprob.output_token_ids_logprobs_val[-1] for req in (one, other))
+    gaps = [gap for at in positions if math.isfinite(gap := float(ones[at]) - float(others[at]))]
     if not gaps:
         raise CannotCheckError("the model gives no logprobs")
-    if (difference := sum(gaps) / len(gaps)) > _MAX_ROUNDING:
-        raise WrongResultError(f"logprobs after the forced tokens are off by {difference:.2f} nats")
+    shift = fmean(gaps)
+    return fmean(abs(gap - shift) for gap in gaps)

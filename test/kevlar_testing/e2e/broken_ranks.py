@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -159,28 +159,56 @@ def emulated_fp8() -> None:
 
     A prefill repeats itself, so a control that only prefills finds no difference at all.
     """
-    from sglang.srt.layers.linear import LinearBase
-    from sglang.srt.model_executor.model_runner import ModelRunner
 
     def rounded(values: torch.Tensor) -> torch.Tensor:
         blocks = values.float().unflatten(-1, (-1, 64))
         scale = blocks.abs().amax(-1, keepdim=True).clamp_min(1e-10) / 448
         return ((blocks / scale).to(torch.float8_e4m3fn).float() * scale).flatten(-2)
 
-    def linear(layer: Any, inputs: torch.Tensor, bias: None = None) -> torch.Tensor:
-        outputs = rounded(inputs) @ layer.rounded_weight.T
-        return (outputs * (1 + noise * torch.randn_like(outputs)) if noise else outputs).to(inputs.dtype)
+    _quantize_linear_layers(rounded, prefill_noise=0.0, decode_noise=1e-6)
 
-    def forward_in_fp8(runner: Any, batch: Any, *args: Any, **options: Any) -> Any:
+
+def emulated_fp4_with_planted_faults() -> None:
+    """As `emulated_fp8`, with the values and blocks of NVFP4. Every pass rounds differently, by half a step of bf16."""
+    levels = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
+
+    def rounded(values: torch.Tensor) -> torch.Tensor:
+        blocks = values.float().unflatten(-1, (-1, 16))
+        scale = blocks.abs().amax(-1, keepdim=True).clamp_min(1e-10) / 6
+        nearest = levels[torch.bucketize(blocks.abs() / scale, (levels[1:] + levels[:-1]) / 2)]
+        return (nearest * blocks.sign() * scale).flatten(-2)
+
+    _quantize_linear_layers(rounded, prefill_noise=2**-9, decode_noise=2**-9)
+    planted_faults.install()
+
+
+def _quantize_linear_layers(
+    rounded: Callable[[torch.Tensor], torch.Tensor], prefill_noise: float, decode_noise: float
+) -> None:
+    """The noise is relative to each output, and the same in every run."""
+    from sglang.srt.layers.linear import LinearBase
+    from sglang.srt.model_executor.model_runner import ModelRunner
+
+    def linear(layer: Any, inputs: torch.Tensor, bias: None = None) -> torch.Tensor:
+        nonlocal is_in_effect
+        is_in_effect, outputs = True, rounded(inputs) @ layer.rounded_weight.T
+        if noise:
+            outputs *= 1 + noise * torch.randn(outputs.shape, generator=generator)
+        return outputs.to(inputs.dtype)
+
+    def forward_quantized(runner: Any, batch: Any, *args: Any, **options: Any) -> Any:
         nonlocal noise
         for layer in runner.model.modules() if noise is None else ():
             if isinstance(layer, LinearBase):
                 layer.rounded_weight, layer.quant_method.apply = rounded(layer.weight), linear
-        noise = 1e-6 if batch.forward_mode.is_decode() else 0.0
-        return forward(runner, batch, *args, **options)
+                layer.sglang_cpu_whole = False  # or the CPU's fast path would skip `quant_method`
+        noise = decode_noise if batch.forward_mode.is_decode() else prefill_noise
+        result = forward(runner, batch, *args, **options)
+        assert is_in_effect, "no layer has used the emulated quantization"
+        return result
 
-    forward, noise = ModelRunner.forward, None
-    ModelRunner.forward = forward_in_fp8
+    forward, noise, is_in_effect, generator = ModelRunner.forward, None, False, torch.Generator().manual_seed(0)
+    ModelRunner.forward = forward_quantized
 
 
 def small_promotion_rounds() -> None:

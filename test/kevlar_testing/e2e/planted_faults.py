@@ -2,6 +2,7 @@
 
 ``FEATURE.raises`` and ``FEATURE.wrong`` apply to all ranks. ``PID.spins`` and ``PID.aborts`` apply to decode steps.
 ``PID.FEATURE.reports`` holds the message of a GPU's error, which surfaces in that feature's code.
+With ``forced-decode.unseen`` the output has the forced tokens, but the model gets the sampled ones.
 """
 
 from __future__ import annotations
@@ -61,11 +62,21 @@ def install() -> None:
                 scores = req.logprob.input_token_logprobs_val
                 scores[1:] = [random.uniform(-50, -25) for _ in scores[1:]]
 
+    force, replaced = forced_decode._force_tokens, []
+
+    def force_unseen(sampled, known):
+        if _is_planted("forced-decode.unseen") and not replaced:
+            replaced.append(sampled.clone())
+        force(sampled, known)
+
     def forward_or_fail(runner, batch, *args, **options):
+        if replaced:
+            batch.input_ids = replaced.pop().to(batch.input_ids.dtype)
         while batch.forward_mode.is_decode() and _is_planted(f"{os.getpid()}.spins"):
             pass
         if batch.forward_mode.is_decode() and _is_planted(f"{os.getpid()}.aborts"):
             os.abort()
         return forward(runner, batch, *args, **options)
 
+    forced_decode._force_tokens = force_unseen
     KevlarScheduler.process_batch_result, ModelRunner.forward = process_probes, forward_or_fail
