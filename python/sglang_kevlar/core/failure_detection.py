@@ -56,6 +56,8 @@ LONG_PHASE_S = 1.0
 CPU_SAMPLE_INTERVAL_S = 0.5
 #: A forward pass has stalled after this multiple of its usual time, and at least these seconds. Its streams migrate.
 STALL_FACTOR, MIN_STALL_S = 5.0, 3.0
+#: A pass that waits for a compiler has stalled only after these seconds: another replica may need the same kernel.
+COMPILE_STALL_S = 30.0
 #: the multiple of a pass's usual time that a wait for the GPU gets besides --hang-timeout
 DEVICE_DEADLINE_FACTOR = 10.0
 
@@ -91,6 +93,8 @@ class PhaseWatch:
         self.compiled = 0.0
         #: watched seconds since the ranks began to do nothing but wait for their GPUs
         self.on_device = 0.0
+        #: seconds for which a compiler may have held up the pass, and the watched seconds that this excuses
+        self.behind_compiler = self.excused = 0.0
         #: the last sample, the age at that time, and the watched seconds since
         self._sample = cpu
         self._age_at_sample = 0.0
@@ -142,6 +146,16 @@ def nears_deadline(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
     """Whether a process has used up half of the time for its phase."""
     limit = deadline(beat, args)
     return limit is not None and now - beat.since_ns / 1e9 > limit / 2
+
+
+def may_wait_for_compiler(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
+    """Whether a phase is so late that `Observation.compiling` will matter: it is halfway to a stall or its deadline."""
+    nears_stall = beat.usual_s > 0 and now - beat.since_ns / 1e9 > _stall_limit_s(beat.usual_s) / 2
+    return (nears_stall and beat.phase in _BUSY) or nears_deadline(beat, args, now)
+
+
+def _stall_limit_s(usual_s: float) -> float:
+    return max(MIN_STALL_S, STALL_FACTOR * usual_s)
 
 
 class EpochWatch:
@@ -298,11 +312,15 @@ class EpochWatch:
         name, (slowest, watch) = max(ranks.items(), key=lambda item: item[1][0].usual_s)
         usual_s = slowest.usual_s if all(beat.usual_s for beat, _ in ranks.values()) else math.inf
         stalled_s = min(each.watched for _, each in ranks.values())
-        if stalled_s > max(MIN_STALL_S, STALL_FACTOR * usual_s) and self._args.detects_slow_groups:
+        is_on_device = all(beat.waits_for_device for beat, _ in ranks.values())
+        if obs.compiling and not is_on_device:
+            watch.behind_compiler += tick
+            watch.excused = stalled_s if watch.behind_compiler < COMPILE_STALL_S else 0.0
+        if stalled_s - watch.excused > _stall_limit_s(usual_s) and self._args.detects_slow_groups:
             suspicions.append(Symptom.STALLED.of(name))
             self.symptoms |= {Symptom.STALLED}
         # A stall alone kills nothing: Triton compiles inside the rank's process, which looks the same.
-        watch.on_device = watch.on_device + tick if all(beat.waits_for_device for beat, _ in ranks.values()) else 0.0
+        watch.on_device = watch.on_device + tick if is_on_device else 0.0
         limit = self._args.hang_timeout + DEVICE_DEADLINE_FACTOR * usual_s
         if watch.on_device <= limit or not self._args.measures_deadlines:
             return None

@@ -81,5 +81,5 @@ class Observation(msgspec.Struct, frozen=True):
     traced: frozenset[str] = frozenset()
     #: for stopped processes, a number that stays the same until the process runs again
     runs: Mapping[str, int] = {}
-    #: whether a process of the launch runs a compiler; only known once a phase `nears_deadline`
+    #: whether a process of the launch runs a compiler; only known once a phase `may_wait_for_compiler`
     compiling: bool = False

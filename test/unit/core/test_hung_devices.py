@@ -7,7 +7,7 @@ import pytest
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.failure_detection import EpochWatch
+from sglang_kevlar.core.failure_detection import EpochWatch, may_wait_for_compiler
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.pass_times import MAX_IN_FLIGHT, PassTimes
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
@@ -32,6 +32,22 @@ def test_spinning_ranks_stall_and_are_killed_in_time(monkeypatch, ranks, tokens,
             stalled_at = round(now)
         now += 0.1
     assert (stalled_at, round(now)) == (stalled_s, killed_s)
+
+
+@pytest.mark.parametrize(
+    ("on_device", "compiles_s", "stalled_s"),
+    [(False, 10, 13), (False, 100, 32), (True, 100, 3)],
+    ids=["the compiler ends", "the compiler takes long", "the GPU hangs beside another replica's compiler"],
+)
+def test_a_compiler_delays_the_stall_of_a_pass_that_may_wait_for_it(monkeypatch, on_device, compiles_s, stalled_s):
+    monkeypatch.delenv(NO_SLOW_DETECTION_ENVIRONMENT, raising=False)
+    beat, args = Heartbeat(Phase.FORWARD, 2, 0, 0, 1, 0.02, on_device), KevlarArgs()
+    watch, now = EpochWatch(args, 0.0), 0.0
+    while Symptom.STALLED not in watch.symptoms:
+        now += 0.1
+        compiling = now < compiles_s and may_wait_for_compiler(beat, args, now)
+        assert watch.observe(Observation({"rank0": beat}, compiling=compiling), now) is None
+    assert now == pytest.approx(stalled_s, abs=0.7)
 
 
 def run(times: PassTimes, kind: str | None, tokens: int, seconds: float) -> float:

@@ -7,7 +7,7 @@ import signal
 from collections.abc import Iterable
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import CPU_SAMPLE_INTERVAL_S, is_in_long_phase, nears_deadline
+from sglang_kevlar.core.failure_detection import CPU_SAMPLE_INTERVAL_S, is_in_long_phase, may_wait_for_compiler
 from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
@@ -156,7 +156,7 @@ def observe(
             process.sampled_at = now
     compiling = (
         compilers is not None
-        and any(nears_deadline(beat, args, now) for beat in beats.values())
+        and any(may_wait_for_compiler(beat, args, now) for beat in beats.values())
         and compilers.is_compiling(now)
     )
     return Observation(beats, frozenset(stopped), cpu, frozenset(traced), stopped, compiling), dead
