@@ -29,6 +29,13 @@ echo 'import sglang_kevlar.upstream.command as command; command.replace()' >"$pa
 python3 -c 'import sglang.launch_server'
 python3 -m sglang_kevlar.launch_server --version
 
+# FlashInfer creates links and lock files among its cubins, which belong to root if the base image has them as a package.
+cubins=$(python3 -c 'import flashinfer_cubin; print(flashinfer_cubin.get_cubin_dir())' 2>/dev/null || true)
+if [ -d "$cubins" ]; then
+    find "$cubins" -name '*.lock' -delete
+    find "$cubins" -type d -exec chmod 1777 {} +
+fi
+
 # Kubernetes' manifests and our own say `python`.
 command -v python >/dev/null || ln -s "$(command -v python3)" /usr/local/bin/python
 # The user, where upstream's image has none with this number. Its home, for caches, is anybody's, so that any uid will do.

@@ -60,6 +60,19 @@ def test_the_build_context_has_only_what_is_needed() -> None:
     assert {"README.md", "pyproject.toml", "python", "scripts", "tools", "docker/install.sh"} == kept
 
 
+@pytest.mark.parametrize("has_cubins", [True, False])
+def test_any_user_can_create_links_among_flashinfers_cubins(tmp_path: Path, has_cubins: bool) -> None:
+    (step,) = re.findall(r"^cubins=.*?^fi$", (REPOSITORY / "docker/install.sh").read_text(), re.DOTALL | re.MULTILINE)
+    (folder := tmp_path / "cubins/flashinfer").mkdir(parents=True)
+    for name in ("kernel.cubin", "export.lock"):
+        (folder / name).touch(0o644)
+    package = f"def get_cubin_dir(): return {str(folder.parent)!r}" if has_cubins else "raise ImportError"
+    (tmp_path / "flashinfer_cubin.py").write_text(package)
+    subprocess.run(["sh", "-euc", step], cwd=tmp_path, check=True, timeout=60)
+    assert all(bool(each.stat().st_mode & 0o002) == has_cubins for each in (folder, folder.parent))
+    assert (folder / "export.lock").exists() != has_cubins and not (folder / "kernel.cubin").stat().st_mode & 0o002
+
+
 def tool(name: str) -> str:
     path = shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name)
     return path or pytest.skip(f"no {name} (scripts/setup --dev installs it)")
