@@ -8,7 +8,7 @@ from pathlib import Path
 import matplotlib
 
 from experiment.figures import WINDOW_S, Run, rolling_ttft, throughput
-from sglang_kevlar.verify.load.plots import mark_fault
+from sglang_kevlar.verify.load.plots import mark_fault, use_log_scale
 
 matplotlib.use("Agg")
 from matplotlib import pyplot
@@ -26,7 +26,7 @@ def draw(runs: Sequence[Run], path: Path) -> None:
     mark_fault([above, below])
     # A run that is shorter than the window has no points, which matplotlib cannot put on a logarithmic axis.
     if any(len(line.get_ydata()) for line in above.lines[: len(runs)]):
-        above.set_yscale("log")
+        use_log_scale(above)
     above.set_ylabel(f"TTFT, s\n(mean of {WINDOW_S:g} s of arrivals)")
     above.legend(loc="upper right")
     below.set_ylabel("tokens/s received")

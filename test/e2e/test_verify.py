@@ -44,6 +44,7 @@ def test_a_healthy_server_passes_on_engines_that_do_not_repeat_themselves(models
         print(printed := run.communicate()[0])
     assert run.returncode == 0 and "exact output is not demanded" in printed
     report = json.loads(text := (tmp_path / "report.json").read_text())
+    assert report["first_start_s"] and "so the rest takes about" in printed
     assert report["recovery_problems"] == {"--keep-kv on --next-epoch on": ""}
     for fault in ("kill", "hang"):
         assert report["baseline"]["trials"][fault]["lost"] and not report["kevlar"]["trials"][fault]["lost"]

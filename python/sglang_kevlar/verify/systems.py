@@ -59,13 +59,18 @@ class Deployment:
 
     def base_gpu_id(self, replica: int) -> int:
         """The first GPU of an unmodified server, so that it uses the GPUs of the worker group with its number."""
+        return self.gpu_ids(replica).stop
+
+    def gpu_ids(self, replicas: int) -> range:
+        """The GPUs of the first ``replicas`` replicas."""
         flags = given_flags.with_canonical_names(self.flags)
 
         def number(flag: str, default: int) -> int:
             return int(given_flags.value(flags, flag) or default)
 
         ranks = number("--tp-size", 1) * number("--pp-size", 1)
-        return number("--base-gpu-id", 0) + replica * ranks * number("--gpu-id-step", 1)
+        first, step = number("--base-gpu-id", 0), number("--gpu-id-step", 1)
+        return range(first, first + replicas * ranks * step, step)
 
 
 class System(abc.ABC):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import json
 import mmap
+import os
 import re
 import subprocess
 import sys
@@ -13,11 +16,12 @@ import msgspec
 import pytest
 
 from kevlar_testing.paths import TESTS
-from sglang_kevlar.verify import systems
+from sglang_kevlar.verify import hardware, systems
 from sglang_kevlar.verify.launch import ROLES, Launch
+from sglang_kevlar.verify.load import plots
 from sglang_kevlar.verify.load.streams import request_body
-from sglang_kevlar.verify.load.timeline import RequestTimeline, SystemResult
-from sglang_kevlar.verify.server import checks, command, flags, render, shared_memory, tables
+from sglang_kevlar.verify.load.timeline import LatencyTarget, RequestTimeline, SystemResult
+from sglang_kevlar.verify.server import checks, command, duration, experiment, flags, render, shared_memory, tables
 from sglang_kevlar.verify.server.results import Audit, Failover, Feature, Load, Report, Round, Run, Trial
 from sglang_kevlar.verify.server.scoring import CheckedStream
 
@@ -76,6 +80,63 @@ def test_both_systems_get_the_replicas_that_a_server_would_start(argv, gpus, rep
 )
 def test_only_recoveries_that_are_off_are_tried(argv, on_gpus, last_flags):
     assert [[*each][-1] for each in flags.faster_recoveries(flags.parse(argv.split()), on_gpus)] == last_flags
+
+
+@pytest.mark.parametrize(
+    ("model", "name"),
+    [
+        ("org/Qwen3-8B", "Qwen3-8B"),
+        ("/srv/models/Qwen3-8B/", "Qwen3-8B"),
+        ("/home/me/hub/models--org--Qwen3-8B/snapshots/12fd25f7", "Qwen3-8B"),
+        ("/home/me/hub/models--gpt2/snapshots/12fd25f7/", "gpt2"),
+        (command.demo.BUILT_IN[1], "the built-in demo model"),
+    ],
+)
+def test_the_report_names_the_model_without_its_path_or_revision(model, name):
+    assert command._model_name(model) == name
+
+
+def test_the_probe_names_the_gpus_that_are_in_use_or_broken(monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(TESTS / "unit/programs/mock_torch"), prepend=os.pathsep)
+    hardware.require_free([0])
+    with pytest.raises(hardware.GpusUnavailableError, match="GPU 1, 2 is in use or does not respond"):
+        hardware.require_free([0, 1, 2])
+
+
+def test_a_stopped_server_gets_time_to_free_its_gpus(monkeypatch):
+    monkeypatch.setattr(hardware, "_busy", Mock(side_effect=[["0"], ["0"], []]))
+    hardware.require_free([0], timeout_s=3600)
+
+
+@pytest.mark.parametrize(
+    ("free_for", "status", "message"),
+    [(0, 2, "Cannot verify: GPU 5"), (2, 2, "Cannot verify: GPU 5"), (3, 0, "are skipped: GPU 5"), (6, 0, "13 starts")],
+)
+def test_no_server_starts_on_a_gpu_that_is_in_use(monkeypatch, tmp_path, capsys, free_for, status, message):
+    started = []
+
+    def run(self, name, *_):
+        started.append(name)
+        self._load.requests_per_s = 1.0
+        self._report.baseline, self._report.kevlar = healthy_run("SGLang"), healthy_run("ours")
+
+    steps = ["fill_caches", "run_baseline", "run_kevlar", *["run_recovery"] * 3]
+    for name in steps:
+        monkeypatch.setattr(experiment.Experiment, name, functools.partialmethod(run, name))
+    monkeypatch.setattr(hardware, "visible_gpus", lambda: 8)
+    monkeypatch.setattr(hardware, "_busy", busy := Mock(side_effect=[[]] * free_for + [["5"]]))
+    monkeypatch.setattr(command, "GPU_RELEASE_TIMEOUT_S", 0)
+    monkeypatch.setattr(command, "_ending_all_descendants", contextlib.nullcontext)
+    monkeypatch.setattr(command, "Progress", lambda: Mock(say=functools.partial(print, file=sys.stderr)))
+    monkeypatch.setattr(render, "can_plot", lambda: False)
+    assert command.main(f"org/model --tp-size 2 --base-gpu-id 1 --gpu-id-step 2 --out {tmp_path}".split()) == status
+    assert started == steps[:free_for] and message in capsys.readouterr().err
+    busy.assert_called_with([1, 3, 5, 7])
+
+
+def test_the_estimate_is_minutes_for_a_small_model_and_hours_for_a_large_one():
+    schedule = duration.Schedule(80, flags.faster_recoveries({}, on_gpus=True))
+    assert [duration.in_words(schedule.remaining_s(start_s)) for start_s in (0, 900)] == ["9 min", "3.3 h"]
 
 
 def test_the_report_keeps_no_free_text_of_the_flags():
@@ -164,6 +225,12 @@ def test_a_recovery_passes_only_if_it_was_in_effect_and_never_changes_the_verdic
     assert re.search(r"--keep-kv on .* passed\n", render.text(report))
 
 
+def test_the_check_and_the_table_agree_about_files_in_shared_memory(report):
+    report.kevlar.trials["kill"].shm_files = 4
+    checks.judge(report)
+    assert report.verdict == "held" and render.text(report).count("4 left (0.0 MiB), none of them ours") == 2
+
+
 def test_an_earlier_first_token_raises_only_the_mean_itl(report):
     report.baseline.rounds = [Round.from_token_times([[4, 5, 6, 7], [4, 5, 6, 7]])]
     report.kevlar.rounds = [Round.from_token_times([[2, 5, 6, 7], [4, 5, 6, 7]])]
@@ -207,6 +274,16 @@ def test_the_page_is_self_contained_even_if_the_server_never_started(report):
     page = render.page(msgspec.json.decode(msgspec.json.encode(report), type=Report))
     assert re.findall(r'(?:src|href)="([^;]*)', page) == ["data:image/png"]
     assert "FAILED: server: error while starting" in page and "<b>" not in page
+
+
+@pytest.mark.parametrize("ttft_s", [0.002, 2.5, 6.0])
+def test_the_plots_label_seconds_as_plain_numbers(ttft_s):
+    timeline = SystemResult("ours", -5.0, 3.0, [RequestTimeline(0.0, [ttft_s, ttft_s + 3], [], None, True)])
+    figure = plots.comparison([timeline], LatencyTarget(ttft_s=2.0, itl_s=1.0), "")
+    for panel in figure.axes[:2]:
+        low, high = panel.get_ylim()
+        labels = [float(text) for label in panel.get_yticklabels(which="both") if (text := label.get_text())]
+        assert sum(low <= label <= high for label in labels) >= 1
 
 
 def test_only_files_that_no_process_uses_count_as_left(tmp_path, monkeypatch):

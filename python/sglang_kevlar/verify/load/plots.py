@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
+from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
 from sglang_kevlar.verify.load.timeline import LatencyTarget, SystemResult, throughput_over_time
 
@@ -38,7 +38,7 @@ def comparison(results: Sequence[SystemResult], target: LatencyTarget, title: st
             panel.step([begin, *times, max([end, *times])], counts, where="post", **line)
     for panel, limit_s in ((ttft, target.ttft_s), (itl, target.itl_s)):
         panel.axhline(limit_s, color="red", linewidth=0.8, linestyle=":", label="latency target")
-        panel.set_yscale("log")
+        use_log_scale(panel)
     for panel in (failed, missed):
         panel.yaxis.set_major_locator(MaxNLocator(4, integer=True))
         panel.set_ylim(-0.2, max(1.2, panel.get_ylim()[1]))
@@ -51,6 +51,16 @@ def comparison(results: Sequence[SystemResult], target: LatencyTarget, title: st
     figure.legend(*ttft.get_legend_handles_labels(), loc="outside lower center", ncols=3)
     figure.suptitle(title)
     return figure
+
+
+def use_log_scale(panel: Axes) -> None:
+    """With labels such as 0.5 and 20, where matplotlib would write powers of ten. Call this after plotting."""
+    panel.set_yscale("log")
+    low, high = panel.get_ylim()
+    steps = range(1, 10) if high < 5 * low else (1, 2, 5) if high < 500 * low else (1,)
+    panel.yaxis.set_major_locator(LogLocator(subs=tuple(steps)))
+    panel.yaxis.set_major_formatter("{x:g}")
+    panel.yaxis.set_minor_formatter(NullFormatter())
 
 
 def mark_fault(panels: Sequence[Axes]) -> None:

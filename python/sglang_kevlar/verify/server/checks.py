@@ -74,5 +74,5 @@ def _check_trial(report: Report, fault: str, trial: Trial) -> list[Finding]:
     return [
         *findings,
         Finding(f"output after the {fault}", demanded, found, held),
-        Finding(f"/dev/shm after the {fault}", "no file of ours", f"{failover.stale_shm} left", not failover.stale_shm),
+        Finding(f"/dev/shm after the {fault}", "no file of ours", trial.describe_shm(), not failover.stale_shm),
     ]

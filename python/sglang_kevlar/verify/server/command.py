@@ -1,5 +1,5 @@
 """Start unmodified SGLang and then SGLang-Kevlar on this host's devices, send both the same load, and inject a kill and
-a hang. Takes about ten minutes besides the starts, and needs the devices to be free.
+a hang. Takes about ten minutes besides up to 13 starts and restarts, and refuses GPUs that are in use.
 
 MODEL and all other flags are those of `sglang-kevlar serve`. To test a router against running workers instead, see
 `sglang-kevlar verify --worker-urls URL --help`.
@@ -16,6 +16,7 @@ import logging
 import os
 import platform
 import random
+import re
 import signal
 import sys
 import time
@@ -36,6 +37,7 @@ from sglang_kevlar.runtime.processes.process import adopt_orphans
 from sglang_kevlar.verify import hardware
 from sglang_kevlar.verify.launch import is_port_free
 from sglang_kevlar.verify.options import bounded
+from sglang_kevlar.verify.server import duration
 from sglang_kevlar.verify.server import flags as server_flags
 from sglang_kevlar.verify.server.flags import Flags
 from sglang_kevlar.verify.server.progress import Progress
@@ -51,6 +53,8 @@ _LOAD_OPTIONS = {
 _SIMULATIONS = {"SGLANG_CPU_PACE": "paced engines", "SGLANG_CPU_LOGIT_NOISE": "noise in the logits"}
 #: below the kernel's ephemeral ports, and away from SGLang's default
 _FIRST_PORTS = range(10_000, 16_000, 100)
+#: how long the GPUs may stay in use after one of our servers has stopped
+GPU_RELEASE_TIMEOUT_S = 60.0
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -91,17 +95,29 @@ def main(argv: Sequence[str]) -> int:
     for name in ("SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"):
         os.environ.pop(name, None)
     recoveries = [] if args.skip_recoveries else server_flags.faster_recoveries(flags, gpus > 0)
+    # A server names a GPU that does not exist better than the probe would.
+    gpu_ids = [gpu for gpu in deployment.gpu_ids(replicas) if gpu < gpus]
     try:
         with _ending_all_descendants():
-            return _verify(args, deployment, _setup(deployment, flags), recoveries, out)
+            hardware.require_free(gpu_ids)
+            return _verify(args, deployment, _setup(deployment, flags), recoveries, gpu_ids, out)
+    except hardware.GpusUnavailableError as error:
+        print(f"Cannot verify: {error}.", file=sys.stderr)
+        return 2
     except KeyboardInterrupt:
         print(f"Interrupted. The servers have stopped, and their logs are in {deployment.log_dir}.", file=sys.stderr)
         return 128 + signal.SIGINT
 
 
 def _verify(
-    args: argparse.Namespace, deployment: Deployment, setup: dict[str, Any], recoveries: list[Flags], out: Path
+    args: argparse.Namespace,
+    deployment: Deployment,
+    setup: dict[str, Any],
+    recoveries: list[Flags],
+    gpu_ids: list[int],
+    out: Path,
 ) -> int:
+    """Raises GpusUnavailableError if another process takes a GPU before there is a verdict."""
     # These need numpy, which comes with the engine.
     from sglang_kevlar.verify.server import checks, render
     from sglang_kevlar.verify.server.experiment import Experiment
@@ -110,10 +126,17 @@ def _verify(
     batch, progress = args.concurrency * deployment.replicas, Progress()
     load = Load(input_len=args.input_len, output_len=args.output_len, batch=batch, duration_s=args.duration)
     progress.say(f"replicas: {deployment.replicas}; logs: {deployment.log_dir}")
+    schedule = duration.Schedule(args.duration, recoveries)
+    progress.say(
+        f"This takes about {duration.in_words(schedule.remaining_s(0))}, plus {schedule.starts} starts and restarts."
+    )
     if not render.can_plot():
         progress.say("The report will have no plots. To get them: pip install matplotlib")
     experiment = Experiment(deployment, report := Report(setup=setup, load=load), progress)
-    experiment.run_baseline()
+    experiment.fill_caches()
+    if not report.baseline.failed_at:
+        hardware.require_free(gpu_ids, GPU_RELEASE_TIMEOUT_S)
+        experiment.run_baseline(schedule)
     if not load.requests_per_s:
         print(f"Cannot verify: unmodified SGLang failed while {report.baseline.failed_at}.", file=sys.stderr)
         return 2
@@ -123,11 +146,16 @@ def _verify(
         (out / "report.json").write_bytes(msgspec.json.encode(report))
         (out / "report.html").write_text(render.page(report), encoding="utf-8")
 
+    hardware.require_free(gpu_ids, GPU_RELEASE_TIMEOUT_S)
     experiment.run_kevlar()
     save()
-    for recovery in recoveries if report.verdict == "held" else ():
-        experiment.run_recovery(server_flags.words(recovery))
-        save()
+    try:
+        for recovery in recoveries if report.verdict == "held" else ():
+            hardware.require_free(gpu_ids, GPU_RELEASE_TIMEOUT_S)
+            experiment.run_recovery(server_flags.words(recovery))
+            save()
+    except hardware.GpusUnavailableError as error:
+        progress.say(f"The remaining recoveries are skipped: {error}.")
     print(f"\n{render.text(report)}\nReport: {out / 'report.html'}, and report.json beside it")
     return 0 if report.verdict == "held" else 1
 
@@ -157,7 +185,7 @@ def _setup(deployment: Deployment, flags: Flags) -> dict[str, Any]:
     choices = {names[0]: value.get("choices") or () for names, value in given_flags.declared_values()}
     return {
         "date": time.strftime("%Y-%m-%d"),
-        "model": Path(urlsplit(str(deployment.model)).path).name,
+        "model": _model_name(str(deployment.model)),
         "flags": server_flags.redacted(flags, choices),
         "replicas": deployment.replicas,
         "simulated": ", ".join(what for name, what in _SIMULATIONS.items() if os.environ.get(name)),
@@ -166,6 +194,14 @@ def _setup(deployment: Deployment, flags: Flags) -> dict[str, Any]:
         **{package: version(package) for package in ("sglang", "torch")},
         "python": platform.python_version(),
     }
+
+
+def _model_name(model: str) -> str:
+    """Without its path or organization. In the hub's cache, a model's folder is named after its revision."""
+    if model in demo.BUILT_IN:
+        return "the built-in demo model"
+    cached = re.search(r"/models--(?:[^/]+--)?([^/]+)/snapshots/[^/]+/?$", model)
+    return cached[1] if cached else Path(urlsplit(model).path).name
 
 
 @contextlib.contextmanager

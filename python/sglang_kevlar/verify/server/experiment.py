@@ -28,7 +28,7 @@ from sglang_kevlar.verify.load import timeline
 from sglang_kevlar.verify.load.driver import run_in_batches, run_load
 from sglang_kevlar.verify.load.retrying_client import RequestRecord, RequestSpec
 from sglang_kevlar.verify.load.workload import Workload, shared_prefix_workload
-from sglang_kevlar.verify.server import scoring, shared_memory
+from sglang_kevlar.verify.server import duration, scoring, shared_memory
 from sglang_kevlar.verify.server.progress import Progress
 from sglang_kevlar.verify.server.results import Audit, Failover, Feature, Report, Round, Run, Trial
 from sglang_kevlar.verify.server.scoring import CheckedStream, failure_of, result_of
@@ -55,11 +55,21 @@ class Experiment:
         self._hang_deadline_s = kevlar.hang_timeout + kevlar.hang_per_ktoken * tokens / 1000
         self._known_shm: set[Path] = set()
 
-    def run_baseline(self) -> None:
-        """This comes first, because it sets the load and the standard for responses."""
+    def fill_caches(self) -> None:
+        """Otherwise the baseline's start alone would include the download, cold files and the compilation."""
+        (log_dir := self._deployment.log_dir / "first-start").mkdir(exist_ok=True)
+        run = Run("SGLang once, to download the model and compile its kernels")
+        with contextlib.ExitStack() as servers, self._recording_errors(self._report.baseline):
+            self._start(BalancedSglang(dataclasses.replace(self._deployment, log_dir=log_dir)), run, servers)
+        self._report.first_start_s = run.start_s
+
+    def run_baseline(self, schedule: duration.Schedule) -> None:
+        """This precedes SGLang-Kevlar, because it sets the load and the standard for responses."""
         run = self._report.baseline
         with contextlib.ExitStack() as servers, self._recording_errors(run):
             self._start(system := BalancedSglang(self._deployment), run, servers)
+            remaining = duration.in_words(schedule.remaining_s(run.start_s or 0.0))
+            self._progress.say(f"A start takes {run.start_s:.0f} s, so the rest takes about {remaining}.")
             self._progress.begin("comparing two failure-free runs")
             self._report.disagreement = asyncio.run(self._disagreement(system.next_url()))
             records = self._time_rounds(system, run)
@@ -94,7 +104,7 @@ class Experiment:
                 self._progress.begin("giving the spare ranks the time of one start")
                 time.sleep(run.start_s or 0.0)
             earlier_pids = set(psutil.pids())
-            if self._fail_over(system, run, "kill", self._load.duration_s / 3):
+            if self._fail_over(system, run, "kill", duration.RECOVERY_SHARE * self._load.duration_s):
                 run.methods = _methods_in_effect(system, earlier_pids)
                 self._audit(system, run)
 
@@ -141,7 +151,7 @@ class Experiment:
     def _time_rounds(self, system: System, run: Run) -> list[RequestRecord]:
         self._progress.begin("measuring the failure-free speed")
         records: list[RequestRecord] = []
-        until = time.monotonic() + self._load.duration_s / 2
+        until = time.monotonic() + duration.ROUNDS_SHARE * self._load.duration_s
         for number in range(self._load.rounds or MAX_ROUNDS):
             if not self._load.rounds and number >= MIN_ROUNDS and time.monotonic() > until:
                 break
@@ -187,7 +197,8 @@ class Experiment:
     def _trial(self, system: BalancedSglang | Kevlar, run: Run, fault: str, load: Workload) -> list[RequestRecord]:
         """Returns the streams that had begun before the fault, and have resumed."""
         self._progress.begin(f"serving {len(load.specs)} requests through a {fault}, and waiting for the replica")
-        fault_at, inject = load.arrivals[len(load.arrivals) // 4], system.kill if fault == "kill" else system.hang
+        fault_at = load.arrivals[int(duration.BEFORE_FAULT_SHARE * len(load.arrivals))]
+        inject = system.kill if fault == "kill" else system.hang
         timeouts = self._timeout_s, self._timeout_s
         seen = asyncio.run(run_load(system, load.specs, load.arrivals, fault_at, *timeouts, CheckedStream, inject))
         result = timeline.summarize(run.name, seen)

@@ -82,6 +82,16 @@ class Trial(msgspec.Struct, kw_only=True):
     timeline: SystemResult
     failover: Failover | None = None
 
+    def describe_shm(self) -> str:
+        """One wording for all tables. Another program of the host may have left some of the files."""
+        ours = self.failover.stale_shm if self.failover else 0
+        text = f"{max(ours, self.shm_files)} left"
+        if self.shm_files:
+            text += f" ({self.shm_bytes / 2**20:.1f} MiB)" + (
+                f", {ours or 'none'} of them ours" if self.failover else ""
+            )
+        return text
+
 
 class Feature(msgspec.Struct):
     group: int
@@ -126,6 +136,8 @@ class Report(msgspec.Struct, kw_only=True):
     disagreement: str = ""
     #: the largest `scoring.deviation` of its failure-free responses
     healthy_deviation: float = 0.0
+    #: a start of SGLang before all others, with the download and the compilation; None if there was none
+    first_start_s: float | None = None
     baseline: Run = msgspec.field(default_factory=lambda: Run("SGLang"))
     kevlar: Run = msgspec.field(default_factory=lambda: Run("SGLang-Kevlar"))
     #: named by their flags

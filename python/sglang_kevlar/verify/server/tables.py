@@ -56,6 +56,8 @@ def overhead(report: Report) -> Table:
         rows.append([label, *cells, f"{median(ours) / median(theirs):.2f}" if median(theirs) else "-"])
     rows.append(["start, s", *(_number(run.start_s, ".0f") for run in runs), ""])
     note = f"Median and range of {report.load.rounds} batches of {report.load.batch} requests."
+    if report.first_start_s is not None:
+        note += f" Both systems start with the caches of an earlier start, which took {report.first_start_s:.0f} s."
     return Table("Overhead while nothing fails", note, rows)
 
 
@@ -74,7 +76,7 @@ def _figures(trial: Trial) -> dict[str, str]:
         "KV reused, tokens": f"{moved.reused_tokens} of {moved.reused_tokens + moved.recomputed_tokens}"
         if moved
         else "-",
-        "left in /dev/shm": f"{trial.shm_files} ({trial.shm_bytes / 2**20:.1f} MiB)",
+        "files in /dev/shm": trial.describe_shm(),
     }
 
 
