@@ -11,7 +11,7 @@ import pytest
 from kevlar_testing.e2e.cases import native
 from kevlar_testing.e2e.images import IMAGE, png, url_of
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated, Streams
+from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens
 from sglang_cpu import pacing
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
@@ -119,16 +119,16 @@ def test_a_request_that_fails_each_decode_step_costs_three_replicas_and_no_other
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("groups", [2, 3])
 def test_an_expensive_request_ends_up_apart_from_its_neighbours(models: Path, tmp_path: Path, groups: int) -> None:
-    paced = {pacing.VARIABLE: "slowdown=4,load_s=0.1"}
+    paced = {pacing.VARIABLE: "slowdown=1.5,load_s=0.1"}
     with server_with_bad_decode_step(models, tmp_path, "is-expensive 1", groups, **paced) as server:
-        with Repeated(server.url, [(case := request(tokens(20, 0), 1500), case.run(server.url))] * 8):
-            server.wait(lambda status: sum(group["running"] for group in status["groups"]) == 8, "eight streams")
-            Streams(server, [request([779, 5, 6], 3000, rid="expensive")]).wait(20)
+        Streams(server, [request(tokens(20, seed), 3900) for seed in range(8)]).wait(200)
+        Streams(server, [request([779, 5, 6], 3900)]).wait(1)
 
-            def is_apart(status: dict) -> bool:
-                slow = [group["running"] for group in status["groups"] if group["slowdown"]]
-                return slow == [1]
+        def is_apart(status: dict) -> bool:
+            running = [group["running"] for group in status["groups"]]
+            assert sum(running) == 9, "the streams have ended first"
+            return [group["running"] for group in status["groups"] if group["slowdown"]] == [1]
 
-            server.wait(is_apart, "the expensive request alone on the only slow replica", 600)
-            httpx.post(f"{server.url}/abort_request", json={"rid": "expensive"}, timeout=60).raise_for_status()
+        server.wait(is_apart, "the expensive request alone on the only slow replica", 600)
         assert [group["epoch"] for group in server.status()["groups"]] == [1] * groups
+        httpx.post(f"{server.url}/abort_request", json={"abort_all": True}, timeout=60).raise_for_status()

@@ -73,7 +73,7 @@ def decode_step_fails_for_token_779() -> None:
                 os.abort()
             if how == "raises":
                 raise RuntimeError("a fault that was put in on purpose")
-            time.sleep({"hangs": 1e6, "is-expensive": 0.6}[how])
+            time.sleep({"hangs": 1e6, "is-expensive": 0.25}[how])
         return run_batch(scheduler, batch, *args, **kwargs)
 
     KevlarScheduler.run_batch = run_or_fail  # type: ignore[method-assign]
