@@ -67,6 +67,9 @@ def save(path: str, server_args: ServerArgs, changes: ProcessChanges) -> None:
     The model's small files are copied beside them.
     """
     _copy_small_files(server_args.model_path, _model_files(path))
+    if (model_config := vars(server_args).get("_model_config")) is not None:
+        # Asking whether a model has recurrent states fills this cache, for GigaChat with a lambda, which has no pickle.
+        vars(model_config).pop("linear_attn_registry_result", None)
     buffer = io.BytesIO()
     ForkingPickler(buffer).dump(server_args)
     for file, data in ((_changes_file(path), msgspec.json.encode(changes)), (Path(path), buffer.getvalue())):
