@@ -3,7 +3,8 @@
 
     python benchmark/shadow_scale.py [--against COMMIT]
 
-The exporter, store and promoter are real. Times are this machine's CPU time, without any CUDA launch.
+The exporter, store and promoter are real. Times are this machine's CPU time, without any CUDA launch. A second table
+has models that need checkpoints, on H200s; it needs SGLang 1.0.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT / "test"))
 
 PROMOTED_TOKENS = 8192
+#: the mean tokens of a prompt and of its output
+LOADS = ((32_000, 1000), (8000, 1000), (2000, 4000), (2000, 500))
 
 
 def promotion_s(tokens: int) -> tuple[float, float]:
@@ -89,6 +92,29 @@ def measure(steps: int) -> dict[str, str]:
     return rows
 
 
+def measure_checkpoints(steps: int) -> list[dict[str, str]]:
+    from kevlar_testing import real_checkpoints as models
+
+    rows = []
+    for model in (models.QWEN3_8_27B, models.DEEPSEEK_V4_PRO, models.GPT_OSS_120B, models.GEMMA_4_31B):
+        for prompt, output in LOADS:
+            replica, streams = models.HybridReplica(model), model.streams(prompt + output)
+            result = replica.run(streams, prompt, output, steps * max(1, output // 1000))
+            rows.append(
+                {
+                    "simulated": model.name,
+                    "checkpoint, MB": f"{model.checkpoint_bytes / 1e6:.0f}",
+                    "every so many tokens": f"{replica.checkpoints.interval_tokens:,}",
+                    "streams": str(streams),
+                    "prompt + output": f"{prompt:,} + {output:,}",
+                    "decoded tokens/s": f"{result.tokens_per_s:,.0f}",
+                    "KV covered": f"{100 * result.coverage:.0f} %",
+                    "traffic, MB/s": f"{result.bytes_per_s / 1e6:,.0f}",
+                }
+            )
+    return rows
+
+
 def measure_commit(commit: str, steps: int) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.run(["git", "archive", commit, "python"], cwd=ROOT, check=True, capture_output=True)
@@ -109,14 +135,21 @@ def main() -> None:
         print(json.dumps(measure(args.steps)))
         return
     import report  # needs this version of the package, which the run with --json may not have
+    from kevlar_testing.real_geometry import LINK_BYTES_PER_S
+    from kevlar_testing.release_lines import IS_0_5
 
     columns: dict[str, dict[str, str]] = {}
-    with report.keeping("shadow-scale", args, columns) as machine:
+    hybrids: list[dict[str, str]] = []
+    with report.keeping("shadow-scale", args, {"versions": columns, "checkpoints": hybrids}) as machine:
         if args.against:
             columns[args.against] = measure_commit(args.against, args.steps)
         columns["this version"] = ours = measure(args.steps)
+        hybrids += [] if IS_0_5 else measure_checkpoints(args.steps)
     table = [[name, *(column[name] for column in columns.values())] for name in ours]
     print(f"{report.describe(machine)}\n\n{report.markdown(['simulated', *columns], table)}")
+    if hybrids:
+        print(f"\nCovered up to the last whole checkpoint, over a link of {LINK_BYTES_PER_S / 1e9:g} GB/s:\n")
+        print(report.markdown([*hybrids[0]], [[*row.values()] for row in hybrids]))
 
 
 if __name__ == "__main__":

@@ -30,7 +30,6 @@ from sglang_kevlar.kv.replication import pool_rows
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.index import StoreIndex
 from sglang_kevlar.kv.replication.link_state import ShadowLink
-from sglang_kevlar.kv.replication.pools import describe_pool
 from sglang_kevlar.kv.replication.protocol import Layout, ShadowCounters
 from sglang_kevlar.kv.replication.rank import Place
 from sglang_kevlar.kv.replication.sender import ShadowSender
@@ -86,6 +85,9 @@ class Result(NamedTuple):
     wasted: float
     #: CPU time in the exporter, prefills included, for each decode step
     seconds_per_step: float
+    #: in simulated time, prefills included: what the rank sends, and what the replica decodes
+    bytes_per_s: float
+    tokens_per_s: float
 
 
 class Launches(TorchDispatchMode):
@@ -111,35 +113,27 @@ class _Request(TextRequest):
         return self.is_done
 
 
-class Replica:
-    def __init__(self, model: Model, **flags) -> None:
-        self._model, self._layout, self._chance = model, model.layout, random.Random(1)
-        self._pace = Pace(
-            parameters=model.active_parameters,
-            weight_bytes=model.weight_bytes,
-            kv_bytes_per_token=self._layout.token_bytes * model.tp_size,
-            flops_per_s=500e12,
-            bytes_per_s=2.7e12,
-        )
-        shape = {"head_num": 1, "head_dim": 4, "layer_num": model.layers}
-        rows = pool_rows.PoolRows(
-            describe_pool(MHATokenToKVPool(64, 1, torch.bfloat16, device="cpu", enable_memory_saver=False, **shape))
-        )
-        rows.capacity_tokens, self.launches = model.pool_tokens, Launches()
-        if hasattr(pool_rows, "CopyKernel"):
-            rows.kernel = pool_rows.CopyKernel(self.launches.mock_kernel, rows.buffers)
-        self.index, self._counters = StoreIndex(model.store_blocks(**flags)), ShadowCounters()
-        self._sender = sender = ShadowSender("", (0, 1, 0), self._layout, 0, None, self._counters)
-        sender.link, sender._parcel_blocks = ShadowLink(1), sender.window_bytes // 4 // self._layout.block_bytes
+class SimulatedReplica:
+    """The first rank of a replica under load, and the store of its target."""
+
+    def __init__(self, rows, layout: Layout, store_blocks: int, pace: Pace, tp_size: int) -> None:
+        self._rows, self._layout, self._pace, self._tp_size = rows, layout, pace, tp_size
+        self.index, self._counters = StoreIndex(store_blocks), ShadowCounters()
+        self._sender = sender = ShadowSender("", (0, 1, 0), layout, 0, None, self._counters)
+        sender.link, sender._parcel_blocks = ShadowLink(1), max(1, sender.window_bytes // 4 // layout.block_bytes)
         sender.link.capacity = self.index.capacity
         slots = torch.zeros(1, 200_000, dtype=torch.int32)
-        self._exporter = Exporter(rows, BLOCK, slots, None, sender, 64, self._counters)
+        self._exporter = self._make_exporter(slots)
         self._exporter._cached = lambda sequence: slots[0, : len(sequence.tokens)]
         self._exporter.set_content("weights")
+        self._chance = random.Random(1)
         self._requests = self._sent = self._wasted = 0
-        self._cpu_s = self._credit_bytes = 0.0
+        self._cpu_s = self._credit_bytes = self._simulated_s = 0.0
         #: by key: the running sequence that sent the block
         self._senders = {}
+
+    def _make_exporter(self, slots: torch.Tensor) -> Exporter:
+        return Exporter(self._rows, self._layout.block_tokens, slots, None, self._sender, 64, self._counters)
 
     def prefill(self, prompt_tokens: int, output_tokens: int) -> _Request:
         self._requests += 1
@@ -150,34 +144,43 @@ class Replica:
             new = min(CHUNK_TOKENS, prompt_tokens - cached)
             self._carry([(cached, new)])
             batch = SimpleNamespace(reqs=[req], forward_mode=_EXTEND, prefix_lens=[cached], extend_lens=[new])
-            self._timed(self._exporter.before_result, batch)
+            self._process_chunk(req, batch, cached + new)
         req.output_ids.append(1)
         return req
 
+    def _process_chunk(self, req: _Request, batch, with_kv: int) -> None:
+        self._timed(self._exporter.before_result, batch)
+
+    def _process_token(self, req: _Request) -> None:
+        req.output_ids.append(1)
+        req.is_done = len(req.output_ids) >= req.wanted
+
+    def _stored_tokens(self, req: _Request) -> int:
+        return self._layout.block_tokens * self.index.longest(req.kevlar_sequence.chain.keys)
+
     def run(self, streams: int, prompt_tokens: int, output_tokens: int, steps: int) -> Result:
         """Lengths vary by half in both directions, and prompts share no prefix. The first third is not counted."""
-        running, coverage, reported = [], [], []
+        running, coverage, reported, warm_up = [], [], [], steps // 3
         for step in range(steps):
             while len(running) < streams:
                 prompt, output = (int(each * self._chance.uniform(0.5, 1.5)) for each in (prompt_tokens, output_tokens))
                 running.append(self.prefill(prompt, output if step else self._chance.randint(1, output)))
             contexts = [len(req.origin_input_ids) + len(req.output_ids) for req in running]
             self._carry([(context, 1) for context in contexts])
-            if step < steps // 3:
-                self._cpu_s = 0.0
+            if step < warm_up:
+                self._cpu_s, self._simulated_s, sent_in_warm_up = 0.0, 0.0, self._sent
             elif step % 25 == 0:
-                stored = sum(self.index.longest(req.kevlar_sequence.chain.keys) for req in running)
-                coverage.append(BLOCK * stored / sum(contexts))
+                coverage.append(sum(map(self._stored_tokens, running)) / sum(contexts))
                 reported.append(getattr(self._counters, "covered_tokens", 0) / sum(contexts))
             batch = SimpleNamespace(reqs=running, forward_mode=_DECODE)
             self._timed(self._exporter.before_result, batch)
             for req in running:
-                req.output_ids.append(1)
-                req.is_done = len(req.output_ids) >= req.wanted
+                self._process_token(req)
             self._timed(self._exporter.after_result, batch)
             running = [req for req in running if not req.is_done]
-        shares = statistics.mean(coverage), statistics.mean(reported), self._wasted / self._sent
-        return Result(*shares, self._cpu_s / (steps - steps // 3))
+        shares = statistics.mean(coverage), statistics.mean(reported), self._wasted / max(1, self._sent)
+        counts = (self._sent - sent_in_warm_up) * self._layout.block_bytes, streams * (steps - warm_up)
+        return Result(*shares, self._cpu_s / (steps - warm_up), *(each / self._simulated_s for each in counts))
 
     def _timed(self, hook, batch) -> None:
         began = time.thread_time()
@@ -186,18 +189,21 @@ class Replica:
 
     def _carry(self, rows: list[tuple[int, int]]) -> None:
         """What the sender's and the store's threads do during one forward pass."""
-        pass_s = self._pace.pass_s(rows, 1 / self._model.tp_size)
+        pass_s = self._pace.pass_s(rows, 1 / self._tp_size)
+        self._simulated_s += pass_s
         self._credit_bytes = min(0, self._credit_bytes) + LINK_BYTES_PER_S * pass_s
         while self._sender._queue and self._credit_bytes > 0:
             link, item = self._sender._queue.popleft()
-            if callable(item):
+            if not callable(item):
+                size = (item.end - item.start) * self._layout.block_bytes
+                self._credit_bytes -= size
+                self._sender._staged -= size
+                for block in range(item.start, item.end):
+                    self._store(link, item, block)
+            elif item.keywords.get("discard"):
+                link.known.difference_update(self.index.discard(item.keywords["request"]))
+            else:
                 self.index.end_live(item.keywords["request"])
-                continue
-            size = (item.end - item.start) * self._layout.block_bytes
-            self._credit_bytes -= size
-            self._sender._staged -= size
-            for block in range(item.start, item.end):
-                self._store(link, item, block)
 
     def _store(self, link: ShadowLink, piece, block: int) -> None:
         chain = piece.sequence.chain
@@ -210,6 +216,32 @@ class Replica:
             self.index.extend_live(piece.sequence.request, key)
         link.known.difference_update(gone)
         self._wasted += sum(self._senders.pop(each).runs for each in gone)
+
+
+class Replica(SimulatedReplica):
+    def __init__(self, model: Model, **flags) -> None:
+        pace = Pace(
+            parameters=model.active_parameters,
+            weight_bytes=model.weight_bytes,
+            kv_bytes_per_token=model.layout.token_bytes * model.tp_size,
+            flops_per_s=500e12,
+            bytes_per_s=2.7e12,
+        )
+        shape = {"head_num": 1, "head_dim": 4, "layer_num": model.layers}
+        pool = MHATokenToKVPool(64, 1, torch.bfloat16, device="cpu", enable_memory_saver=False, **shape)
+        rows = pool_rows.PoolRows(_described(pool))
+        rows.capacity_tokens, self.launches = model.pool_tokens, Launches()
+        if hasattr(pool_rows, "CopyKernel"):
+            rows.kernel = pool_rows.CopyKernel(self.launches.mock_kernel, rows.buffers)
+        super().__init__(rows, model.layout, model.store_blocks(**flags), pace, model.tp_size)
+
+
+def _described(pool):
+    try:
+        from sglang_kevlar.kv.replication.pools import describe_pool
+    except ImportError:  # an older version, whose `PoolRows` takes the pool itself
+        return pool
+    return describe_pool(pool)
 
 
 def launches_per_copy(model: Model) -> int:

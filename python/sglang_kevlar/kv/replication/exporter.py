@@ -220,13 +220,15 @@ class Exporter:
         if clock.monotonic() < self._not_before:
             return
         is_decoding = batch.forward_mode.is_decode()
+        # While rows lag behind a prefill, its checkpoints would delay them further, and replace those that they reach.
+        is_useful = is_decoding or not self._has_backlog
         for req, with_kv in self._with_kv(batch):
             sequence = req.__dict__.get("kevlar_sequence")
             if sequence is None or sequence.content != self.content or not req.kv.holds_kv:
                 continue
             position = checkpoints.take_due(req, sequence.request, link, with_kv, is_decoding)
             blocks = -(-position // self._block)
-            if position >= self.min_context and self._cover(sequence, req, blocks, link) == blocks:
+            if is_useful and position >= self.min_context and self._cover(sequence, req, blocks, link) == blocks:
                 checkpoints.begin(req, sequence, position)
             if not checkpoints.advance(req, sequence.request):
                 self._not_before = clock.monotonic() + NO_MEMORY_PAUSE_S

@@ -1,0 +1,63 @@
+"""Coverage up to the last whole checkpoint, with the geometry of real models on a simulated GPU and link."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from kevlar_testing.release_lines import skip_module_unless
+
+skip_module_unless("v1_0", "checkpoints need SGLang 1.0")
+
+from kevlar_testing.real_checkpoints import (  # noqa: E402
+    DEEPSEEK_V4_PRO,
+    GEMMA_4_31B,
+    GPT_OSS_120B,
+    QWEN3_8_27B,
+    HybridReplica,
+)
+
+# isort: split
+from sglang.srt.runtime_context import get_context, get_parallel  # noqa: E402
+
+from kevlar_testing import kv_pools  # noqa: E402
+from sglang_kevlar.kv.replication.description import Slots  # noqa: E402
+from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
+from sglang_kevlar.kv.replication.pools import describe_pool  # noqa: E402
+
+pytestmark = pytest.mark.gate
+
+
+@pytest.mark.parametrize("model", [QWEN3_8_27B, DEEPSEEK_V4_PRO, GPT_OSS_120B], ids=lambda each: each.name)
+def test_nine_tenths_of_long_contexts_are_covered_and_the_status_says_so(model):
+    result = HybridReplica(model).run(6, 32_000, 1000, steps=450)
+    assert result.coverage > 0.9
+    assert result.reported_coverage == pytest.approx(result.coverage, abs=0.02)
+
+
+def test_a_checkpoint_that_exceeds_the_staging_memory_arrives_whole():
+    replica = HybridReplica(GEMMA_4_31B)
+    assert GEMMA_4_31B.checkpoint_bytes > 3 * replica._sender.staged_bytes
+    assert replica.run(1, 8000, 100_000, steps=300).coverage > 0.9
+
+
+def test_rows_without_their_checkpoint_do_not_count_as_covered():
+    replica = HybridReplica(GPT_OSS_120B)
+    replica.checkpoints.slots_of = lambda req, position, segment: None
+    result = replica.run(2, 2000, 500, steps=90)
+    assert len(replica.index) and result.coverage == result.reported_coverage == 0
+
+
+def test_a_prefill_that_outruns_its_rows_keeps_a_checkpoint_that_they_reach():
+    replica = HybridReplica(QWEN3_8_27B)
+    assert replica._stored_tokens(replica.prefill(32_000, 1)) >= 8192
+
+
+def test_the_geometry_of_deepseek_v4_is_that_of_sglangs_pool():
+    with get_context().override_server_args(), get_parallel().override(attn_dcp_rank=0):
+        description = describe_pool(kv_pools.deepseek_v4([128] + [128, 4] * 30))
+    rows, window = (
+        Counter(PoolRows(description.only(slots)).buffer_bytes(256)) for slots in (Slots.FULL, Slots.WINDOW)
+    )
+    assert (rows, window) == (DEEPSEEK_V4_PRO.rows, DEEPSEEK_V4_PRO.window)
