@@ -1,8 +1,8 @@
 """``python -m sglang_kevlar.recommended [MODEL]``: which of SGLang's recommended launch commands are supported.
 
-``recommended.json`` holds the commands for current models, reduced to the flags that may affect support. SGLang's own
-hardware checks run later and are not considered. What a command gets on GPUs is derived from SGLang's source and from
-the models' sizes; none of the commands has run on a GPU.
+``recommended.json`` holds the commands for current models, and what ``--dry-run`` finds for each on mocked GPUs,
+so that this report needs neither SGLang nor the models. ``test/kevlar_testing/recommended_commands.py`` writes that
+part, from stand-ins for the models' configurations and estimates of their sizes. No command has run on a GPU.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from typing import Any, Literal
 
 import msgspec
 
-from sglang_kevlar.config import support_matrix
-from sglang_kevlar.config.support_table import KINDS, SERVED, TESTED_SPECULATION
+from sglang_kevlar.config import group_count, support_matrix
+from sglang_kevlar.config.support_table import KINDS, SERVED
+from sglang_kevlar.kv.replication import support
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 #: Models whose architecture was tested with a tiny, randomly initialized model, and the failover test that did so.
@@ -33,8 +34,8 @@ Outcome = Literal["ran here with a tiny model", "may start, never ran", "refused
 OUTCOMES: tuple[Outcome, ...] = ("ran here with a tiny model", "may start, never ran", "refused")
 
 
-class Command(msgspec.Struct, frozen=True):
-    """A recommended command."""
+class Command(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A recommended command, and what the preparation of a launch has made of it on `HOST_GPUS` mocked GPUs."""
 
     model: str
     multimodal: bool
@@ -46,21 +47,34 @@ class Command(msgspec.Struct, frozen=True):
     gpus: int = 1
     #: What the model's cache holds besides full-attention KV. Sparse attention includes compressed KV.
     cache_features: tuple[Literal["sparse attention", "recurrent states", "sliding windows"], ...] = ()
-    #: Whether the weights fit a smaller layout after the loss of a GPU, by their published or estimated size.
+    #: Whether a replica can restart in a smaller layout after the loss of a GPU, by the estimated size of its weights.
     shrinks: Literal["yes", "on larger GPUs", "no"] = "no"
     #: The error with which the newest supported SGLang release refuses the command. Empty if none is known.
     sglang_refusal: str = ""
+    #: The GPU for which SGLang recommends these flags.
+    hardware: str = "H200"
+    #: The model's name in SGLang's registry, which has all of the command's flags. Empty if only the cookbook has them.
+    recipe: str = ""
+    #: The layout after the loss of a GPU, on the larger GPUs if ``shrinks`` says so.
+    smaller_layout: str = ""
+    #: Why the launch recomputes all resumed requests, whatever the pool. Empty if it does not.
+    why_no_kv_reuse: str = ""
+    #: The pools, flags and architecture by which a rank decides on KV cache replication. None if they are unknown.
+    setup: support.Setup | None = None
 
     @property
     def has_one_replica(self) -> bool:
-        return 2 * self.gpus > HOST_GPUS
+        return group_count.groups_that_fit(group_count.GroupNeeds(ranks=self.gpus), HOST_GPUS) == 1
+
+    def replication(self) -> support.Decision:
+        """What the ranks decide at startup, given a second replica."""
+        if self.why_no_kv_reuse or self.setup is None:
+            return support.Decision(self.why_no_kv_reuse or "its KV pool is unknown", ran_end_to_end=False)
+        return support.decide(self.setup)
 
     def replication_obstacles(self) -> list[str]:
         """What turns KV cache replication off, however many replicas there are."""
-        obstacles: list[str] = [*self.cache_features]
-        if (algorithm := self.server_args.get("speculative_algorithm")) not in (None, *TESTED_SPECULATION):
-            obstacles.append(algorithm)
-        return obstacles
+        return [refusal] if (refusal := self.replication().refusal) else []
 
 
 class _File(msgspec.Struct):
@@ -107,34 +121,47 @@ class GpuCounts(msgspec.Struct, frozen=True):
     one_replica: int
     #: Those of ``one_replica`` that cannot restart on fewer GPUs of any size.
     outage: int
+    #: Those of ``replicated`` whose kind of KV pool ran end to end in a test. The others rest on the self-check.
+    end_to_end: int
+    #: The same, of ``replicated_with_second_host``.
+    end_to_end_with_second_host: int
 
 
 def gpu_counts(model: str = "") -> GpuCounts:
     accepted = [command for command in commands(model) if judge(command)[0] != "refused"]
     replicable = [command for command in accepted if not command.replication_obstacles()]
+    end_to_end = [command for command in replicable if command.replication().ran_end_to_end]
     single = [command for command in accepted if command.has_one_replica]
     return GpuCounts(
         replicated=sum(not command.has_one_replica for command in replicable),
         replicated_with_second_host=len(replicable),
         one_replica=len(single),
         outage=sum(command.shrinks == "no" for command in single),
+        end_to_end=sum(not command.has_one_replica for command in end_to_end),
+        end_to_end_with_second_host=len(end_to_end),
     )
 
 
 def _gpu_outlook(command: Command) -> str:
     """What the command gets on one host with `HOST_GPUS` GPUs."""
-    if obstacles := command.replication_obstacles():
-        replication = f"no KV cache replication ({', '.join(obstacles)})"
-    else:
-        replication = "KV cache replication" + (" with a second host" if command.has_one_replica else "")
-    if not command.has_one_replica:
-        return f"two replicas; {replication}"
-    after_loss = {
-        "yes": "restarts in a smaller layout after a lost GPU",
-        "on larger GPUs": "a lost GPU is an outage, except on larger GPUs",
-        "no": "a lost GPU is an outage",
-    }[command.shrinks]
-    return f"one replica; {replication}; {after_loss}"
+    replicas = "one replica" if command.has_one_replica else "two replicas"
+    size = f"a replica takes {command.gpus} x {command.hardware}"
+    return "; ".join((replicas, _replication(command), _after_loss(command), size))
+
+
+def _replication(command: Command) -> str:
+    decision = command.replication()
+    if decision.refusal:
+        return f"no KV cache replication ({decision.refusal})"
+    where = " with a second host" if command.has_one_replica else ""
+    return f"KV cache replication{where}{'' if decision.ran_end_to_end else ', if its self-check passes'}"
+
+
+def _after_loss(command: Command) -> str:
+    if command.shrinks == "yes":
+        return f"restarts in a smaller layout after a lost GPU, by estimate {command.smaller_layout}"
+    loss = "a lost GPU is an outage" if command.has_one_replica else "a lost GPU leaves one replica"
+    return loss if command.shrinks == "no" else f"{loss}, except on larger GPUs"
 
 
 def report(model: str = "") -> str:
@@ -149,7 +176,9 @@ def report(model: str = "") -> str:
         f"{len(lines)} commands: {', '.join(f'{found[outcome]} {outcome}' for outcome in OUTCOMES)}. "
         f"Expected on {HOST_GPUS} GPUs: {on_gpus.replicated} with KV cache replication "
         f"({on_gpus.replicated_with_second_host} with a second host), {on_gpus.one_replica} with one replica, "
-        f"{on_gpus.outage} for which a lost GPU is an outage"
+        f"{on_gpus.outage} for which a lost GPU is an outage by the estimated size of the weights. "
+        f"Of those with replication, {on_gpus.end_to_end} ({on_gpus.end_to_end_with_second_host}) have a kind of KV "
+        "pool that ran end to end with a tiny model; the others rest on the self-check"
     )
     return "\n".join(lines) + "\n"
 

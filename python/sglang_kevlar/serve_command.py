@@ -58,12 +58,12 @@ def _with_cookbook(flags: list[str]) -> list[str]:
     return launch_flags(arguments)
 
 
-def _print_device_outlook(flags: list[str]) -> None:
+def _print_outlook(flags: list[str]) -> None:
     """To standard error, because standard output is a command."""
     if not engine_required.problem():
-        from sglang_kevlar.features.dry_run import device_outlook
+        from sglang_kevlar.features.dry_run import outlook
 
-        for line in device_outlook(flags):
+        for line in outlook(flags):
             print(f"{line}.", file=sys.stderr)
 
 
@@ -76,7 +76,7 @@ def run(argv: Sequence[str]) -> int:
     flags = flags_or_cookbook(given)
     if len(given) < len(argv):
         print(shlex.join(["sglang-kevlar", "serve", *flags]), flush=True)
-        _print_device_outlook(flags)
+        _print_outlook(flags)
         return 0
     if "--demo" in flags:
         flags.remove("--demo")

@@ -155,7 +155,7 @@ def choose(needs: GroupNeeds, host: HostCapacity, *, standbys: int, others_join:
     """
     fewest = standbys + 1
     wanted = max(DEFAULT_GROUPS, fewest)
-    fitting = wanted if host.devices is None else _groups_that_fit(needs, host.devices)
+    fitting = wanted if host.devices is None else groups_that_fit(needs, host.devices)
     if fitting < fewest:
         reason = f"torch sees {host.devices} GPU(s)"
         if others_join and not standbys:
@@ -175,7 +175,7 @@ def choose(needs: GroupNeeds, host: HostCapacity, *, standbys: int, others_join:
     return chosen
 
 
-def _groups_that_fit(needs: GroupNeeds, devices: int) -> int:
+def groups_that_fit(needs: GroupNeeds, devices: int) -> int:
     return len(range(needs.first_device, devices, needs.device_step)) // needs.ranks
 
 

@@ -1,4 +1,4 @@
-"""Prepares a launch without starting it, to show what device failover would do."""
+"""Prepares a launch without starting it, to show what it would get."""
 
 from __future__ import annotations
 
@@ -10,40 +10,51 @@ from collections.abc import Sequence
 
 import msgspec
 
-from sglang_kevlar.config import cli, command_help, given_flags, removed_flags
+from sglang_kevlar.config import cli, command_help, given_flags, group_count, removed_flags
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import JoinArgs, LaunchPlan, Paths
+from sglang_kevlar.config.start_summary import summary
 from sglang_kevlar.features import is_installed, preparation
 from sglang_kevlar.runtime.launcher import engine_environment, prepare, upstream_check
+from sglang_kevlar.runtime.launcher.plugins import PreparationPlugin, ResolvedLaunch
+
+#: Most servers have so many, and a dry run elsewhere says what they would hold.
+_USUAL_GPUS = 8
 
 
-def device_outlook(flags: Sequence[str]) -> list[str]:
-    """Imports SGLang and reads the model's configuration, unless each group has one device and there is no spare."""
+def outlook(flags: Sequence[str]) -> list[str]:
+    """Sentences on replicas, KV cache replication and lost GPUs. Imports SGLang and reads the model's config."""
     argv = removed_flags.translated(given_flags.with_canonical_names(flags))
     given = given_flags.given(argv)
-    if not is_installed("devices") or given & {"--stock", "--demo", "--version"} or command_help.is_requested(given):
+    if given & {"--stock", "--demo", "--version"} or command_help.is_requested(given):
         return []
-    if given_flags.value(argv, "--device-failover") == "off":
-        return ["Without one of its GPUs, a worker group waits for a repair (--device-failover off)"]
-    if "--spare-gpus" not in given and {given_flags.value(argv, each) for each in ("--tp-size", "--pp-size")} <= {
-        None,
-        "1",
-    }:
-        return ["Without its only GPU, a worker group waits for a repair, unless --spare-gpus names another"]
-    from sglang_kevlar.devices.dry_run import outlook
-    from sglang_kevlar.devices.layout_check import LayoutCheck
-
+    if given_flags.value(given_flags.with_file(argv), "--worker-groups") == "0":
+        # The preparation of such a frontend waits for its first worker.
+        return ["This command starts no worker group on this host"]
     try:
-        with tempfile.TemporaryDirectory() as run_dir:
-            plan = _prepare(Paths(run_dir), argv)
-        if plan.devices is None:
-            return ["This server has no GPU that it could lose"]
-        return list(outlook(plan, dict(LayoutCheck(plan).refusals(_device_bytes(plan)))))
+        plan, launch = prepared(argv)
+        return [_replicas(plan, launch), f"KV cache replication is {_replication(plan, launch)}", *_losses(plan)]
     except LaunchRefusedError as refusal:
-        return [f"What the loss of a GPU would lead to is unknown, because this host cannot serve so: {refusal}"]
+        return [f"What this command would get is unknown, because this host cannot serve so: {refusal}"]
 
 
-def _prepare(paths: Paths, argv: list[str]) -> LaunchPlan:
+def prepared(argv: list[str]) -> tuple[LaunchPlan, ResolvedLaunch]:
+    """Raises LaunchRefusedError."""
+    witness = _Witness()
+    with tempfile.TemporaryDirectory() as run_dir:
+        plan = _prepare(Paths(run_dir), argv, witness)
+    return plan, witness.launch
+
+
+class _Witness(PreparationPlugin):
+    launch: ResolvedLaunch
+
+    def extend_plan(self, plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
+        self.launch = launch
+        return plan
+
+
+def _prepare(paths: Paths, argv: list[str], witness: _Witness) -> LaunchPlan:
     node = join = None
     if is_installed("cluster"):
         from sglang_kevlar.cluster.multinode import launch
@@ -58,10 +69,43 @@ def _prepare(paths: Paths, argv: list[str]) -> LaunchPlan:
     upstream_check.load()
     logging.disable(logging.WARNING)
     environment = dict(os.environ)
-    plan = prepare.prepare(paths, "0" * 8, kevlar, theirs, False, join, left_open, plugins=preparation.plugins())
+    plugins = [*preparation.plugins(), witness]
+    plan = prepare.prepare(paths, "0" * 8, kevlar, theirs, False, join, left_open, plugins=plugins)
     os.environ.clear()  # SGLang has set variables for the configured layout
     os.environ.update(environment)
     return plan
+
+
+def _replicas(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
+    devices = group_count.HostCapacity(launch.view.device).devices
+    text = summary(plan.kevlar, plan.gpu_ids, devices, launch.why_no_more_groups, makes_next=plan.makes_next)
+    if plan.node is not None or devices == _USUAL_GPUS:
+        return f"This command starts {text}"
+    fitting = group_count.groups_that_fit(group_count.GroupNeeds(ranks=plan.layout.ranks), _USUAL_GPUS)
+    return f"This command starts {text}. A host with {_USUAL_GPUS} GPUs has capacity for {fitting}"
+
+
+def _replication(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
+    if not is_installed("kv"):
+        return "off: the package sglang_kevlar.kv is not installed"
+    from sglang_kevlar.kv.dry_run import replication_outlook
+
+    return replication_outlook(plan, launch)
+
+
+def _losses(plan: LaunchPlan) -> list[str]:
+    if not is_installed("devices"):
+        return []
+    if plan.devices is None:
+        return ["This server has no GPU that it could lose"]
+    if plan.kevlar.device_failover == "off":
+        return ["Without one of its GPUs, a worker group waits for a repair (--device-failover off)"]
+    if plan.layout.ranks == 1 and not plan.kevlar.spare_gpus:
+        return ["Without its only GPU, a worker group waits for a repair, unless --spare-gpus names another"]
+    from sglang_kevlar.devices import dry_run
+    from sglang_kevlar.devices.layout_check import LayoutCheck
+
+    return list(dry_run.outlook(plan, dict(LayoutCheck(plan).refusals(_device_bytes(plan)))))
 
 
 def _device_bytes(plan: LaunchPlan) -> int:

@@ -63,6 +63,7 @@ OPTIONAL = {
     "known-answer-audit": "KV cache and weights are not audited for silent corruption",
     "kv-audit": "The KV cache is not audited for silent corruption",
     "pipeline-check": "After the loss of a GPU, pipeline stages are tried even for a model that does not support them",
+    "pool-choice": "--dry-run does not say whether the KV cache would be replicated",
     "cookbook": "A model that is served without flags gets default flags instead of the cookbook's",
 }
 #: the features that have the seams of a larger one, and are off with it

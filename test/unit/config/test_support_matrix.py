@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -27,8 +26,6 @@ from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 ROOT = Path(__file__).parents[3]
-#: The README's wording of the outcomes of `recommended`.
-README_WORDS = ("were tested with a tiny model", "are accepted but untested", "are refused")
 
 
 @pytest.fixture(scope="module")
@@ -193,76 +190,11 @@ def test_help_lists_each_recovery_mode():
     assert max(map(len, text.splitlines())) <= 100
 
 
-def test_readme_counts_of_recommended_commands_are_current():
-    found = recommended.counts()
-    message = [f"{found[outcome]} {words}" for outcome, words in zip(recommended.OUTCOMES, README_WORDS, strict=True)]
-    assert len(recommended.commands()) == 43 and found["refused"] <= 4
-    readme = " ".join((ROOT / "README.md").read_text().split())
-    assert all(words in readme for words in message), message
-
-
-@pytest.mark.parametrize("page", ["README.md", "docs/reference/limits.md"])
-def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
-    found = recommended.gpu_counts()
-    text = " ".join((ROOT / page).read_text().split())
-    assert f"applies to {found.replicated} of the {len(recommended.commands())} " in text
-    assert f"or {found.replicated_with_second_host} with a second host" in text
-    assert f"{found.one_replica} of those commands get one replica" in text
-    assert f"for {found.outage} a lost GPU is an outage" in text
-
-
-@pytest.mark.parametrize(
-    ("model", "outlook"),
-    [
-        ("Granite", "two replicas; KV cache replication"),
-        ("K2-Horizon", "one replica; KV cache replication with a second host; restarts in a smaller layout"),
-        ("Hy4", "two replicas; no KV cache replication (sparse attention, DFLY)"),
-        ("Kimi-K3.1", "one replica; no KV cache replication (sparse attention, recurrent states, DFLASH); a lost GPU"),
-    ],
-)
-def test_report_says_what_a_command_gets_on_eight_gpus(model, outlook):
-    assert f"Expected on 8 GPUs: {outlook}" in recommended.report(model).splitlines()[0]
-
-
-@only_on("v1_0", "Step-5 is new in SGLang 1.0")
-def test_commands_listed_as_refused_by_sglang_are_refused_by_it(server_args_class):
-    from sglang.srt.arg_groups.model_overrides import step5
-
-    refused = [command for command in recommended.commands() if command.sglang_refusal]
-    assert refused == recommended.commands("Step-5")
-    for command in refused:
-        with pytest.raises(ValueError, match=command.sglang_refusal):
-            step5._validate_features(SimpleNamespace(kv_cache_dtype="auto", **command.server_args), page_size=1)
-        assert recommended.judge(command)[0] == "refused"
-
-
 def test_untested_rows_of_the_table_are_only_expected():
     rows = [line.split(" | ") for line in support_matrix.markdown().splitlines()]
     served = [cells for cells in rows if len(cells) == 4 and cells[2].startswith(("untested", "`test/"))]
     assert len(served) == len(SERVED) + len(KINDS)
     assert all(cells[1].startswith("expected: ") == (cells[2] == "untested") for cells in served)
-
-
-def test_recommended_commands_can_be_filtered_by_model(capsys):
-    assert recommended.main(["Qwen/qwen3.8-27b"]) == 0
-    *lines, total = capsys.readouterr().out.splitlines()
-    assert lines and all(line.startswith("Qwen3.8-27B (") for line in lines)
-    assert total.startswith(f"{len(lines)} commands: ")
-    assert recommended.main(["no-such-model"]) == 1
-    out, err = capsys.readouterr()
-    assert out == "" and err.startswith("no-such-model: no recommended command") and "Qwen3.8-27B" in err
-
-
-def test_a_recommended_command_is_judged_by_its_model_and_its_flags(monkeypatch):
-    def judged(**flags):
-        return recommended.judge(recommended.Command("m", False, "", flags))
-
-    assert judged() == ("may start, never ran", "its architecture")
-    monkeypatch.setitem(recommended.RAN, "m", "test/e2e/test_architectures.py")
-    assert judged() == ("ran here with a tiny model", "test/e2e/test_architectures.py")
-    assert judged(dcp_size=8) == ("may start, never ran", "--dcp-size")
-    outcome, why = judged(dcp_size=8, grpc_port=5000)
-    assert outcome == "refused" and why.startswith("--grpc-port 5000: ")
 
 
 def test_elastic_ep_is_refused_only_with_dp_attention(server_args_class):

@@ -148,13 +148,14 @@ def scheduler_of(pool: Any, attention: Any, *components: Any, has_snapshots: boo
     config = SimpleNamespace(architectures=["NewForCausalLM"])
     return SimpleNamespace(
         server_args=get_context().server_args,
-        model_config=SimpleNamespace(hf_config=config, is_encoder_decoder=False, is_multimodal=False),
+        model_config=SimpleNamespace(
+            hf_config=config, is_generation=True, is_encoder_decoder=False, is_multimodal=False
+        ),
         tree_cache=SimpleNamespace(tree_core=None, components=by_number, enable_mamba_extra_buffer=has_snapshots),
         token_to_kv_pool_allocator=instance("PagedTokenToKVPoolAllocator", get_kvcache=lambda: pool, **allocator),
         req_to_token_pool=instance("ReqToTokenPool"),
         tp_worker=SimpleNamespace(model_runner=SimpleNamespace(attn_backend=attention)),
         spec_algorithm=SpeculativeAlgorithm.NONE,
-        is_generation=True,
         disable_radix_cache=False,
     )
 

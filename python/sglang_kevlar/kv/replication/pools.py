@@ -92,32 +92,37 @@ def _capacity(pool: Any, slots: Slots) -> int:
     return next((int(getattr(pool, name)) for name in names if hasattr(pool, name)), 0)
 
 
-def _setup(scheduler: Scheduler) -> support.Setup:
-    view, model, tree = resolving_view(scheduler.server_args), scheduler.model_config, scheduler.tree_cache
+def setup_of(view: Any, model: Any, pools: tuple[str, ...]) -> support.Setup:
+    """What is known before a rank starts. ``view``: the resolved flags. ``model``: SGLang's ``ModelConfig``."""
     flags = {name: getattr(view, name) for name in support.FLAGS if hasattr(view, name)}
-    flags["attn_dp_size"] = flags_api.attn_dp_size(view)
-    flags["disable_radix_cache"] = not kv_api.has_radix_core(scheduler)
+    return support.Setup(
+        pools=pools,
+        flags=flags | {"attn_dp_size": flags_api.attn_dp_size(view)},
+        environment=os.environ,
+        architecture=(model.hf_config.architectures or [""])[0],
+        is_generation=model.is_generation,
+        is_encoder_decoder=model.is_encoder_decoder,
+        is_multimodal=model.is_multimodal,
+        describes_pools=kv_api.DESCRIBES_POOLS,
+    )
+
+
+def _setup(scheduler: Scheduler) -> support.Setup:
+    allocator, tree = scheduler.token_to_kv_pool_allocator, scheduler.tree_cache
+    setup = setup_of(resolving_view(scheduler.server_args), scheduler.model_config, classes_of(allocator.get_kvcache()))
+    flags = {**setup.flags, "disable_radix_cache": not kv_api.has_radix_core(scheduler)}
     if not scheduler.spec_algorithm.is_none():
         flags["speculative_algorithm"] = scheduler.spec_algorithm.name  # the draft's checkpoint can change it
     if not getattr(tree, "enable_mamba_extra_buffer", False):
         flags["mamba_radix_cache_strategy"] = "no_buffer"
     built = {
         "attention backend": _backends(scheduler.tp_worker.model_runner.attn_backend, set()),
-        "allocator": [scheduler.token_to_kv_pool_allocator],
+        "allocator": [allocator],
         "request table": [scheduler.req_to_token_pool],
         "radix tree component": getattr(tree, "components", {}).values(),
     }
-    return support.Setup(
-        pools=classes_of(scheduler.token_to_kv_pool_allocator.get_kvcache()),
-        flags=flags,
-        environment=os.environ,
-        architecture=(model.hf_config.architectures or [""])[0],
-        is_generation=scheduler.is_generation,
-        is_encoder_decoder=model.is_encoder_decoder,
-        is_multimodal=model.is_multimodal,
-        describes_pools=kv_api.DESCRIBES_POOLS,
-        classes={kind: tuple(type(each).__name__ for each in objects) for kind, objects in built.items()},
-    )
+    classes = {kind: tuple(type(each).__name__ for each in objects) for kind, objects in built.items()}
+    return replace(setup, flags=flags, classes=classes)
 
 
 def _backends(backend: Any, seen: set[int]) -> Iterator[Any]:

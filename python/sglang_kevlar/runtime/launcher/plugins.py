@@ -59,6 +59,8 @@ class ResolvedLaunch:
     can_copy_kv: bool
     #: why there are no more worker groups; empty if the operator chose their number
     why_no_more_groups: str
+    #: why resumed requests are always recomputed; empty if their KV may be reused
+    why_no_kv_reuse: str
 
 
 class PreparationPlugin:

@@ -149,8 +149,8 @@ def prepare(
     else:
         _resolve_and_check(server_args, node)
     used, kinds = _served(server_args)
-    must_recompute = _must_recompute(kevlar, server_args, used, kinds)
-    if must_recompute:
+    why_no_kv_reuse = _why_no_kv_reuse(kevlar, server_args, used, kinds)
+    if why_no_kv_reuse:
         kevlar = msgspec.structs.replace(kevlar, keep_kv="off", shadow_memory=0)
     capacity = group_count.HostCapacity(_decided(server_args).device)
     kevlar, why_no_more_groups = _with_groups(kevlar, left_open, server_args, capacity)
@@ -165,8 +165,9 @@ def prepare(
         argv=argv,
         join=join,
         has_remote_groups=join is not None or kevlar.listen is not None,
-        can_copy_kv=not must_recompute and node is None,
+        can_copy_kv=not why_no_kv_reuse and node is None,
         why_no_more_groups=why_no_more_groups,
+        why_no_kv_reuse=why_no_kv_reuse,
     )
     plan = _extend_plan(plan, launch, plugins)
     why_no_standby = _why_no_standby(plan, launch, node, plugins)
@@ -299,18 +300,15 @@ def _resolve_like_replicas(launch: FrontendLaunch, plugins: Sequence[Preparation
         _set_envs_and_config(server_args)
 
 
-def _must_recompute(kevlar: KevlarArgs, server_args: ServerArgs, used: list[Served], kinds: list[Kind]) -> bool:
-    """Whether the flags, the model or this SGLang release rule out KV reuse. Logs the features the release lacks."""
-    ruled_out = _support_table_rules_out_kv_reuse(used, kinds)
-    if kevlar.only_routes:
-        return ruled_out
-    upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
-    return ruled_out or not contract.holds_or_warn("kv-reuse")
-
-
-def _support_table_rules_out_kv_reuse(used: list[Served], kinds: list[Kind]) -> bool:
-    by_flags = any(row.recovery_mode == RECOMPUTED or row.alone for row in used)
-    return by_flags or any(kind.recovery_mode == RECOMPUTED for kind in kinds)
+def _why_no_kv_reuse(kevlar: KevlarArgs, server_args: ServerArgs, used: list[Served], kinds: list[Kind]) -> str:
+    """The flags, the model or the SGLang release that rule out KV reuse, or "". Logs the features the release lacks."""
+    causes = [support_matrix.option(row.field) for row in used if row.recovery_mode == RECOMPUTED or row.alone]
+    causes += [kind.name.lower() for kind in kinds if kind.recovery_mode == RECOMPUTED]
+    if not kevlar.only_routes:
+        upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
+        if not causes and not contract.holds_or_warn("kv-reuse"):
+            causes.append("this SGLang release")
+    return f"KV is not reused with {' or '.join(causes)}" if causes else ""
 
 
 def _check_weights(kevlar: KevlarArgs, server_args: ServerArgs, join: JoinArgs | None) -> None:

@@ -66,3 +66,7 @@ def weight_cache_loader() -> Any:
 
 def state_grid(page_size: int) -> int:
     raise ValueError("recurrent states need SGLang 1.0")
+
+
+def expected_pools(view: Any, model: Any) -> tuple[str, ...]:
+    return ()

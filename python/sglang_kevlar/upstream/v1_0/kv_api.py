@@ -86,3 +86,40 @@ def state_grid(page_size: int) -> int:
     from sglang.srt.runtime_context import mamba_track_grid
 
     return int(mamba_track_grid(page_size))
+
+
+def expected_pools(view: Any, model: Any) -> tuple[str, ...]:
+    """The class of the KV pool that a rank will build, and that of its full-attention layers if it is another.
+
+    ``view``: the resolved flags. ``model``: SGLang's ``ModelConfig``. This follows the choices of
+    ``KVCacheConfigurator``, which needs a loaded model, for the flags that KV cache replication accepts. Empty if the
+    classes are unknown.
+    """
+    from sglang.srt.configs import model_config as configs
+    from sglang.srt.configs.hybrid_arch import mambaish_config
+
+    config = model.hf_config
+    if configs.uses_compressed_kv_attention(config):
+        return ("Ernie5_5TokenToKVPool" if model.mla_layer_ids else "DeepSeekV4TokenToKVPool",)
+    if model.attention_arch == configs.AttentionArch.MLA:
+        rows = "DSATokenToKVPool" if configs.is_deepseek_dsa(config) else "MLATokenToKVPool"
+    else:
+        rows = "PageMajorMHATokenToKVPool" if view.enable_page_major_kv_layout else "MHATokenToKVPool"
+    if model.is_hybrid_swa:
+        return "SWAKVPool", rows
+    if configs.is_minimax_sparse(config):
+        algorithm = view.speculative_algorithm
+        is_packed = configs.uses_minimax_m3_packed_nvfp4_kv(model.quantization, speculative_algorithm=algorithm)
+        return ("MiniMaxM3Nvfp4KVPool" if is_packed else "MiniMaxSparseKVPool",)
+    if configs.is_unlimited_ocr_v2(config):
+        return ("UnlimitedOCRV2KVPool",)
+    return (_pool_with_states(config), rows) if mambaish_config(model) else (rows,)
+
+
+def _pool_with_states(config: Any) -> str:
+    from sglang.srt.configs.nemotron_shortcut import sdsa_index_head_dim
+    from sglang.srt.layers.attention.qsa.config import parse_qsa_profile
+
+    if sdsa_index_head_dim(config) is not None:
+        return "SdsaTokenToKVPool"
+    return "HybridLinearKVPool" if parse_qsa_profile(config) is None else "QSATokenToKVPool"

@@ -1,0 +1,68 @@
+"""What a dry run and `recommended` promise is what SGLang and the launch would do."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import kevlar_testing
+from kevlar_testing import warm
+from kevlar_testing.paths import UNIT_PROGRAMS
+from kevlar_testing.release_lines import only_on
+from sglang_kevlar import recommended
+from sglang_kevlar.features import dry_run
+
+pytestmark = [pytest.mark.gate, only_on("v1_0", "SGLang 0.5 lacks the models, and its pools are not predicted")]
+
+#: GigaChat's resolved flags are hard to save, and MiniMax's pool depends on the GPU.
+SOME = ("GigaChat4", "MiniMax-M3.1-Flash", "Step-5-Preview", "Flint-40B")
+OTHERS = tuple({command.model for command in recommended.commands()} - set(SOME))
+
+
+@pytest.mark.parametrize(
+    "models", [pytest.param(SOME, id="some"), pytest.param(OTHERS, id="others", marks=pytest.mark.slow)]
+)
+def test_stored_commands_are_what_a_launch_prepares_on_mocked_gpus(models):
+    """If this fails after a change to the launch, run the program with ``--write``."""
+    done = warm.python(Path(kevlar_testing.__file__).with_name("recommended_commands.py"), *models)
+    assert done.returncode == 0, done.stderr[-3000:]
+    found = [msgspec.json.decode(line, type=recommended.Command) for line in done.stdout.splitlines()]
+    assert found == [command for command in recommended.commands() if command.model in models]
+
+
+def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
+    two = "--worker-groups 2 --keep-kv off"
+    cases = {
+        f"qwen3.5-f32 {two}": "is on. Its kind of KV pool (HybridLinearKVPool) ran end to end",
+        f"qwen3.5-f32 {two} --mamba-radix-cache-strategy no_buffer --disable-overlap-schedule": "is off: recurrent",
+        f"llama-f32 {two} --disable-radix-cache": "is off: ",
+        f"llama-f32 {two} --shadow-memory 0": "is off: --shadow-memory 0",
+        f"llama-f32 {two} --disable-features kv-promotion": "is off: the optional feature kv-promotion",
+        "llama-f32 --worker-groups 2": "is possible, but not needed",
+        "llama-f32 --worker-groups 1 --tp-size 2": "is possible, once there is a second worker group",
+    }
+    done = warm.program(UNIT_PROGRAMS / "print_outlooks.py", *(f"--model-path {models}/{case}" for case in cases))
+    assert done.returncode == 0, done.stderr[-3000:]
+    outlooks = [json.loads(line) for line in done.stdout.splitlines()]
+    for expected, (_, replication, loss) in zip(cases.values(), outlooks, strict=True):
+        assert replication.startswith(f"KV cache replication {expected}") and "no GPU" in loss
+    assert outlooks[-1][0].startswith("This command starts 1 worker group on the CPU")
+    assert outlooks[-1][0].endswith("A host with 8 GPUs has capacity for 4")
+
+
+def test_a_dry_run_of_a_frontend_does_not_wait_for_workers(monkeypatch):
+    monkeypatch.delattr(dry_run, "prepared")
+    flags = ["--model-path", "org/model", "--worker-groups", "0"]
+    assert dry_run.outlook(flags) == ["This command starts no worker group on this host"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["llama", "mla", "qwen3.5", "nemotron-h", "gpt-oss"])
+def test_a_tiny_model_gets_the_expected_pool(models, family):
+    done = warm.program(UNIT_PROGRAMS / "print_pools.py", str(models / f"{family}-f32"))
+    assert done.returncode == 0, done.stderr[-3000:]
+    expected, built = json.loads(done.stdout.splitlines()[-1])
+    assert expected and expected == built[: len(expected)] and set(expected) == set(built)

@@ -1,0 +1,106 @@
+"""The report on SGLang's recommended commands follows the decision of the ranks, and the pages follow the report."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from sglang_kevlar import recommended
+from sglang_kevlar.kv.replication import support
+
+ROOT = Path(__file__).parents[3]
+#: The README's wording of the outcomes of `recommended`.
+README_WORDS = ("were tested with a tiny model", "are accepted but untested", "are refused")
+
+
+def test_readme_counts_of_recommended_commands_are_current():
+    found = recommended.counts()
+    message = [f"{found[outcome]} {words}" for outcome, words in zip(recommended.OUTCOMES, README_WORDS, strict=True)]
+    assert len(recommended.commands()) == 43 and found["refused"] <= 4
+    readme = " ".join((ROOT / "README.md").read_text().split())
+    assert all(words in readme for words in message), message
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/reference/limits.md"])
+def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
+    found = recommended.gpu_counts()
+    text = " ".join((ROOT / page).read_text().split())
+    assert f"applies to {found.replicated} of the {len(recommended.commands())} " in text
+    assert f"or {found.replicated_with_second_host} with a second host" in text
+    proven, replicated = found.end_to_end_with_second_host, found.replicated_with_second_host
+    assert f"For {proven} of these {replicated}, the kind of KV pool ran end to end" in text
+    assert f"{found.one_replica} of those commands get one replica" in text
+    assert f"for {found.outage} a lost GPU is an outage" in text
+
+
+def test_the_table_of_the_limits_page_is_current():
+    found, text = recommended.gpu_counts(), (ROOT / "docs/reference/limits.md").read_text()
+    accepted = [command for command in recommended.commands() if recommended.judge(command)[0] != "refused"]
+    tested = found.end_to_end, found.end_to_end_with_second_host
+    replicated = found.replicated, found.replicated_with_second_host
+    rows = {
+        "end to end": tested,
+        "compressed KV": [each - known for each, known in zip(replicated, tested, strict=True)],
+        "Off": [len(accepted) - each for each in replicated],
+    }
+    assert [name for name, (one, two) in rows.items() if f"{name} | {one} | {two} |" not in text] == []
+    larger = sum(command.has_one_replica and command.shrinks == "on larger GPUs" for command in accepted)
+    assert f"Another {larger} can shrink only on larger GPUs" in text
+
+
+@pytest.mark.parametrize(
+    ("model", "line", "outlook"),
+    [
+        ("Granite", 0, "two replicas; KV cache replication; a lost GPU leaves one replica; a replica takes 1 x H200"),
+        ("K2-Horizon", 0, "one replica; KV cache replication with a second host; restarts in a smaller layout"),
+        ("Hy4", 0, "two replicas; KV cache replication, if its self-check passes;"),
+        ("Muse", 1, "two replicas; no KV cache replication (--enable-unified-memory is not supported)"),
+        ("Kimi-K3.1", 1, "one replica; no KV cache replication (KV is not reused with --dcp-size); a lost GPU is an"),
+    ],
+)
+def test_report_says_what_a_command_gets_on_eight_gpus(model, line, outlook):
+    assert f"Expected on 8 GPUs: {outlook}" in recommended.report(model).splitlines()[line]
+
+
+def test_a_pool_that_the_ranks_no_longer_accept_leaves_the_counts(monkeypatch):
+    assert recommended.gpu_counts("Hy4").replicated == 2
+    monkeypatch.setattr(support, "POOLS", support.POOLS - {"DSATokenToKVPool"})
+    assert recommended.gpu_counts("Hy4").replicated == 0
+    assert recommended.commands("Hy4")[0].replication_obstacles() == ["KV in a DSATokenToKVPool is not supported"]
+
+
+def test_the_report_imports_neither_sglang_nor_torch():
+    program = "import sys; sys.modules.update(sglang=None, torch=None); from sglang_kevlar import recommended as r"
+    done = subprocess.run([sys.executable, "-c", f"{program}; r.main([])"], capture_output=True, text=True, timeout=120)
+    assert done.stdout == recommended.report(), done.stderr
+
+
+def test_only_the_commands_of_step_5_are_refused_by_sglang():
+    refused = [command for command in recommended.commands() if command.sglang_refusal]
+    assert refused == recommended.commands("Step-5")
+    assert {recommended.judge(command)[0] for command in refused} == {"refused"}
+
+
+def test_recommended_commands_can_be_filtered_by_model(capsys):
+    assert recommended.main(["Qwen/qwen3.8-27b"]) == 0
+    *lines, total = capsys.readouterr().out.splitlines()
+    assert lines and all(line.startswith("Qwen3.8-27B (") for line in lines)
+    assert total.startswith(f"{len(lines)} commands: ")
+    assert recommended.main(["no-such-model"]) == 1
+    out, err = capsys.readouterr()
+    assert out == "" and err.startswith("no-such-model: no recommended command") and "Qwen3.8-27B" in err
+
+
+def test_a_recommended_command_is_judged_by_its_model_and_its_flags(monkeypatch):
+    def judged(**flags):
+        return recommended.judge(recommended.Command("m", False, "", flags))
+
+    assert judged() == ("may start, never ran", "its architecture")
+    monkeypatch.setitem(recommended.RAN, "m", "test/e2e/test_architectures.py")
+    assert judged() == ("ran here with a tiny model", "test/e2e/test_architectures.py")
+    assert judged(dcp_size=8) == ("may start, never ran", "--dcp-size")
+    outcome, why = judged(dcp_size=8, grpc_port=5000)
+    assert outcome == "refused" and why.startswith("--grpc-port 5000: ")
