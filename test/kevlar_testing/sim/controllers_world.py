@@ -210,7 +210,9 @@ async def bad_request(w: ControllersWorld, poison: Poison, bound: int, beside: i
     await w.streams(beside, length // 2, length)
     rid = w.ask(10_000, poison)
     _, has_drained = await asyncio.gather(w.arrivals(arrivals), w.maybe_drain())
-    bound += has_drained and poison.how == "hangs"  # a drain may take it off a group whose hang is not noticed yet
+    if has_drained and poison.how == "hangs":
+        # A drain may take it off a group whose hang is not noticed yet. Two groups then seem to fail for one cause.
+        bound = max(bound, 3) + 1
     await w.until(lambda: rid in w.refusals() or w.harm[poison] > bound, "the bad request ends")
     assert w.harm[poison] <= bound, f"{poison} has cost {w.harm[poison]} replicas"
     harm, retry = w.harm.pop(poison), w.ask(10_000, poison)
