@@ -7,8 +7,9 @@ import pytest
 from kevlar_testing import warm
 from kevlar_testing.e2e import paced_copies
 from kevlar_testing.e2e.audits import ctl
+from kevlar_testing.e2e.cases import check
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import start_on
+from kevlar_testing.e2e.streams import Streams, start_on
 from kevlar_testing.e2e.token_requests import RECOMPUTED, assert_same, flush, request, run_all, tokens, wait_linked
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(600)]
@@ -46,6 +47,33 @@ def test_replicas_that_cannot_read_each_others_pools_resume_exactly_from_replica
         recomputed = [answer.recomputed for answer in answers if answer.redirects]
         print("recomputed:", recomputed)
         assert len(recomputed) >= 3 and max(recomputed) <= RECOMPUTED
+
+
+def test_poisoned_draft_kv_costs_accepted_drafts_and_changes_no_output(models, tmp_path):
+    poison, flags = tmp_path / "poison", ["--keep-kv", "off", *EAGLE.format(models).split()]
+    env = {warm.BROKEN: "poisoned_draft_kv", "KEVLAR_TEST_POISON": str(poison)}
+    # Without top_k, SGLang draws other tokens from a seed once the batch has no greedy request left.
+    sampled = {"temperature": 0.8, "top_k": 50, "sampling_seed": 5}
+    cases = [request(tokens(200, seed), 100, sampling=sampled if seed >= 3 else {}) for seed in range(6)]
+
+    def accepted(streams) -> int:
+        return sum(event["meta_info"]["spec_num_correct_drafts"] for event in streams.last_events())
+
+    with Server(models / "llama-f32", tmp_path / "log", *flags, env=env) as server:
+        expected = (baseline := Streams(server, cases)).answers()
+        wait_linked(server)
+        flush(server)
+        poison.touch()
+        streams = start_on(server, 0, cases, 30)
+        server.kill(0)
+        check(zip(cases, expected, strict=True), answers := streams.answers())
+        recomputed = [answer.recomputed for answer in answers if answer.redirects]
+        print("accepted:", accepted(baseline), "and with poison", accepted(streams))
+        assert len(recomputed) >= 4 and max(recomputed) <= RECOMPUTED
+        assert accepted(streams) < 0.9 * accepted(baseline)
+        # These requests find the poisoned prefixes in the radix tree.
+        check(zip(cases, expected, strict=True), run_all(server, cases))
+        assert len(server.status()["failovers"]) == 1
 
 
 @pytest.mark.slow

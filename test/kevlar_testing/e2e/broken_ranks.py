@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import os
 import signal
 import time
@@ -88,6 +90,25 @@ def blank_shadow() -> None:
         out[:] = 0
 
     sender.pack = blank  # type: ignore[attr-defined]
+
+
+def poisoned_draft_kv() -> None:
+    """Once the file KEVLAR_TEST_POISON exists, each promotion writes NaN, infinity or garbage as draft KV."""
+    init, write = PoolRows.__init__, PoolRows.write
+    poisons = itertools.cycle([math.nan, math.inf, 1e4])
+
+    def remember_drafts(rows: Any, description: Any, *args: Any) -> None:
+        init(rows, description, *args)
+        rows.drafts = [buffer for part in description.parts if part.is_draft for buffer in part.buffers]
+
+    def write_poison(rows: Any, slots: torch.Tensor, *args: Any) -> None:
+        write(rows, slots, *args)
+        if os.path.exists(os.environ["KEVLAR_TEST_POISON"]):
+            poison = next(poisons)
+            for buffer in rows.drafts:
+                buffer[slots] = poison * torch.randn_like(buffer[slots])
+
+    PoolRows.__init__, PoolRows.write = remember_drafts, write_poison  # type: ignore[method-assign]
 
 
 def context_sensitive_dummy_weights() -> None:

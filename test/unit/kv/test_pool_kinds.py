@@ -33,6 +33,8 @@ from sglang_kevlar.kv.replication.description import Description, Slots  # noqa:
 from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
 from sglang_kevlar.kv.replication.pools import describe, describe_pool, draft_pool  # noqa: E402
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(scope="module", autouse=True)
 def sglang_without_a_server() -> Iterator[None]:
