@@ -29,6 +29,7 @@ def make_norm(original: Callable[..., Any]) -> Callable[..., Any]:
     ) -> Any:
         if (
             x.dtype is not torch.float32
+            or not x.is_cpu
             or not x.is_contiguous()
             or post_residual_addition is not None
             or self.override_orig_dtype is not None
@@ -69,6 +70,7 @@ def make_rotary(original: Callable[..., Any]) -> Callable[..., Any]:
     ) -> tuple[torch.Tensor, torch.Tensor]:
         if (
             query.dtype is not torch.float32
+            or not query.is_cpu
             or query.dim() != 2
             or positions.dim() != 1
             or offsets is not None

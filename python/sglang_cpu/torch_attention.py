@@ -180,7 +180,7 @@ def _attend(backend: Any, batch: Batch, slots: torch.Tensor, part: slice, tree: 
         begin = 0 if window is None else max(0, first - window)
         key, value = (each[:, begin - earliest : last - earliest] for each in (keys, values))
         rows = slice(part.start + first - start, part.start + last - start)
-        mask = _visible(begin, first, last, window, tree) if last - first > 1 else None
+        mask = _visible(begin, first, last, window, tree).to(key.device) if last - first > 1 else None
         if cap := _cap(backend):  # no model has both a cap and sinks
             assert batch.scaling is not None
             capped = _attend_capped(batch.query[rows].transpose(0, 1), key, value, mask, batch.scaling, cap)

@@ -15,13 +15,14 @@ import pytest
 import torch
 
 from kevlar_testing import warm
+from kevlar_testing.e2e import planted_models
 from kevlar_testing.e2e.audits import ctl
 from kevlar_testing.e2e.cases import Answer, Case
 from kevlar_testing.e2e.live_weights import post
 from kevlar_testing.e2e.peer_kv_copy import copied_by_the_other
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import kill, run_through_a_kill
-from kevlar_testing.e2e.token_requests import flush, request, run_all, tokens, update
+from kevlar_testing.e2e.token_requests import flush, request, run_all, tokens, update, wait_linked
 from kevlar_testing.gpu_simulated import compiled
 
 pytestmark = pytest.mark.gate
@@ -178,3 +179,24 @@ def test_the_kv_pool_keeps_its_size_through_restarts_on_a_gpu_of_limited_memory(
         first, *later = map(int, re.findall(r"max_total_num_tokens=(\d+)", server.log.read_text()))
         assert first < 1_000_000, "the free memory decides, and not the flag"
         assert len(later) >= 2 and all(0.97 * first <= size <= first for size in later), (first, later)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("model", ["qwen3.5-f32", "gpt-oss-f32"])
+def test_the_self_check_proves_checkpoints_and_times_the_prefill_for_their_interval(
+    models: Path, tmp_path: Path, model: str
+) -> None:
+    pytest.importorskip("cuda.bindings")
+    if reason := compiled.why_not():
+        pytest.skip(reason)
+    compiled.library()
+    env = {warm.BROKEN: "with_planted_models_on_simulated_gpu", "KEVLAR_TEST_FULL_GPU": str(tmp_path / "full")}
+    env[planted_models.VARIABLE] = "untested+large_checkpoints " * 2
+    flags = [*FLAGS, "--dtype", "float32", "--keep-kv", "off", "--context-length", "600"]
+    with Server(models / model, tmp_path / "log", *flags, env=env) as server:
+        rows = [row for row in server.status()["features"] if row["feature"] == "kv-promotion"]
+        assert [(row["state"], row["reason"]) for row in rows] == [("on", "")] * 2
+        wait_linked(server)
+        status = server.wait(lambda s: s["groups"][0]["shadow"]["checkpoint_interval_tokens"], "an interval", 60)
+        assert status["groups"][0]["shadow"]["checkpoint_interval_tokens"] == 256

@@ -74,6 +74,35 @@ def test_copies_that_are_read_too_early_are_wrong(models: Path) -> None:
     assert result["as in the pool"] < result["copies"]
 
 
+STATE_AND_WINDOW = ["qwen3.5-f32", "gpt-oss-f32"]
+
+
+@pytest.mark.parametrize("model", STATE_AND_WINDOW)
+@pytest.mark.parametrize("flags", [(), pytest.param(("--disable-overlap-schedule",), marks=pytest.mark.slow)])
+def test_requests_resume_exactly_from_checkpoints_copied_between_passes(
+    models: Path, model: str, flags: tuple[str, ...]
+) -> None:
+    result = on_simulated_gpu("migrated_checkpoints", str(models / model), *flags)
+    assert result["unordered"] == "", result["unordered"]
+    assert result["cached"] == result["last checkpoints"]
+    assert result["logprob difference"] < 1e-4
+
+
+@pytest.mark.parametrize("model", [STATE_AND_WINDOW[0], pytest.param(STATE_AND_WINDOW[1], marks=pytest.mark.slow)])
+def test_checkpoints_that_are_copied_beside_passes_are_reported(models: Path, model: str) -> None:
+    result = on_simulated_gpu("migrated_checkpoints", str(models / model), "checkpoints_are_copied_beside_passes")
+    assert "and nothing orders them" in result["unordered"]
+    assert "replication/pool_rows.py" in result["unordered"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", STATE_AND_WINDOW)
+def test_checkpoints_that_are_read_too_early_change_the_logprobs(models: Path, model: str) -> None:
+    result = on_simulated_gpu("migrated_checkpoints", str(models / model), "checkpoints_are_read_too_early")
+    assert result["cached"] == result["last checkpoints"]
+    assert result["logprob difference"] > 1e-4
+
+
 def test_a_rank_serves_in_a_new_epoch_and_leaks_no_gpu_memory(models: Path) -> None:
     result = on_simulated_gpu("epochs", str(models / "llama-bf16"))
     assert result["left"] == ["", "", None]

@@ -14,6 +14,7 @@ from sglang_kevlar.kv.persistent.device_pool import DevicePool
 from sglang_kevlar.kv.persistent.device_reader import DeviceReader
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.replication import pool_rows
+from sglang_kevlar.kv.replication.checkpoints import Checkpoints
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.runtime.processes import persistent_memory
 
@@ -73,6 +74,24 @@ def writes_are_not_waited_for() -> None:
     PoolRows.write = deaf  # type: ignore[method-assign]
 
 
+def checkpoints_are_copied_beside_passes() -> None:
+    """Rows are copied in the order of the forward passes, and states and windows are not."""
+    init = Checkpoints.__init__
+    Checkpoints.__init__ = lambda self, scheduler, of, _, size: init(self, scheduler, of, torch.cuda.Stream(), size)  # type: ignore[method-assign]
+
+
+def checkpoints_are_read_too_early() -> None:
+    """The sender waits for a copy of rows, and not for that of a state or a window."""
+    read = Checkpoints.read
+
+    def read_at_once(self: Any, *args: Any) -> Any:
+        blocks = read(self, *args)
+        blocks._staged._arrived = None
+        return blocks
+
+    Checkpoints.read = read_at_once  # type: ignore[method-assign]
+
+
 def numbers_are_not_compared() -> None:
     """A rank trusts the hashes of pages that were reallocated before its predecessor was killed."""
     DevicePool._agree = PersistentPool._agree  # type: ignore[method-assign]
@@ -111,6 +130,8 @@ FAULTS: dict[str, Callable[[], None]] = {
         copies_run_beside_passes,
         copies_are_read_too_early,
         writes_are_not_waited_for,
+        checkpoints_are_copied_beside_passes,
+        checkpoints_are_read_too_early,
         numbers_are_not_compared,
         nobody_keeps_descriptors,
         numbers_of_others_are_not_compared,

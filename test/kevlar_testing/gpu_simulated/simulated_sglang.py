@@ -10,6 +10,7 @@ from unittest.mock import patch
 import torch
 from sglang.kernels.ops.memory import small_copy
 from sglang.srt.layers import logsumexp
+from sglang.srt.mem_cache.allocator import swa
 from sglang.srt.platforms import current_platform
 from sglang.srt.platforms.cuda import CudaDeviceMixin
 from triton.runtime.interpreter import InterpretedFunction
@@ -75,6 +76,10 @@ def prepare() -> None:
     del torch.Tensor.pin_memory
     # The interpreter's waits would hide missing synchronization in this Triton kernel. SGLang falls back to torch.
     small_copy.try_small_copy = lambda *_: False
+    # The same goes for the kernel that frees the slots of a sliding window.
+    if hasattr(allocator := swa.SWATokenToKVPoolAllocator, "_free_swa_pages_cuda"):
+        allocator._free_swa_pages_cuda = allocator._free_swa_pages_none_cuda
+        allocator._warmup_swa_page_free_kernel = lambda _: None
     # SGLang has no fallback for the log-probs of prompts, which an audit may ask for at any time.
     if isinstance(logsumexp._row_logsumexp_kernel, JITFunction):
         logsumexp._row_logsumexp_kernel = _Interpreted(logsumexp._row_logsumexp_kernel, outputs=slice(1, 3))
