@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Literal
 from sglang_kevlar.core.causes import Diagnosis, Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.layout import Layout, ReducedLayout
+from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING
@@ -90,6 +91,7 @@ class GroupLifecycle:
         self.partners: set[GroupLifecycle] = set()
         #: what it has probably cached
         self.prompts = PrefixIndex()
+        self.prefill_time = PrefillTime()
 
     def __str__(self) -> str:
         return f"worker group {self.group} (epoch {self.epoch})"

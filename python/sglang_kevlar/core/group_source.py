@@ -122,9 +122,13 @@ class Channel:
         """Whether an attempt may be queued although it has had output: a resume may take several requests."""
         return False
 
+    def rank_loads(self) -> Sequence[Any]:
+        """SGLang's load reports that tell how long the group's forward passes have taken."""
+        return () if (load := self.load()) is None else (load,)
+
     def step_counters(self) -> StepCounters | None:
-        """How long the group's forward passes have taken; None if it does not report that."""
-        return None if (load := self.load()) is None else StepCounters.of([load])
+        """None if the group does not report them."""
+        return StepCounters.of(self.rank_loads())
 
     def close(self) -> None:
         """Fence this epoch: none of its messages arrives any more."""

@@ -21,6 +21,7 @@ from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST_COST, Dispatcher
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.prefill_time import Prefill
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.routing import GroupLoad
 
@@ -30,8 +31,6 @@ MIN_WAIT_S, MAX_WAIT_S = 0.5, 8.0
 #: How long a stream is first in its queue before it tries another full group, since the responses ahead of it may be
 #: endless. Each move doubles this wait.
 STUCK_WAIT_S = 4.0
-#: converts the KV that a move gives up into time; assumed, and not measured on the hardware
-PREFILL_TOKENS_PER_S = 10_000
 
 
 class Queued(NamedTuple):
@@ -48,9 +47,11 @@ class Rebalancer:
         self._dispatcher = dispatcher
         self._reservations = dispatcher.reservations
         self._lock = lock
+        self._next_measurement = 0.0
 
     async def poll(self) -> None:
         """Move what should move now. Many requests move in portions, as they leave the hold queue."""
+        self._measure_prefills()
         self._count_foreign_requests()
         while self._is_unbalanced():
             async with self._lock:
@@ -58,6 +59,12 @@ class Rebalancer:
                     return
             await asyncio.sleep(0)
         self._renew_reservations()
+
+    def _measure_prefills(self) -> None:
+        if (now := clock.monotonic()) >= self._next_measurement:
+            self._next_measurement = now + MIN_WAIT_S
+            for channel in self._groups.channels.values():
+                channel.lifecycle.prefill_time.on_load_reports(channel.rank_loads())
 
     def _count_foreign_requests(self) -> None:
         """Other frontends may fill a group that we share with them. An external worker's source counts by itself."""
@@ -165,7 +172,7 @@ class Rebalancer:
         targets.sort(key=lambda load: (load.lifecycle.slowdown, load.kv_share))
         for load in targets:
             # Once the wait has cost as much as the prefill would, waiting on risks more than it can save.
-            prefill_s = _lost_prefill_s(request, load)
+            prefill_s = _lost_prefill_s(request, queued.load, load)
             if is_stream and queued.lacks_place:
                 due_s = MIN_WAIT_S if request.entry.moves else min(prefill_s, MIN_WAIT_S)
             elif queued.lacks_place:
@@ -193,7 +200,7 @@ class Rebalancer:
             wait_s = STUCK_WAIT_S
         else:
             return None
-        is_due = _waited_s(request) >= _with_backoff(wait_s, request) + _lost_prefill_s(request, target)
+        is_due = _waited_s(request) >= _with_backoff(wait_s, request) + _lost_prefill_s(request, queued.load, target)
         return target if is_due else None
 
 
@@ -235,7 +242,8 @@ def _with_backoff(wait_s: float, request: InFlight) -> float:
     return wait_s * 2.0 ** min(request.entry.moves, 16)
 
 
-def _lost_prefill_s(request: InFlight, target: GroupLoad) -> float:
+def _lost_prefill_s(request: InFlight, source: GroupLoad, target: GroupLoad) -> float:
     """How much longer the request's prefill takes on ``target``."""
     lost_tokens = request.cached_tokens_on_group - BLOCK * target.prompts.matched(request.blocks)
-    return max(0, lost_tokens) / PREFILL_TOKENS_PER_S
+    measured = target if target.lifecycle.prefill_time.token_s else source  # a new group has prefilled nothing yet
+    return measured.lifecycle.prefill_time.seconds(Prefill(max(0, lost_tokens)))

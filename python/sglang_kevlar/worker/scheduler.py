@@ -35,6 +35,7 @@ from sglang_kevlar.core.causes import ErrorKind, kind_of_error
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.group_messages import GPU_NAME, HARDWARE, KV_REUSE_TOKENS, QUEUE_RULES, REQUEST_PLACES, SWITCHES
 from sglang_kevlar.core.pass_times import PassTimes
+from sglang_kevlar.core.prefill_time import Prefill, PrefillTime
 from sglang_kevlar.core.queue_rules import QUEUE_FLAG_NAMES, QueueRules
 from sglang_kevlar.core.resumability import non_resumable_reason
 from sglang_kevlar.core.step_times import hardware_name
@@ -650,7 +651,12 @@ class KevlarScheduler(scheduler_api.Scheduler):
         reqs = batch.reqs if is_prefill else batch.reqs[:1]
         context = max((len(req.origin_input_ids) + len(req.output_ids) for req in reqs), default=0)
         kind = None if has_media else "prefill" if is_prefill else "decode"
-        self._pass_times.on_launch(kind, self._running_batch_tokens[-1], context, clock.monotonic())
+        prefill = Prefill.of(batch.prefix_lens, batch.extend_lens) if self._last_was_prefill else None
+        self._pass_times.on_launch(kind, self._running_batch_tokens[-1], context, clock.monotonic(), prefill)
+
+    @property
+    def prefill_time(self) -> PrefillTime:
+        return self._pass_times.prefill_time
 
     def _report_started(self, batch: ScheduleBatch) -> None:
         """Tell the frontend which requests are about to run here for the first time.

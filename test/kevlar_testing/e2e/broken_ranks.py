@@ -19,6 +19,7 @@ import torch
 
 from kevlar_testing.e2e import hybrid_drafts, planted_faults, planted_models
 from sglang_cpu import pacing
+from sglang_kevlar.core import prefill_time
 from sglang_kevlar.kv.replication import (
     checkpoints,
     lookup,
@@ -297,8 +298,9 @@ def paced_copies() -> None:
     for module, name in (*sizes, (sender, "WINDOW_BYTES"), (sender, "MAX_STAGED_BYTES"), (lookup, "AHEAD_BYTES")):
         setattr(module, name, int(getattr(module, name) * token_bytes / pace.kv_bytes_per_token))
     for module, name in (
-        (payoff, "ATTENTION_PARITY_TOKENS"),
-        (payoff, "MIN_PREFILL_TOKENS"),
+        (prefill_time, "DEFAULT_PARITY_TOKENS"),
+        (prefill_time, "LONG_CONTEXT_TOKENS"),
+        (prefill_time, "MIN_PREFILL_TOKENS"),
         (speed_check, "TIMED_TOKENS"),
     ):
         setattr(module, name, int(getattr(module, name) / scale))

@@ -10,7 +10,8 @@ import pytest
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.rebalance import MIN_WAIT_S, PREFILL_TOKENS_PER_S, STUCK_WAIT_S
+from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
+from sglang_kevlar.core.rebalance import MIN_WAIT_S, STUCK_WAIT_S
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.worker.messages import StartedReqOutput
 
@@ -92,11 +93,19 @@ def test_requests_that_wait_for_kv_move_although_their_shared_prompt_seems_to_fi
     play(script)
 
 
-def test_a_request_waits_for_its_cached_prefix_as_long_as_a_prefill_would_take():
+@pytest.mark.parametrize("measured_tokens_per_s", [None, 1000, 50_000])
+def test_a_request_waits_for_its_cached_prefix_as_long_as_a_prefill_would_take(measured_tokens_per_s):
     async def script(w: World) -> None:
         await w.ready(0, capacity=10**6, places=1)
+        for seconds in range(3 if measured_tokens_per_s else 0):
+            tokens, busy_us = seconds * measured_tokens_per_s, seconds * 10**6
+            report = SimpleNamespace(
+                total_prefill_uncached_tokens=tokens, total_prefill_busy_us=busy_us, decode_moments=None
+            )
+            w.actor.groups.channels[0].rank_loads = lambda report=report: [report]
+            await asyncio.sleep(1)
         for rid in "ab":
-            w.submit(rid, prompt=5 * PREFILL_TOKENS_PER_S)
+            w.submit(rid, prompt=5 * (measured_tokens_per_s or DEFAULT_TOKENS_PER_S))
         await start(w, "a")
         await w.ready(1, capacity=10**6, places=1)
         await asyncio.sleep(4)

@@ -23,7 +23,7 @@ from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import belong
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
 from sglang_kevlar.kv.replication.lookup import CheckpointShape, Lookups, PromoteReq
-from sglang_kevlar.kv.replication.payoff import Payoff, Speeds, checkpoint_interval, prefill_cost
+from sglang_kevlar.kv.replication.payoff import Payoff, Speeds, checkpoint_interval
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
@@ -283,4 +283,4 @@ def test_a_context_pays_once_its_prefill_takes_longer_than_its_rows_and_its_chec
     payoff = Payoff(checkpoint_tokens=10_000)
     payoff.checked = Speeds(promotion_s=0.14, prefill_s=1.0)
     tokens = payoff.min_context(0.0)
-    assert prefill_cost(0, tokens - 1) < 0.14 * (tokens + 10_000) <= prefill_cost(0, tokens)
+    assert payoff.prefill_cost(tokens - 1) < 0.14 * (tokens + 10_000) <= payoff.prefill_cost(tokens)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kevlar_testing.real_geometry import BLOCK, LLAMA_70B, QWEN3_8B, QWEN3_235B, Replica, launches_per_copy
+from sglang_kevlar.core.prefill_time import Prefill
 from sglang_kevlar.kv.replication.budget import StoreBudget
-from sglang_kevlar.kv.replication.payoff import SAMPLE_LIFETIME_S, SAMPLES, Payoff, Speeds, prefill_cost
+from sglang_kevlar.kv.replication.payoff import SAMPLE_LIFETIME_S, SAMPLES, Payoff, Speeds
 
 pytestmark = pytest.mark.gate
 
@@ -56,10 +57,10 @@ def test_only_contexts_that_are_dearer_to_prefill_are_promoted_by_the_latest_tim
     payoff = Payoff()
     assert payoff.min_context(0.0) == 0
     payoff.checked = Speeds(promotion_s=1e-5, prefill_s=1e-4)
-    payoff.on_prefill(8192, prefill_cost(0, 8192), 2e-5 * prefill_cost(0, 8192))
+    payoff.prefill_time.on_prefill(Prefill.of([0], [8192]), 2e-5 * payoff.prefill_cost(8192))
     for _ in range(SAMPLES):
         assert payoff.min_context(0.0) == 0
         payoff.on_promotion(1000, 0.03, 0.0)
     even = payoff.min_context(1.0)
-    assert 2e-5 * prefill_cost(0, even) == pytest.approx(3e-5 * even, rel=1e-3) and even > 0
+    assert 2e-5 * payoff.prefill_cost(even) == pytest.approx(3e-5 * even, rel=1e-3) and even > 0
     assert payoff.min_context(SAMPLE_LIFETIME_S) == 0

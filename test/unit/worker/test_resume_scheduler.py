@@ -197,6 +197,8 @@ def batch(requests: int, extend_tokens: int = 0) -> Any:
         reqs=[TextRequest(rid=f"r{i}") for i in range(requests)],
         # a decode batch keeps this value from its prefill
         extend_num_tokens=extend_tokens or 999,
+        prefix_lens=[0],
+        extend_lens=[extend_tokens or 999],
     )
 
 
@@ -283,7 +285,9 @@ def test_first_tokens_on_a_cpu_do_not_wait_for_the_next_pass(scheduler: Any, mon
     monkeypatch.setattr(Scheduler, question, lambda self, batch: False)
     scheduler.device = "cpu"
     scheduler.result_queue = scheduler.inflight_steps = deque(["the pass with the first tokens"])
-    batch = SimpleNamespace(forward_mode=ForwardMode.EXTEND, reqs=[], extend_num_tokens=5)
+    batch = SimpleNamespace(
+        forward_mode=ForwardMode.EXTEND, reqs=[], extend_num_tokens=5, prefix_lens=[], extend_lens=[]
+    )
     scheduler.run_batch(batch)
     batch.forward_mode = ForwardMode.DECODE  # SGLang reuses the batch if no other requests run
     assert getattr(scheduler, question)(batch)

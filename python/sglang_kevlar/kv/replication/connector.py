@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.config.files import read_json_if_exists
-from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, SHADOW_ENDPOINT
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.connector import PersistentKVConnector
@@ -16,7 +15,7 @@ from sglang_kevlar.kv.persistent.prefetch import POLL_INTERVAL_S
 from sglang_kevlar.kv.replication import rank as replication
 from sglang_kevlar.kv.replication.lookup import PromoteReq, PromoteRoundReq
 from sglang_kevlar.kv.replication.loopback_trial import LoopbackTrial
-from sglang_kevlar.kv.replication.payoff import Speeds, prefill_cost
+from sglang_kevlar.kv.replication.payoff import Speeds
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.rank import RankShadow
 from sglang_kevlar.kv.replication.self_check import check_promotion, check_replication, check_round_trip
@@ -59,6 +58,7 @@ class ReplicationConnector(KVConnector):
             return False
         self._scheduler, self.promoter = scheduler, promoter
         self._speeds_file = incarnation.paths.promotion_speeds(incarnation.group, self._rank)
+        promoter.payoff.prefill_time = scheduler.prefill_time
         promoter.payoff.checked = read_json_if_exists(self._speeds_file, Speeds) or Speeds()
         promoter.follow_speeds()
         if self.shadow is not None:
@@ -126,18 +126,9 @@ class ReplicationConnector(KVConnector):
         if self.shadow is not None:
             self.shadow.exporter.begin(req)
 
-    def before_forward(self, batch: ScheduleBatch) -> None:
-        self._launched_at = clock.monotonic()
-
-    def after_forward(self, batch: ScheduleBatch, result: Any) -> None:
-        result.kevlar_launched_at = self._launched_at
-
     def before_result(self, batch: ScheduleBatch, result: Any) -> None:
         if self.shadow is not None:
-            # A pipeline makes a new result, so its prefills are timed only by the self-check.
-            if batch.forward_mode.is_extend() and (launched_at := getattr(result, "kevlar_launched_at", None)):
-                cost = sum(map(prefill_cost, batch.prefix_lens, batch.extend_lens))
-                self.promoter.payoff.on_prefill(sum(batch.extend_lens), cost, clock.monotonic() - launched_at)
+            if batch.forward_mode.is_extend():
                 self.shadow.follow_payoff()
             self.shadow.exporter.before_result(batch)
         self.promoter.auditor.before_result(batch)

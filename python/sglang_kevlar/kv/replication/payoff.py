@@ -11,10 +11,8 @@ from collections import deque
 
 import msgspec
 
-#: At this position, attention costs as much as the rest of a dense 8B model. That is assumed for all models.
-ATTENTION_PARITY_TOKENS = 32_768
-#: A smaller prefill does not keep a GPU busy.
-MIN_PREFILL_TOKENS = 512
+from sglang_kevlar.core.prefill_time import Prefill, PrefillTime
+
 SAMPLES = 16
 #: After this long the self-check's time counts again, so that one slow failover does not prevent all later ones.
 SAMPLE_LIFETIME_S = 600.0
@@ -30,11 +28,6 @@ class Speeds(msgspec.Struct, frozen=True):
     promotion_s: float = 0.0
     #: at the start of a context
     prefill_s: float = 0.0
-
-
-def prefill_cost(cached: int, new: int) -> float:
-    """In tokens at the start of a context."""
-    return new * (1 + (cached + new / 2) / ATTENTION_PARITY_TOKENS)
 
 
 def checkpoint_interval(size_tokens: int, grid_tokens: int, prefill_s: float) -> int:
@@ -56,13 +49,14 @@ class Payoff:
         """A checkpoint takes as long to promote as the rows of ``checkpoint_tokens`` tokens."""
         self._checkpoint_tokens = checkpoint_tokens
         self.checked = Speeds()
-        self._prefills: deque[float] = deque(maxlen=SAMPLES)
+        #: the connector replaces this with the model that the rank's passes keep up to date
+        self.prefill_time = PrefillTime()
         self._promotions: deque[float] = deque(maxlen=SAMPLES)
         self._promoted_at = -math.inf
 
-    def on_prefill(self, tokens: int, cost: float, seconds: float) -> None:
-        if tokens >= MIN_PREFILL_TOKENS:
-            self._prefills.append(seconds / cost)
+    def prefill_cost(self, tokens: int) -> float:
+        """Of a whole context, in tokens at its start."""
+        return Prefill(tokens, tokens / 2).cost(self.prefill_time.parity_tokens)
 
     def on_promotion(self, tokens: int, seconds: float, now: float) -> None:
         """``seconds``: the host's part. Only the self-check waits for the copy to the device."""
@@ -73,14 +67,14 @@ class Payoff:
         # The first rounds of a process also pin their memory.
         is_known = len(self._promotions) == SAMPLES and now - self._promoted_at < SAMPLE_LIFETIME_S
         recent_s = min(self._promotions) if is_known else 0.0
-        return Speeds(max(self.checked.promotion_s, recent_s), min(self._prefills, default=self.checked.prefill_s))
+        return Speeds(max(self.checked.promotion_s, recent_s), self.prefill_time.token_s or self.checked.prefill_s)
 
     def min_context(self, now: float) -> int:
         """The shortest context for which promotion is faster; 0 if a time is unknown."""
         speeds = self.speeds(now)
         if not speeds.prefill_s:
             return 0
-        # The root of: prefill_cost(0, n) == ratio * (n + checkpoint_tokens)
-        ratio, parity = speeds.promotion_s / speeds.prefill_s, ATTENTION_PARITY_TOKENS
+        # The root of: prefill_cost(n) == ratio * (n + checkpoint_tokens)
+        ratio, parity = speeds.promotion_s / speeds.prefill_s, self.prefill_time.parity_tokens
         root = math.sqrt((ratio - 1) ** 2 + 2 * ratio * self._checkpoint_tokens / parity)
         return math.ceil(parity * (ratio - 1 + root))

@@ -11,7 +11,7 @@ import msgspec
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication.loopback_trial import LoopbackTrial, Steps
-from sglang_kevlar.kv.replication.payoff import Speeds, prefill_cost
+from sglang_kevlar.kv.replication.payoff import Speeds
 from sglang_kevlar.worker.collectives import gather_from_ranks
 from sglang_kevlar.worker.interfaces import CheckSteps
 from sglang_kevlar.worker.self_check import NoGainError
@@ -42,7 +42,8 @@ def check_speed(trial: LoopbackTrial, speeds_file: str) -> CheckSteps:
     with suppress(OSError):
         write_atomically(speeds_file, msgspec.json.encode(speeds))
     if promoter.payoff.min_context(clock.monotonic()) > longest:
-        promotion_s, prefill_s = speeds.promotion_s * TIMED_TOKENS, speeds.prefill_s * prefill_cost(0, TIMED_TOKENS)
+        promotion_s = speeds.promotion_s * TIMED_TOKENS
+        prefill_s = promoter.payoff.speeds(clock.monotonic()).prefill_s * promoter.payoff.prefill_cost(TIMED_TOKENS)
         raise NoGainError(f"it takes {promotion_s:.3f} s for {TIMED_TOKENS} tokens, and a prefill {prefill_s:.3f} s")
     if trial.shadow is not None:
         trial.shadow.follow_payoff()
@@ -69,4 +70,4 @@ def _prefill_s(trial: LoopbackTrial, tokens: int) -> Steps[float]:
         began = clock.monotonic()
         yield [request]
         seconds = min(seconds, clock.monotonic() - began)
-    return seconds / prefill_cost(0, tokens)
+    return seconds / trial.promoter.payoff.prefill_cost(tokens)

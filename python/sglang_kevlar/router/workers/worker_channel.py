@@ -24,7 +24,6 @@ from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Place, QueuedChannel
 from sglang_kevlar.core.interfaces import Abort
-from sglang_kevlar.core.step_times import StepCounters
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.http import WorkerHttp, message_of
 from sglang_kevlar.router.workers.partial_events import PartialEvents
@@ -151,8 +150,8 @@ class WorkerChannel(QueuedChannel):
     def awaits_output(self, wire_rid: str) -> bool:
         return wire_rid in self.prompt_tokens
 
-    def step_counters(self) -> StepCounters | None:
-        return StepCounters.of(self.loads)
+    def rank_loads(self) -> Sequence[RankLoad]:
+        return self.loads
 
     def choose_rank(self, prompt_tokens: int, blocks: Callable[[], Sequence[int]]) -> int | None:
         """The DP rank for a request, or None if the worker decides. ``blocks`` returns the prompt's block hashes."""
