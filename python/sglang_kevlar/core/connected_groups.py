@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_lifecycle import choose_serving
+from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.core.group_messages import (
     GPU_NAME,
     HARDWARE,
@@ -43,6 +46,7 @@ class ConnectedGroups:
         #: A group has a channel as soon as it is ready, and serves a little later.
         self.channels: dict[int, Channel] = {}
         self.router = RequestRouter(settings)
+        self.limits = ContextLimits()
         #: those of the group that connected last
         self.queue_rules = QueueRules()
         #: whether some groups may still have KV from before a flush; no KV may be copied between groups meanwhile
@@ -54,11 +58,11 @@ class ConnectedGroups:
         channel = self.channels[group] = self._groups.open(ready)
         pool_tokens = int(ready.init_info.get("max_total_num_tokens") or 0)  # type: ignore[call-overload]
         places = int(ready.init_info.get(REQUEST_PLACES) or 0)  # type: ignore[call-overload]
-        context_tokens = int(ready.init_info.get("max_req_input_len") or 0)  # type: ignore[call-overload]
+        ready.lifecycle.known.limits = GroupLimits.reported_in(ready.init_info)
         if isinstance(reduced := ready.init_info.get(REDUCED_LAYOUT), list):
             tp_size, pp_size, share = reduced
-            ready.lifecycle.reduced = ReducedLayout(Layout(tp_size, pp_size), share, context_tokens)
-        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places, context_tokens)
+            ready.lifecycle.reduced = ReducedLayout(Layout(tp_size, pp_size), share)
+        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places)
         if isinstance(rules := ready.init_info.get(QUEUE_RULES), list):
             self.queue_rules = QueueRules(*rules)
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
@@ -75,6 +79,7 @@ class ConnectedGroups:
     def lost(self, channel: Channel) -> None:
         """An epoch has ended. The group gets no more requests, and is fenced soon."""
         lifecycle = channel.lifecycle
+        lifecycle.known.lost_at = clock.monotonic()
         # Noted now, because the hooks forget this group at the next change.
         lifecycle.shadow_holder = self.shadow_holder(lifecycle.group)
         if lifecycle.shadow_holder is not None:
@@ -109,6 +114,9 @@ class ConnectedGroups:
             if lifecycle.serves != served:
                 self._metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
         self.notify_hooks()
+
+    def update_limits(self, hold_timeout_s: float) -> None:
+        self.limits.update(self._groups.all_known(), clock.monotonic(), hold_timeout_s)
 
     def any_recovers(self) -> bool:
         """Whether a group is down, starting or suspect, and would serve again without an operator."""

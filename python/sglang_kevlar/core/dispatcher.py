@@ -17,6 +17,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.blame import Conviction, Judge, Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.context_limits import ContextNeed, with_context
 from sglang_kevlar.core.failure import RETRY_AFTER_S as RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -53,7 +54,6 @@ MIN_HELD_BACK_GRACE_S = 1.0
 MAX_MESSAGE_LENGTH = 500
 
 NOT_SERVED = "the weights that it began with are no longer served"
-TOO_LONG = "the worker groups that serve have lost devices, and its prompt and output do not fit their KV cache"
 
 
 class Dispatcher(Generic[RequestT]):
@@ -82,8 +82,8 @@ class Dispatcher(Generic[RequestT]):
         #: has the same keys as the journal
         self.in_flight: dict[str, RequestT] = {}
         self.hold = HoldQueue(settings, self._queue_key)
-        #: the router's `context_limits` from which the queue keys of held requests were computed
-        self._context_limits = groups.router.context_limits
+        #: the `ContextLimits.steps` from which the queue keys of held requests were computed
+        self._context_limits = groups.limits.steps
         self.judge = Judge(settings, journal)
         self.trials = SuspectTrials(self.judge)
         self.reservations = Reservations()
@@ -151,8 +151,6 @@ class Dispatcher(Generic[RequestT]):
         elif self.is_served(entry) and self._is_next(request) and not self._is_held_back(request):
             # Even if the group is full: its queue has SGLang's priorities, limits and metrics (`core.rebalance`).
             self._dispatch(request, self._choose(request))
-        elif not self.is_served(entry) and self._groups.router.with_weights(self.weights_for(entry)):
-            self._refuse_soon(request, Failure(503, f"request {entry.rid}: {TOO_LONG}", "no_group", RETRY_AFTER_S))
         else:
             self._hold_new(request)
 
@@ -255,7 +253,7 @@ class Dispatcher(Generic[RequestT]):
         source, able = channels[entry.attempt.group], router.with_weights(self.weights_for(entry), role_for(entry))
         if self.journal.other_weights is not None and self.may_switch_weights(request):
             able |= router.with_weights(self.journal.weights, role_for(entry))
-        able = router.long_enough(entry, able)
+        able = self.fitting(request, able)
         able.pop(source.group, None)
         # A request that one group has accepted may not be fit for another kind of group, or for a network.
         return [
@@ -301,9 +299,20 @@ class Dispatcher(Generic[RequestT]):
         return entry.weights if self.journal.serves(entry.weights) else self.journal.weights
 
     def candidates(self, entry: Entry) -> dict[int, GroupLoad]:
-        """The serving groups that have the weights for this request, and support its context."""
-        router = self._groups.router
-        return router.long_enough(entry, router.with_weights(self.weights_for(entry)))
+        """The serving groups that have the weights for this request, and fit it (`core.context_limits`)."""
+        limits, loads = self._groups.limits, self._groups.router.with_weights(self.weights_for(entry))
+        return limits.candidates(self._context_need(self.in_flight[entry.rid]), loads) if limits.steps else loads
+
+    def fitting(self, request: RequestT, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
+        """Those of ``loads`` to which a request may move by choice: they fit it, or are no smaller than its group."""
+        if not self._groups.limits.steps:
+            return loads
+        assert request.entry.attempt is not None
+        source = self._groups.channels[request.entry.attempt.group].lifecycle
+        return with_context(min(self._context_need(request).preferred, source.max_context_tokens), loads)
+
+    def _context_need(self, request: RequestT) -> ContextNeed:
+        return request.context_need(self._groups.limits.full.max_req_input_len)
 
     def is_served(self, entry: Entry) -> bool:
         return bool(self.candidates(entry))
@@ -332,12 +341,19 @@ class Dispatcher(Generic[RequestT]):
 
     def _queue_key(self, rid: str) -> Hashable:
         """Held requests queue by their weights, length and standing."""
-        entry, standing = self.in_flight[rid].entry, self.trials.standing(rid)
-        return (
-            entry.weights,
-            self._groups.router.limits_exceeded(entry),
-            standing,
-        )
+        request = self.in_flight[rid]
+        return request.entry.weights, self._size_class(request), self.trials.standing(rid)
+
+    def _size_class(self, request: RequestT) -> Hashable:
+        limits = self._groups.limits
+        return limits.size_class(self._context_need(request)) if limits.steps else None
+
+    def follow_limits(self) -> None:
+        """Find out which contexts the groups support now, and queue the held requests accordingly."""
+        self._groups.update_limits(self.hold.timeout_s)
+        if self._context_limits != self._groups.limits.steps:
+            self._context_limits = self._groups.limits.steps
+            self.hold.queue_key_changed([held.rid for held in self.hold])
 
     def _waiting(self, weights: WeightsName) -> int:
         """How many held requests a new one with these weights has to wait for. It passes suspects."""
@@ -371,9 +387,6 @@ class Dispatcher(Generic[RequestT]):
         for conviction in self.judge.settle_accusations():
             self.convict(conviction)
             self.follow_verdicts()
-        if self._context_limits != self._groups.router.context_limits:
-            self._context_limits = self._groups.router.context_limits
-            self.hold.queue_key_changed([held.rid for held in self.hold])
         if len(self.hold) and not self._pumping and self._pump_some():
             self._pumping = True
             self._spawn(self._pump_rest())
@@ -393,7 +406,7 @@ class Dispatcher(Generic[RequestT]):
         #: `all_have_resumed` scans all migrated requests, so it is called once, and seldom
         settled: bool | None = None
         #: whether groups with these weights and this context serve, during one search
-        served: dict[tuple[str, int], bool] = {}
+        served: dict[Hashable, bool] = {}
 
         def have_resumed() -> bool:
             nonlocal settled
@@ -403,7 +416,7 @@ class Dispatcher(Generic[RequestT]):
         def can_dispatch(rid: str) -> bool:
             request = self.in_flight[rid]
             entry = request.entry
-            if (needs := (self.weights_for(entry), self._groups.router.limits_exceeded(entry))) not in served:
+            if (needs := (self.weights_for(entry), self._size_class(request))) not in served:
                 served[needs] = self.is_served(entry)
             if not served[needs]:
                 return False
@@ -448,6 +461,7 @@ class Dispatcher(Generic[RequestT]):
         """Refuse the requests that were held for too long. Waiting behind a stream or a trial does not count."""
         self.trials.poll(clock.monotonic())
         self.follow_verdicts()
+        self.follow_limits()
         self.pump()
         now = clock.monotonic()
         if self._pumping or now - self._held_back_at < max(self.hold.timeout_s, MIN_HELD_BACK_GRACE_S):
@@ -455,6 +469,8 @@ class Dispatcher(Generic[RequestT]):
         for held in self.hold.expired(now):
             self.trials.remove(held.rid)
             waited = f"waited {self.hold.timeout_s:g} s for a worker group to serve it"
+            if self._context_limits and self._groups.router.any_serves():
+                waited += "; those with a KV cache large enough for it are starting or drained"
             failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
             self._endings.enter(partial(self.refuse, self.in_flight[held.rid], failure))
         self.pump()
@@ -467,7 +483,7 @@ class Dispatcher(Generic[RequestT]):
         candidates = self.candidates(request.entry)
         preferred = candidates.get(-1 if request.preferred_group is None else request.preferred_group)
         among = self._admitting(request)
-        if among is None and router.context_limits:
+        if among is None and self._context_limits:
             among = {load.lifecycle for load in candidates.values()}
         if preferred is not None:
             lifecycle = preferred.lifecycle

@@ -68,8 +68,8 @@ class Drainer:
     async def migrate_away(self, group: int, *, as_lost: bool = False) -> int:
         """Migrate the requests of a draining group. Returns how many stay.
 
-        A request that cannot be resumed stays and finishes there, or is refused if ``as_lost``. While no other group
-        serves, all requests stay.
+        A request that cannot be resumed stays and finishes there, or is refused if ``as_lost``. So does a request
+        that fits no other serving group, whatever ``as_lost`` says.
         """
         async with self._lock:
             channel = self._groups.channels.get(group)
@@ -79,9 +79,7 @@ class Drainer:
             entries = dispatcher.journal.running_on(group, channel.epoch)
             if channel.lifecycle.serves:
                 return len(entries)  # no other group serves, so they would come back
-            going = [
-                entry for entry in entries if dispatcher.is_served(entry) and (as_lost or self._can_migrate(entry))
-            ]
+            going = [entry for entry in entries if self._has_target(entry) and (as_lost or self._can_migrate(entry))]
             if going:
                 self._migrate(channel, going, cause, "left" if channel.lifecycle.is_exiting else "operator")
             return len(entries) - len(going)
@@ -117,6 +115,10 @@ class Drainer:
             dispatcher.end_for_migration(entry)
         dispatcher.migrate_all(channel, entries, self._groups.shadow_holder(channel.group), cause, kind)
         dispatcher.pump()
+
+    def _has_target(self, entry: Entry) -> bool:
+        dispatcher = self._dispatcher
+        return bool(dispatcher.fitting(dispatcher.in_flight[entry.rid], dispatcher.candidates(entry)))
 
     def _can_migrate(self, entry: Entry) -> bool:
         request = self._dispatcher.in_flight[entry.rid]

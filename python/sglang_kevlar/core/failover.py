@@ -172,6 +172,7 @@ class Failover(ABC, Generic[RequestT]):
     def route(self) -> None:
         """Decide again which groups get requests, and dispatch what is held."""
         self.groups.choose_serving()
+        self.dispatcher.follow_limits()
         self.dispatcher.pump()
         if self._inbox.empty():
             self._inbox.put_nowait(None)

@@ -7,11 +7,13 @@ already be in its next epoch.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core.causes import Diagnosis, Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
+from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
@@ -49,6 +51,8 @@ class GroupLifecycle:
         self.ended_in: State | None = None
         #: why the previous epoch ended, until this one is ready; later, why this one ended
         self.cause = cause
+        #: whether the group has said that no next epoch follows by itself, as when it has no devices
+        self.stays_down = False
         #: what a rank has found out about the crash that ended this epoch
         self.diagnosis: Diagnosis | None = None
         #: evidence about the processes
@@ -131,6 +135,16 @@ class GroupLifecycle:
         return self.is_updating_weights or self.known.draining or bool(self.known.withheld)
 
     @property
+    def is_leaving(self) -> bool:
+        """Whether it leaves for good."""
+        return self.is_exiting or self.known.withheld == REMOVED
+
+    @property
+    def max_context_tokens(self) -> int:
+        """The longest context from which a request can start or resume."""
+        return self.known.limits.max_req_input_len
+
+    @property
     def reduced_layout(self) -> Layout | None:
         """Groups exchange KV or weights only if this is equal."""
         return None if self.reduced is None else self.reduced.layout
@@ -206,6 +220,10 @@ class KnownGroup:
         #: any other reason why the group gets no requests although it could serve: it leaves, or its pod is not ready
         self.withheld = ""
         self.worker_type: WorkerType = ""
+        #: those of the last epoch that was ready
+        self.limits = UNLIMITED
+        #: when that epoch was lost (monotonic time)
+        self.lost_at = -math.inf
         #: epoch 0 until the group is first heard of
         self.lifecycle = GroupLifecycle(self, 0, EpochWatch(args, 0.0))
 

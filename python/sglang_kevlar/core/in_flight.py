@@ -9,6 +9,7 @@ from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from sglang_kevlar.core.context_limits import ContextNeed, context_need
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.faults import AttemptBudget
 from sglang_kevlar.core.finish_reasons import Reason
@@ -88,6 +89,8 @@ class InFlight(ABC):
         self.outcome = outcome
         self.call: Call | None = None
         self.abort_requested = False
+        #: the client's limit of the output; None if there is none
+        self.max_new_tokens = entry.max_new_tokens or None
         #: a higher one goes first (`queue_rules.QueueRules.priority_of`)
         self.priority: float = 0
         #: where the next attempt goes if that group has capacity: the group with a replica of the KV, the group of the
@@ -136,6 +139,10 @@ class InFlight(ABC):
     @property
     def delivered_tokens(self) -> int:
         return len(self.entry.delivered)
+
+    def context_need(self, full_tokens: int) -> ContextNeed:
+        """See `context_limits.context_need`."""
+        return context_need(self.entry.prompt_tokens, self.delivered_tokens, self.max_new_tokens, full_tokens)
 
     @property
     def migrates_without_loss(self) -> bool:

@@ -1,14 +1,8 @@
-"""How a replica's ranks divide the model, and which requests fit a replica that has lost devices."""
+"""How a replica's ranks divide the model."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from sglang_kevlar.core.journal import Entry
-
-#: A request without an output limit of its own goes only where it can generate this many tokens.
-OPEN_ENDED_OUTPUT_TOKENS = 4096
+from typing import NamedTuple
 
 
 class Layout(NamedTuple):
@@ -33,14 +27,3 @@ class ReducedLayout(NamedTuple):
     layout: Layout
     #: its ranks as a share of the configured ones; below 1
     share: float
-    #: the longest context, which a smaller KV pool may limit
-    max_context_tokens: int
-
-
-def required_context(entry: Entry, full_context_tokens: int) -> int:
-    """The context that a replica must support for a request. SGLang would silently cut a longer response short."""
-    total = entry.prompt_tokens + entry.max_new_tokens
-    # Some endpoints replace a missing limit by all that is left of the context.
-    if not entry.max_new_tokens or total >= full_context_tokens:
-        total = max(entry.prompt_tokens + OPEN_ENDED_OUTPUT_TOKENS, entry.context_tokens + 1)
-    return min(total, full_context_tokens)

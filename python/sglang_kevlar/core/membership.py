@@ -143,6 +143,7 @@ class GroupTable(Generic[G]):
     def _on_phase(self, g: G, phase: GroupPhase, cause: str, kind: LossKind | None, now: float) -> list[Event]:
         """The group itself says in which phase its current epoch is."""
         if phase in ("down", "stopped"):
+            g.lifecycle.stays_down = kind in (None, "left")
             cause = cause or ("shut down" if phase == "stopped" else "reported down")
             return self._lose(g, Loss(kind or "report", cause, now), now, kill=False)
         if g.lifecycle.is_over:

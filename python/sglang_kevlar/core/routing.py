@@ -13,7 +13,6 @@ from typing import Literal
 
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.core.layout import required_context
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
@@ -118,10 +117,8 @@ class RequestRouter:
         self._keys: OrderedDict[str, int] = OrderedDict()
         #: see `kv.disaggregation.roles`; a group without a role does both
         self.roles: dict[int, PdRole] = {}
-        #: the largest KV pool and the longest context of all groups so far
-        self._largest_pool_tokens = self._full_context_tokens = 0
-        #: the longest context of each reduced layout so far, if that is shorter
-        self.context_limits: frozenset[int] = frozenset()
+        #: the largest KV pool of all groups so far
+        self._largest_pool_tokens = 0
 
     @property
     def groups(self) -> dict[int, GroupLoad]:
@@ -142,31 +139,10 @@ class RequestRouter:
     def _serves(self, lifecycle: GroupLifecycle) -> bool:
         return lifecycle.serves and (lifecycle.known.worker_type == "prefill") == self._is_prefill
 
-    def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0, context_tokens: int = 0) -> None:
+    def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0) -> None:
         assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
         self._loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens, places)
         self._largest_pool_tokens = max(self._largest_pool_tokens, capacity_tokens)
-        self._full_context_tokens = max(self._full_context_tokens, context_tokens)
-        limits = [each.max_context_tokens for load in self._loads.values() if (each := load.lifecycle.reduced)]
-        self.context_limits |= {limit for limit in limits if limit < self._full_context_tokens}
-
-    def limits_exceeded(self, entry: Entry) -> int:
-        """How many of `context_limits` a request exceeds. Requests with the same number fit the same groups."""
-        if not self.context_limits:
-            return 0
-        required = required_context(entry, self._full_context_tokens)
-        return sum(required > limit for limit in self.context_limits)
-
-    def long_enough(self, entry: Entry, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
-        """Those of ``loads`` that support the request's context."""
-        if not self.context_limits:
-            return loads
-        required = required_context(entry, self._full_context_tokens)
-        return {
-            group: load
-            for group, load in loads.items()
-            if load.lifecycle.reduced is None or required <= load.lifecycle.reduced.max_context_tokens
-        }
 
     def remove(self, group: int) -> None:
         del self._loads[group]

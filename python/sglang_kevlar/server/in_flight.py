@@ -47,6 +47,7 @@ class SglangRequest(InFlight):
         self, entry: Entry, message: TokenizedRequest, outcome: RequestOutcome | None, journal_interval: int
     ) -> None:
         super().__init__(entry, outcome)
+        self.max_new_tokens = message.sampling_params.max_new_tokens
         #: the client's stream, if its tokens may bypass SGLang's endpoint
         self.fast_path = None if outcome is None else outcome.fast_path
         #: writes the current attempt's tokens to ``fast_path``; None until the attempt's first output, and during a

@@ -30,16 +30,16 @@ def test_load_follows_capacity_and_no_kv_is_replicated_between_layouts():
 
 @pytest.mark.parametrize(
     ("prompt", "max_new_tokens", "fits"),
-    [(5000, 1000, True), (5000, 1001, False), (10, None, True), (5000, None, False), (10, 31_990, True)],
+    [(5000, 1000, True), (5000, 1001, False), (10, None, True), (6001, None, False), (10, 31_990, True)],
 )
-def test_a_new_request_that_fits_no_serving_group_is_refused_at_once(prompt, max_new_tokens, fits):
+def test_a_new_request_that_fits_only_a_restarting_group_is_held(prompt, max_new_tokens, fits):
     async def script(world: World) -> None:
         await start(world)
         world.lose(0)
         await asyncio.sleep(0.5)
         world.submit(prompt=prompt, max_new_tokens=max_new_tokens)
         await asyncio.sleep(0.01)
-        assert len(world.requests(1)) == fits and world.refusals() == ({} if fits else {"a": "no_group"})
+        assert len(world.requests(1)) == fits and len(world.actor.dispatcher.hold) == (not fits)
 
     play(script, ARGS)
 

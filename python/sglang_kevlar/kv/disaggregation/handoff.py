@@ -147,7 +147,7 @@ class Handoffs(RequestHooks):
         incoming: Counter[int] = Counter()
         for copy in self._copies.values():
             incoming[copy.group] += copy.tokens
-        having = self._groups.router.long_enough(entry, self._groups.router.with_weights(entry.weights))
+        having = self._requests.fitting(request, self._groups.router.with_weights(entry.weights))
         paths = {group: path for group in having if (path := self._roles.kv_path(attempt.group, group)) is not None}
         group = successor(entry, {group: having[group] for group in paths}, roles, incoming)
         if group is None:

@@ -78,6 +78,10 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
 
 
 def _max_new_tokens(request: Mapping[str, Any]) -> int:
+    return output_limit(request) or RESERVE_NEW_TOKENS
+
+
+def output_limit(request: Mapping[str, Any]) -> int | None:
     sampling = request.get("sampling_params")
     limits = map((sampling if isinstance(sampling, dict) else request).get, _LIMIT_FIELDS)
-    return next((limit for limit in limits if isinstance(limit, int) and limit > 0), RESERVE_NEW_TOKENS)
+    return next((limit for limit in limits if isinstance(limit, int) and limit > 0), None)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sglang_kevlar.core.context_limits import ContextNeed
 from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import InFlight
@@ -17,7 +18,7 @@ from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
-from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
+from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate, output_limit
 from sglang_kevlar.router.relay.resume.stream import RelayedStream
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
@@ -50,6 +51,7 @@ class RelayedRequest(InFlight):
     ) -> None:
         super().__init__(entry, self)
         self.rids: dict[str, None] = {}
+        self.max_new_tokens = output_limit(job.http.fields)
         self.job = job
         self.prompt = prompt
         self.response = response
@@ -80,6 +82,11 @@ class RelayedRequest(InFlight):
     @property
     def delivered_tokens(self) -> int:
         return self.events + self.unrecorded_events()
+
+    def context_need(self, full_tokens: int) -> ContextNeed:
+        """The prompt may be much shorter than its estimate. A worker that is too small after all says so."""
+        least, preferred = super().context_need(full_tokens)
+        return ContextNeed(least - self.prompt.tokens // 2, preferred)
 
     @property
     def migrates_without_loss(self) -> bool:

@@ -18,6 +18,7 @@ from concurrent.futures import Future
 from typing import Any, TypeAlias
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.router.workers.http import NotHttpError, WorkerHttp
 
 logger = logging.getLogger(__name__)
@@ -103,8 +104,7 @@ def init_info(info: ServerInfo) -> dict[str, int | str]:
     names = ("status", "max_total_num_tokens", "max_req_input_len")
     found: dict[str, Any] = {name: info[name] for name in names if name in info}
     if "max_req_input_len" in found:
-        # SGLang 0.5 reports only the limit of prompts, which is six tokens lower.
-        found["max_req_len"] = info.get("max_req_len", found["max_req_input_len"] + 6)
+        found["max_req_len"] = GroupLimits.reported_in(info).max_req_len
     return found
 
 

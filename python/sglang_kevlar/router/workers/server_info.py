@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
 from sglang_kevlar.core.group_lifecycle import WorkerType
+from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, served_name
 
 #: The ``/server_info`` fields that must match for workers to resume each other's responses. The model path is not among
@@ -57,6 +58,10 @@ class ServerFacts:
     @property
     def is_before_1_0(self) -> bool:
         return self.version.startswith("0.")
+
+    @property
+    def limits(self) -> GroupLimits:
+        return GroupLimits.reported_in(self.info)
 
     @property
     def preferred_params(self) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup, WorkerType
+from sglang_kevlar.core.group_limits import UNLIMITED, GroupLimits
 from sglang_kevlar.core.group_messages import QUEUE_RULES, REQUEST_PLACES
 from sglang_kevlar.core.membership import Event, GroupTable
 from sglang_kevlar.core.queue_rules import QueueRules
@@ -107,13 +108,14 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         worker_type: WorkerType = "",
         places: int = 0,
         rules: QueueRules | None = None,
+        limits: GroupLimits = UNLIMITED,
     ) -> list[Event]:
         """Begin an epoch for a worker that passed its probe. ``capacity``, ``places``: see `ServerFacts`."""
         g.role, g.worker_type = "active", worker_type
         g.unreachable_since, g.unfit, g.needs_token_check = None, "", False
-        return self.begins(
-            g, {"max_total_num_tokens": capacity, REQUEST_PLACES: places, QUEUE_RULES: [*(rules or ())]}, now
-        )
+        info: dict[str, object] = {} if limits == UNLIMITED else limits._asdict()
+        info |= {"max_total_num_tokens": capacity, REQUEST_PLACES: places, QUEUE_RULES: [*(rules or ())]}
+        return self.begins(g, info, now)
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
         """Record that the worker is unreachable."""
