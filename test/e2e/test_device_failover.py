@@ -14,6 +14,7 @@ import httpx
 import pytest
 
 from kevlar_testing import warm
+from kevlar_testing.e2e import context_limits
 from kevlar_testing.e2e.audits import ctl
 from kevlar_testing.e2e.chaos import run_chaos
 from kevlar_testing.e2e.device_loss import CASES, PACE, through, wait_for_layouts
@@ -25,13 +26,24 @@ from sglang_kevlar.devices import faults
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
+#: The KV pool depends on the layout, as on GPUs: about 2,000 tokens with two ranks, and 400 with one.
+SMALL_POOLS = {name: f"{value},pool_scale=0.01" for name, value in PACE.items()}
+
 
 class Host(Server):
-    def __init__(self, model: Path, tmp_path: Path, *flags: str, groups: int, dead: tuple[int, ...] = ()) -> None:
+    def __init__(
+        self,
+        model: Path,
+        tmp_path: Path,
+        *flags: str,
+        groups: int,
+        dead: tuple[int, ...] = (),
+        pace: dict[str, str] = PACE,
+    ) -> None:
         self.faults = tmp_path / "faults"
         for index in dead:
             faults.inject(self.faults, index)
-        env = {**PACE, faults.SIMULATED_DEVICES_ENVIRONMENT: str(self.faults)}
+        env = {**pace, faults.SIMULATED_DEVICES_ENVIRONMENT: str(self.faults)}
         flags = ("--next-epoch", "off", "--hold-timeout", "600", *flags)
         super().__init__(model, tmp_path / "log", *flags, groups=groups, env=env)
 
@@ -119,6 +131,31 @@ def test_a_server_starts_with_a_dead_device_and_its_layouts_serve_together(model
         assert ctl(server, "release", "0").returncode == 0
         wait_for_layouts(server, "TP2", "TP2", at_home=True, under_load=before[: len(CASES)])
         assert server.group(1)["epoch"] == 1, "the healthy replica was never touched"
+
+
+@pytest.mark.slow
+def test_requests_go_only_to_the_replica_whose_pool_they_fit(models: Path, tmp_path: Path):
+    with Host(models / "llama-f32", tmp_path, "--tp-size", "2", groups=2, dead=(0,), pace=SMALL_POOLS) as server:
+        wait_for_layouts(server, "TP1", "TP2")
+        small = server.group(0)["max_req_len"]
+        context_limits.check_long_requests_are_served(server, small)
+        context_limits.check_a_drain_ends_no_stream(server, 1, small)
+        context_limits.check_a_long_request_waits_for_a_drained_replica(server, 1, small)
+
+        # Without a limit of its own, this response begins on the small replica, and continues on the large one.
+        case = request(tokens(small - 60, 1), None)
+        streams = start_on(server, 0, [case], 1)
+        streams.wait(100)
+        assert streams.moved() == 1
+        context_limits.post(server, "/abort_request", {"abort_all": True})
+
+
+@pytest.mark.slow
+def test_a_replica_that_has_shrunk_publishes_its_limit_and_serves_what_fits(models: Path, tmp_path: Path):
+    with Host(models / "llama-f32", tmp_path, "--tp-size", "2", groups=1, pace=SMALL_POOLS) as server:
+        server.lose(1)
+        wait_for_layouts(server, "TP1")
+        context_limits.check_the_smaller_limit_holds(server, server.group(0)["max_req_len"], max_tokens=1000)
 
 
 @pytest.mark.slow

@@ -62,6 +62,7 @@ class ConnectedGroups:
         if isinstance(reduced := ready.init_info.get(REDUCED_LAYOUT), list):
             tp_size, pp_size, share = reduced
             ready.lifecycle.reduced = ReducedLayout(Layout(tp_size, pp_size), share)
+        self.limits.on_ready(ready.lifecycle.known)
         self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places)
         if isinstance(rules := ready.init_info.get(QUEUE_RULES), list):
             self.queue_rules = QueueRules(*rules)

@@ -12,13 +12,15 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_limits import UNLIMITED
+from sglang_kevlar.core.group_limits import UNLIMITED, GroupLimits
 from sglang_kevlar.core.routing import GroupLoad
 
 #: A request without an output limit of its own prefers the groups on which it can generate this many more tokens.
 OPEN_ENDED_OUTPUT_TOKENS = 4096
 #: A group that is down is expected back for this long, or for --hold-timeout if that is longer.
 MIN_RETURN_S = 60.0
+#: A scheduler ends a response at most this far before its limit, to keep some pages free.
+MAX_POOL_RESERVE_TOKENS = 1024
 
 
 class ContextNeed(NamedTuple):
@@ -48,26 +50,37 @@ class ContextLimits:
         #: the longest prompts of the groups that serve or are due to, in order; empty if they are all equal
         self.steps: tuple[int, ...] = ()
 
+    def on_ready(self, group: KnownGroup) -> None:
+        if group.worker_type != "prefill" and group.lifecycle.reduced is None:
+            self.full = max({group.limits, self.full} - {UNLIMITED}, default=UNLIMITED)
+
     def update(self, groups: Iterable[KnownGroup], now: float, hold_timeout_s: float) -> None:
         lost_after = now - max(MIN_RETURN_S, hold_timeout_s)
         due = [group for group in groups if group.worker_type != "prefill" and _is_due(group, lost_after)]
         limits = {group.limits for group in due} - {UNLIMITED}
         self.present = max(limits, default=self.present)
-        configured = {group.limits for group in due if group.lifecycle.is_up_to_date and not group.lifecycle.reduced}
-        self.full = max({*configured, self.full} - {UNLIMITED}, default=UNLIMITED)
         steps = sorted({each.max_req_input_len for each in limits})
         self.steps = tuple(steps) if len(steps) > 1 else ()
 
-    @property
-    def has_shrunk(self) -> bool:
-        return self.present.max_req_input_len < self.full.max_req_input_len
+    def is_short(self, limits: GroupLimits) -> bool:
+        """Whether a group with these limits may end a response that the largest group so far would not."""
+        return limits.max_req_input_len < self.full.max_req_input_len
+
+    def max_model_len(self, context_tokens: int) -> int:
+        """The context length to publish. ``context_tokens``: the model's, which holds until the groups shrink."""
+        return min(context_tokens, self.present.max_req_len) if self.is_short(self.present) else context_tokens
+
+    def has_cut_short(self, limits: GroupLimits, prompt_tokens: int, output_tokens: int, max_new: int | None) -> bool:
+        """Whether a response that has ended by its length would have continued in a larger group."""
+        is_near_limit = prompt_tokens + output_tokens + MAX_POOL_RESERVE_TOKENS >= limits.max_req_len
+        return self.is_short(limits) and is_near_limit and (max_new is None or output_tokens < max_new)
 
     def size_class(self, need: ContextNeed) -> tuple[int, int]:
         """Requests of the same class have the same `candidates`."""
         return bisect_left(self.steps, need.least), bisect_left(self.steps, need.preferred)
 
     def candidates(self, need: ContextNeed, serving: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
-        """The groups for a request that runs nowhere. None if the request has to wait for a larger group."""
+        """The groups for a request that runs nowhere. Empty if the request has to wait for a larger group."""
         largest = max((load.lifecycle.max_context_tokens for load in serving.values()), default=0)
         if largest < need.least <= self.present.max_req_input_len:
             return {}
@@ -83,4 +96,4 @@ def _is_due(group: KnownGroup, lost_after: float) -> bool:
     lifecycle = group.lifecycle
     if lifecycle.is_over:
         return not lifecycle.stays_down and group.lost_at > lost_after
-    return lifecycle.serves or not lifecycle.is_leaving
+    return lifecycle.serves or (group.role == "active" and not lifecycle.is_leaving)

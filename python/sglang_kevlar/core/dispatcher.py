@@ -50,6 +50,8 @@ REQUEST_COST = 8192
 ABORTS_PER_ITERATION = 128
 #: with --hold-timeout 0, how long a request that was held back may take to be dispatched
 MIN_HELD_BACK_GRACE_S = 1.0
+#: A request that this many groups have refused to resume tries no further one, and returns to its origin.
+MAX_REFUSALS = 3
 #: an exception's text may repeat a whole prompt
 MAX_MESSAGE_LENGTH = 500
 
@@ -305,6 +307,10 @@ class Dispatcher(Generic[RequestT]):
 
     def fitting(self, request: RequestT, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
         """Those of ``loads`` to which a request may move by choice: they fit it, or are no smaller than its group."""
+        if len(request.refused_by) >= MAX_REFUSALS:
+            return {}
+        if request.refused_by:
+            loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
         if not self._groups.limits.steps:
             return loads
         assert request.entry.attempt is not None
@@ -312,7 +318,8 @@ class Dispatcher(Generic[RequestT]):
         return with_context(min(self._context_need(request).preferred, source.max_context_tokens), loads)
 
     def _context_need(self, request: RequestT) -> ContextNeed:
-        return request.context_need(self._groups.limits.full.max_req_input_len)
+        least, preferred = request.context_need(self._groups.limits.full.max_req_input_len)
+        return ContextNeed(max(least, request.min_context_tokens), max(preferred, request.min_context_tokens))
 
     def is_served(self, entry: Entry) -> bool:
         return bool(self.candidates(entry))
@@ -546,6 +553,45 @@ class Dispatcher(Generic[RequestT]):
         request.preferred_group = None
         return attempt.group
 
+    def try_elsewhere(self, request: RequestT, needs_tokens: int = 0, may_wait: bool = False) -> bool:
+        """The request's group has refused it. Returns whether it goes to another group, or back to its origin.
+
+        ``needs_tokens``: the context that it needs, if the group is too small. Other refusals count only after a move
+        by choice. ``may_wait``: hold the request if only a group that is starting or drained is large enough.
+        """
+        entry = request.entry
+        assert entry.attempt is not None
+        here = self._groups.channels[entry.attempt.group].lifecycle
+        if request.is_probe or not self.may_move(request) or not (needs_tokens or request.origin):
+            return False
+        if not needs_tokens:
+            request.refused_by |= {here}
+        request.min_context_tokens = max(request.min_context_tokens, needs_tokens)
+        larger_than = here.max_context_tokens if needs_tokens else 0
+        others = with_context(larger_than + 1, self.fitting(request, self.candidates(entry)))
+        if others:
+            group = min(others, key=lambda group: (others[group].is_full, others[group].kv_share))
+        elif (origin := self._origin_of(request)) is not None and origin.max_context_tokens > larger_than:
+            group = origin.group
+        else:
+            return may_wait and not self.is_served(entry) and self._hold_for_larger_group(request)
+        (self.migrate_to if request.delivered_tokens else self.move)(request, group)
+        return True
+
+    def _origin_of(self, request: RequestT) -> GroupLifecycle | None:
+        """The group that the request was taken from, if that can still run it. It may be drained."""
+        origin = request.origin
+        if origin is None or origin in request.refused_by or origin.weights != self.weights_for(request.entry):
+            return None
+        is_sound = origin.is_up_to_date and not origin.is_updating_weights and "audit" not in origin.known.drains
+        return origin if is_sound else None
+
+    def _hold_for_larger_group(self, request: RequestT) -> bool:
+        is_new = not (request.entry.was_accepted or request.delivered_tokens)
+        self._withdraw(request)
+        (self._hold_new if is_new else self._hold_accepted)(request)
+        return True
+
     def _dispatch(self, request: RequestT, group: int) -> None:
         entry = request.entry
         if entry.redirects:
@@ -576,6 +622,8 @@ class Dispatcher(Generic[RequestT]):
                 hook.on_dispatch(request, message)
             self._groups.send(channel, message)
         except CannotSendError as reason:
+            if self.try_elsewhere(request):
+                return
             why = f"request {entry.rid}: {reason}"
             # A request that another group had accepted is no mistake of its client.
             accepted = entry.was_accepted
@@ -625,7 +673,11 @@ class Dispatcher(Generic[RequestT]):
         """Tell the group to stop a request. The caller ends the attempt in the journal, which fences its outputs."""
         attempt = request.entry.attempt
         assert attempt is not None
-        self._groups.send(self._groups.channels[attempt.group], self._make_abort(rid=attempt.wire_rid))
+        channel = self._groups.channels[attempt.group]
+        has_accepted = request.origin is None or request.entry.had_token
+        if has_accepted and channel.lifecycle not in request.refused_by and not request.is_on_retry:
+            request.origin = channel.lifecycle
+        self._groups.send(channel, self._make_abort(rid=attempt.wire_rid))
 
     def _end_held(self, request: RequestT, abort: Abort) -> None:
         self.end_aborted(request, abort)

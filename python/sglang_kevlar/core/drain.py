@@ -84,6 +84,13 @@ class Drainer:
                 self._migrate(channel, going, cause, "left" if channel.lifecycle.is_exiting else "operator")
             return len(entries) - len(going)
 
+    def may_get_streams_back(self, lifecycle: GroupLifecycle) -> bool:
+        """Whether a stream that has left the group has not resumed yet, so that its target may still refuse it."""
+        return any(
+            request.origin is lifecycle and request.delivered_tokens and not request.entry.had_token
+            for request in self._dispatcher.in_flight.values()
+        )
+
     async def _relieve(self, channel: Channel) -> None:
         """Migrate what other groups have capacity for. The stalled group may only be compiling a kernel."""
         dispatcher = self._dispatcher

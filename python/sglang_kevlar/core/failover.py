@@ -103,7 +103,7 @@ class Failover(ABC, Generic[RequestT]):
             SlowGroups(self.groups, self.dispatcher, events, self.lock) if settings.detects_slow_groups else None
         )
         self.discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
-        self.retries = Retries(groups, self.groups.router, self.dispatcher, self.discards)
+        self.retries = Retries(groups, self.groups, self.dispatcher, self.discards)
 
     # ---- the engine's part ---------------------------------------------------------------------------------------
 

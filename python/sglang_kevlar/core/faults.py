@@ -28,6 +28,10 @@ class FaultKind(Enum):
     ABORT = auto()
     #: The request refers to a stored response, which only one worker has.
     NOT_STORED = auto()
+    #: The request's context is longer than the worker supports.
+    TOO_LONG = auto()
+    #: The worker cannot resume the response, which another worker may be able to.
+    NOT_RESUMED = auto()
     INTERNAL_ERROR = auto()
     #: The connection, or the KV transfer from a prefill worker, broke.
     CONNECTION = auto()
@@ -48,6 +52,9 @@ class Fault:
     blames_worker: bool = False
     #: whether a `QUEUE_FULL` stands for a missing worker, for which a new request waits too
     is_outage: bool = False
+    #: of a `TOO_LONG`: the lengths that the worker has named; 0 if it has not
+    prompt_tokens: int = 0
+    max_new_tokens: int = 0
 
 
 class Step(Enum):
@@ -57,6 +64,8 @@ class Step(Enum):
     RESEND = auto()
     #: the same, after a delay
     WAIT = auto()
+    #: the same at once, with no more output than the worker's context has space for
+    SHORTEN = auto()
     #: give the client what the worker has sent
     PASS_ON = auto()
     #: the attempt is over, with `Decision.failure` if that is set

@@ -42,6 +42,12 @@ def is_refused_resume(entry: Entry, reason: Reason) -> bool:
     return bool(entry.redirects and entry.delivered) and _aborted(reason, HTTPStatus.SERVICE_UNAVAILABLE)
 
 
+def is_refused_stream(entry: Entry, reason: Reason) -> bool:
+    """Whether a group has refused, before its first token, a response that another group began."""
+    is_refusal = _aborted(reason, HTTPStatus.BAD_REQUEST) or _aborted(reason, HTTPStatus.SERVICE_UNAVAILABLE)
+    return is_refusal and not is_non_finite(reason) and bool(entry.delivered) and not entry.had_token
+
+
 def is_poison(reason: Reason) -> bool:
     """Whether the scheduler has identified this request as the cause of its crash (`worker.poison_bisect`)."""
     return reason is not None and reason.get("err_type") == POISON_ERR_TYPE

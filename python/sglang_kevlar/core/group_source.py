@@ -24,6 +24,7 @@ from typing import Any, Protocol
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.core.step_times import StepCounters
@@ -238,6 +239,7 @@ class GroupSource:
                 "pids": processes({}),
                 "cause": g.lifecycle.cause or "; ".join(g.lifecycle.suspicions),
                 "slowdown": round(g.lifecycle.slowdown, 1) if g.lifecycle.is_slow else None,
+                "max_req_len": None if g.limits == UNLIMITED else g.limits.max_req_len,
                 "retry_in": 0.0,
                 **self.describe(g),
             }

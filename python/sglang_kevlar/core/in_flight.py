@@ -13,6 +13,7 @@ from sglang_kevlar.core.context_limits import ContextNeed, context_need
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.faults import AttemptBudget
 from sglang_kevlar.core.finish_reasons import Reason
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.weights_name import WeightsName
 
@@ -112,6 +113,12 @@ class InFlight(ABC):
         self.retry: PendingRetry | None = None
         #: None until an external worker has failed or refused this request
         self.budget: AttemptBudget | None = None
+        #: the last healthy group that it was taken from, and to which it returns if others refuse it
+        self.origin: GroupLifecycle | None = None
+        #: the groups that could not resume it; no move by choice goes there
+        self.refused_by: frozenset[GroupLifecycle] = frozenset()
+        #: the context that it is known to need, because a group was too small for it
+        self.min_context_tokens = 0
         #: when the trial of its current attempt ended (`core.trials`): inf during the trial, and -inf without one
         self.tried_until = -math.inf
         #: whether it has left a slow group, and no group has been fast with it since (`core.slow_groups`)
@@ -141,8 +148,10 @@ class InFlight(ABC):
         return len(self.entry.delivered)
 
     def context_need(self, full_tokens: int) -> ContextNeed:
-        """See `context_limits.context_need`."""
-        return context_need(self.entry.prompt_tokens, self.delivered_tokens, self.max_new_tokens, full_tokens)
+        """See `context_limits.context_need`. A response that has begun resumes wherever its context fits: most end
+        long before their limit, and one that outgrows its group migrates again."""
+        need = context_need(self.entry.prompt_tokens, self.delivered_tokens, self.max_new_tokens, full_tokens)
+        return need._replace(least=self.entry.context_tokens) if self.entry.delivered else need
 
     @property
     def migrates_without_loss(self) -> bool:

@@ -20,23 +20,24 @@ from http import HTTPStatus
 from typing import Any
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.faults import AttemptBudget, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.finish_reasons import Reason, is_internal_error, is_non_finite
+from sglang_kevlar.core.group_limits import PROMPT_MARGIN_TOKENS
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import InFlight, PendingRetry
 from sglang_kevlar.core.kv_discards import KvDiscards
-from sglang_kevlar.core.routing import RequestRouter
 
 logger = logging.getLogger(__name__)
 
 
 class Retries:
     def __init__(
-        self, groups: WorkerGroups, router: RequestRouter, dispatcher: Dispatcher[Any], discards: KvDiscards
+        self, worker_groups: WorkerGroups, groups: ConnectedGroups, dispatcher: Dispatcher[Any], discards: KvDiscards
     ) -> None:
+        self._worker_groups = worker_groups
         self._groups = groups
-        self._router = router
         self._dispatcher = dispatcher
         self._discards = discards
 
@@ -63,6 +64,10 @@ class Retries:
         """Decide what follows a fault of the request's attempt. Ends the attempt unless it continues."""
         dispatcher, entry, attempt = self._dispatcher, request.entry, request.entry.attempt
         assert attempt is not None
+        if fault.kind is FaultKind.TOO_LONG:
+            return self._on_too_long(request, attempt.group, fault)
+        if fault.kind is FaultKind.NOT_RESUMED:
+            return Step.END if dispatcher.try_elsewhere(request) else Step.PASS_ON
         request.budget = request.budget or AttemptBudget()
         decision = request.budget.decide(fault, self._situation(request, attempt.group, fault), clock.monotonic())
         if decision.is_counted:
@@ -96,13 +101,26 @@ class Retries:
         dispatcher.pump()
         return Step.END
 
+    def _on_too_long(self, request: InFlight, group: int, fault: Fault) -> Step:
+        """Try a larger worker, or wait for one. Without any, serve what fits, unless no worker ever took more."""
+        limits, total = self._groups.channels[group].lifecycle.known.limits, fault.prompt_tokens + fault.max_new_tokens
+        if not self._groups.limits.is_short(limits):
+            return Step.PASS_ON
+        needs = total - PROMPT_MARGIN_TOKENS if fault.max_new_tokens else total
+        prompt_fits = 0 < fault.prompt_tokens <= limits.max_req_input_len
+        may_shorten = prompt_fits and total <= self._groups.limits.full.max_req_len
+        may_wait = not (may_shorten and request.entry.delivered)  # see `InFlight.context_need`
+        if self._dispatcher.try_elsewhere(request, max(needs, limits.max_req_input_len + 1), may_wait):
+            return Step.END
+        return Step.SHORTEN if may_shorten else Step.PASS_ON
+
     def on_served(self, request: InFlight, has_ended: bool) -> None:
         """The request has its first output from its current group, or has ended well there."""
         pending = request.retry
         # A first token says enough only if the first group had none. Otherwise a later one may fail again.
         if pending is not None and not pending.settled and (has_ended or pending.before_first_token):
             pending.settled = True
-            self._groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
+            self._worker_groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
 
     def other_groups(self, request: InFlight, group: int) -> list[int]:
         """The groups but ``group`` that could serve the request, the least busy first."""
@@ -116,7 +134,7 @@ class Retries:
         has_run = entry.redirects > entry.uncounted_migrations or entry.resends or request.delivered_tokens
         others = self.other_groups(request, group) if may_migrate else []
         if fault.kind is FaultKind.QUEUE_FULL and not request.delivered_tokens:
-            loads = self._router.groups
+            loads = self._groups.router.groups
             others = [other for other in others if dispatcher.reservations.admits(loads[other], request.priority)]
         return Situation(
             group,
@@ -180,6 +198,6 @@ class Retries:
             and entry.attempt is not None
             and entry.attempt.group != pending.group
         ):
-            self._groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
+            self._worker_groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
         evidence = f"Request {entry.rid!r} got NaN logits on worker group {pending.group}, and none without cached KV"
         self._discards.request(pending.failed_at, evidence)

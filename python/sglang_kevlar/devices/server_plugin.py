@@ -18,9 +18,6 @@ from sglang_kevlar.config.files import read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.interfaces import RequestHooks
-from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.devices.pool import DevicePool, ServerState, indispensable
 from sglang_kevlar.devices.protocol import BUSY_INTERVAL_S, HostReport, Orders
 from sglang_kevlar.observability.rare_log import RareLog
@@ -64,7 +61,6 @@ class DevicesPlugin(ServerPlugin):
 
     def attach(self, frontend: Frontend) -> None:
         self._frontend = frontend
-        frontend.failover.hooks.append(_ContextLimits(frontend.manager))
 
     async def start(self) -> None:
         if self.is_active:
@@ -188,20 +184,3 @@ class _UntilFirstGroup:
 
     def close(self) -> None:
         pass
-
-
-class _ContextLimits(RequestHooks):
-    """SGLang takes its limits on requests from the first group. If that one is reduced, they grow with later ones."""
-
-    def __init__(self, manager: Any) -> None:
-        self._manager = manager
-        self._has_seen_reduced = False
-        self._longest: dict[str, int] = {}
-
-    def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        self._has_seen_reduced |= ready.lifecycle.reduced is not None
-        for name in ("max_req_len", "max_req_input_len"):
-            if isinstance(limit := ready.init_info.get(name), int):
-                self._longest[name] = max(limit, self._longest.get(name, 0))
-                if self._has_seen_reduced:
-                    setattr(self._manager, name, self._longest[name])

@@ -13,6 +13,8 @@ from fastapi.responses import Response
 from sglang.srt.environ import envs
 from sglang.srt.managers.tokenizer_manager import ServerStatus
 
+from sglang_kevlar.core.context_limits import ContextLimits
+from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.server import admin_routes
 from sglang_kevlar.upstream.adapter import http_api
 
@@ -123,8 +125,8 @@ def install(app: FastAPI, source: HealthApi, health_timeout: float) -> None:
         app.add_api_route(path, health, methods=["GET"])
 
 
-def patch_server_info(app: FastAPI, ranks: Callable[[], int]) -> None:
-    """Redact secrets in /server_info, and report the total number of ``ranks`` in all worker groups.
+def patch_server_info(app: FastAPI, ranks: Callable[[], int], limits: ContextLimits) -> None:
+    """Redact secrets in /server_info, and report the present ``limits`` and the ``ranks`` of all worker groups.
 
     SGLang reports all flags, including the admin key, to any client that may call the route. Trainers size their
     process group for weight updates by ``num_gpus``; without that field they would count the ranks of only one group.
@@ -134,14 +136,16 @@ def patch_server_info(app: FastAPI, ranks: Callable[[], int]) -> None:
             (getattr(route, "endpoint", None) for route in app.routes if getattr(route, "path", "") == path), None
         )
         remove_routes(app, {path: name})
-        app.add_api_route(path, _redacting(endpoint, ranks), methods=["GET"])
+        app.add_api_route(path, _redacting(endpoint, ranks, limits), methods=["GET"])
 
 
-def _redacting(endpoint: Any, ranks: Callable[[], int]) -> Callable[..., Awaitable[Any]]:
+def _redacting(endpoint: Any, ranks: Callable[[], int], limits: ContextLimits) -> Callable[..., Awaitable[Any]]:
     @functools.wraps(endpoint)
     async def redacted(**arguments: Any) -> Any:
         info = await endpoint(**arguments)
         hidden = _redacted(info, [key for name in _SECRET_FLAGS if (key := info.get(name))])
+        if limits.present != UNLIMITED:
+            hidden |= {name: limit for name, limit in limits.present._asdict().items() if name in hidden}
         return {**hidden, "num_gpus": ranks()}
 
     return redacted

@@ -50,7 +50,7 @@ class SglangFailover(Failover[SglangRequest]):
         #: set when SGLang has read the model's configuration
         self.model = ModelFacts()
         self.sessions = ClientSessions(self.groups)
-        self.outputs = OutputProcessor(clients, self.dispatcher, self.retries, self.groups.router, events, self.hooks)
+        self.outputs = OutputProcessor(clients, self.dispatcher, self.retries, self.groups, events, self.hooks)
         self.hooks += [self.sessions, self.outputs.stalls, StartHooks(plan, self.dispatcher.hold)]
         self.hooks += (make(self) for make in hooks)  # one by one, so that a hook can find earlier ones
 

@@ -62,6 +62,8 @@ class SglangRequest(InFlight):
         self.recomputed_now = 0
         #: the groups that were tried after a group lacked the request's LoRA adapter, including that group
         self.tried_for_adapter: frozenset[int] = frozenset()
+        #: why the response has ended early (`server.truncation_mark`); empty if it has not
+        self.truncated = ""
         #: fields of ``meta_info`` that only the group knows
         self.worker_meta: MetaInfoSource | None = None
         #: what `for_attempt` copies

@@ -118,6 +118,7 @@ def serve(
         middleware,
         path_check,
         path_labels,
+        present_limits,
         probe_paths,
         refused_routes,
         request_ids,
@@ -147,7 +148,8 @@ def serve(
     middleware.install(app, plugins)
     routing_hints.install(app, args)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
-    endpoints.patch_server_info(app, manager.count_ranks)
+    endpoints.patch_server_info(app, manager.count_ranks, manager.failover.groups.limits)
+    present_limits.patch_model_cards(app, manager.failover.groups.limits)
     if not args.only_routes:
         refused_routes.install(app)
     for plugin in plugins:

@@ -29,7 +29,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server import client_errors
+from sglang_kevlar.server import client_errors, truncation_mark
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import (
     EXPOSED_HEADERS,
@@ -153,6 +153,8 @@ class _GuardedResponse:
         if self._failed or self._can_fail():
             await self._fail()
             return
+        if outcome.truncated:
+            message = truncation_mark.in_message(message, outcome.truncated)
         kind = message["type"]
         if kind == "http.response.start":
             self._streams = is_stream(message)

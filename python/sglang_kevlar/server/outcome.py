@@ -63,6 +63,8 @@ class RequestOutcome:
     submitted: bool = False
     #: whether the request was rejected as harmful to workers, so that it must not be relayed to one either
     is_unsafe: bool = False
+    #: why a sub-request has ended early (`server.truncation_mark`); empty if none has
+    truncated: str = ""
     #: the error that SGLang's code was handling when it made a response with status 500
     cause: BaseException | None = None
     #: ids of the sub-requests in flight, in order (`core.dispatcher` keeps them)

@@ -220,3 +220,6 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
                 meta_info["kevlar"]["approximate"] = approximate
             if entry.corruption:
                 meta_info["kevlar"]["corruption"] = entry.corruption
+        request = self.failover.dispatcher.in_flight.get(meta_info["id"])
+        if request is not None and not request.is_relayed and request.truncated:
+            meta_info.setdefault("kevlar", {})["truncated"] = request.truncated

@@ -5,6 +5,7 @@ An output counts only if the journal knows its attempt, so outputs of a fenced a
 
 from __future__ import annotations
 
+import logging
 from array import array
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -14,23 +15,26 @@ from sglang.srt.constants import HEALTH_CHECK_RID_PREFIX
 from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchStrOutput, BatchTokenIDOutput
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume
+from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume, is_refused_stream
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import PendingRetry
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.retry import Retries
-from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stall_reports import StallReports
 from sglang_kevlar.observability.stalls import STALL_MIN_S
+from sglang_kevlar.server import truncation_mark
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.in_flight import SglangRequest, TextMismatchError
 from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import MISSING_ADAPTER, StartedReqOutput
+
+logger = logging.getLogger(__name__)
 
 #: SGLang silently skips rows with such an id. Rows get it if they are fenced, retried, refused, or already written by
 #: the fast path.
@@ -45,7 +49,7 @@ class OutputProcessor:
         clients: ResponseSink,
         dispatcher: Dispatcher[SglangRequest],
         retries: Retries,
-        router: RequestRouter,
+        groups: ConnectedGroups,
         events: FailoverEvents,
         hooks: Sequence[RequestHooks],
     ) -> None:
@@ -53,10 +57,11 @@ class OutputProcessor:
         self._dispatcher = dispatcher
         self._journal = dispatcher.journal
         self._retries = retries
+        self._limits = groups.limits
         self._events = events
         self._hooks = hooks
         self.latency = RollingLatency()
-        self.stalls = StallReports(self.latency, router)
+        self.stalls = StallReports(self.latency, groups.router)
 
     async def handle(self, channel: Channel, message: Any) -> None:
         """Handle one message of a group."""
@@ -104,8 +109,8 @@ class OutputProcessor:
                 ):
                     written += 1
                 elif is_refused_resume(entry, reason):
-                    failures.append(partial(self._refuse, request, reason))
-                elif not self._retry_if_failed(request, batch, i):
+                    failures.append(partial(self._refuse, channel, request, reason))
+                elif not self._retry_if_failed(channel, request, batch, i):
                     if not entry.had_token:
                         begun.append(request)
                         channel.lifecycle.has_delivered |= not request.is_probe
@@ -132,12 +137,32 @@ class OutputProcessor:
         for hook in self._hooks:
             hook.on_unjournaled_output(wire_rid, message, row)
 
-    def _retry_if_failed(self, request: SglangRequest, batch: BatchOutput, i: int) -> bool:
+    def _retry_if_failed(self, channel: Channel, request: SglangRequest, batch: BatchOutput, i: int) -> bool:
         reason = batch.finished_reasons[i]
         if reason is None and request.retry is None:
             return False
         tokens = array("q", () if isinstance(batch, BatchEmbeddingOutput) else outputs_api.tokens(batch, i))
+        if is_refused_stream(request.entry, reason) and self._dispatcher.try_elsewhere(request):
+            return True
+        if reason is not None and reason.get("type") == "length" and self._outgrows(channel, request, len(tokens)):
+            # The larger group generates the tokens of this last output again.
+            has_limit = request.max_new_tokens is not None
+            if self._dispatcher.try_elsewhere(request, channel.lifecycle.max_context_tokens + 1, may_wait=has_limit):
+                return True
+            self._mark_truncated(channel, request, batch)
         return self._retries.intercept(request, tokens, reason)
+
+    def _outgrows(self, channel: Channel, request: SglangRequest, new_tokens: int) -> bool:
+        entry, limits = request.entry, channel.lifecycle.known.limits
+        output_tokens = len(entry.delivered) + new_tokens
+        return self._limits.has_cut_short(limits, entry.prompt_tokens, output_tokens, request.max_new_tokens)
+
+    def _mark_truncated(self, channel: Channel, request: SglangRequest, batch: BatchOutput) -> None:
+        request.truncated = truncation_mark.why_truncated(channel.lifecycle.known.limits.max_req_len)
+        logger.warning("Request %r ends early: %s", request.entry.rid, request.truncated)
+        if request.outcome is not None:
+            request.outcome.truncated = request.truncated
+        batch.customized_info = batch.customized_info or {}  # see `OutputMixin.deliver`
 
     def _take_row(self, request: SglangRequest, batch: BatchOutput, i: int, now: float) -> None:
         """Prepare row ``i`` for SGLang's endpoint, and open the fast path for the rows after it."""
@@ -193,7 +218,7 @@ class OutputProcessor:
             failure = Failure(500, str(reason["message"]).replace(abort.rid, entry.rid), "poison")
             self._dispatcher.convict(self._dispatcher.judge.on_identified(request, failure))
         elif is_refused_resume(entry, reason):
-            self._refuse(request, reason)
+            self._refuse(channel, request, reason)
         elif (other := self._group_with_adapter(channel, request, reason)) is not None:
             request.tried_for_adapter |= {channel.group, other}
             # A retry waits for its group even if that group is full. This one is settled, because no group is to blame.
@@ -201,7 +226,7 @@ class OutputProcessor:
             request.retry.settled = True
             self._dispatcher.end_for_migration(entry)
             self._dispatcher.migrate(request, other)
-        else:
+        elif not (is_refused_stream(entry, reason) and self._dispatcher.try_elsewhere(request)):
             if reason and "message" in reason:
                 reason["message"] = str(reason["message"]).replace(abort.rid, entry.rid)
             abort.rid = entry.rid
@@ -215,16 +240,23 @@ class OutputProcessor:
         others = self._retries.other_groups(request, channel.group)
         return next((group for group in others if group not in request.tried_for_adapter), None)
 
-    def _refuse(self, request: SglangRequest, reason: Any) -> None:
-        """End a request that its new group cannot resume."""
+    def _refuse(self, channel: Channel, request: SglangRequest, reason: Any) -> None:
+        """End a request that its new group cannot resume, unless another group may."""
         attempt = request.entry.attempt
         assert attempt is not None
+        needs_tokens = channel.lifecycle.max_context_tokens + 1 if self._outgrows(channel, request, 0) else 0
+        if not request.entry.had_token and self._dispatcher.try_elsewhere(
+            request, needs_tokens, may_wait=bool(needs_tokens)
+        ):
+            return
         if request.retry is not None:
             reason = request.retry.reason  # two groups have failed it, and the first said why
         message = str(reason.get("message", "")).replace(attempt.wire_rid, request.entry.rid)
         self._dispatcher.refuse(request, Failure(500, message, "not_continuable"))
 
     def _refuse_mismatch(self, request: SglangRequest) -> None:
+        if self._dispatcher.try_elsewhere(request):
+            return
         self._dispatcher.abort_attempt(request)
         why = "the group that resumed it decodes its earlier tokens to another text"
         self._dispatcher.refuse(request, Failure(500, f"request {request.entry.rid}: {why}", "not_continuable"))

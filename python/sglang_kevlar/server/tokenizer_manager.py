@@ -71,6 +71,7 @@ from sglang_kevlar.server.outcome import RequestOutcome, outcome_of
 from sglang_kevlar.server.output_event import OutputEvent
 from sglang_kevlar.server.output_mixin import OutputMixin
 from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPlugin, first_result, overriding
+from sglang_kevlar.server.present_limits import LengthChecks
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
 from sglang_kevlar.server.saved_drains import SavedDrains
 from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer
@@ -193,7 +194,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.admin = GroupAdmin(self.failover, self.failover.events, self.failover.outputs.stalls.record)
         self.saved_drains = SavedDrains(self.paths, self.groups)
         self.saved_drains.restore()
-        self.failover.hooks.append(self.saved_drains)
+        self.failover.hooks += [self.saved_drains, LengthChecks(self, self.failover.groups.limits)]
         self.history = History(self.failover.outputs.latency, self.groups.states)
         self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.failover.dispatcher.hold)
 

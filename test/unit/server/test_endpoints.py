@@ -19,6 +19,7 @@ from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.core import clock  # noqa: E402
+from sglang_kevlar.core.context_limits import ContextLimits  # noqa: E402
 from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
 from sglang_kevlar.server.endpoints import first_success, install, patch_server_info, remove_routes  # noqa: E402
 from sglang_kevlar.server.probe_paths import FRONTEND_READY  # noqa: E402
@@ -356,7 +357,7 @@ def test_server_info_redacts_the_servers_keys() -> None:
 
     for endpoint in (server_info, get_server_info):
         app.add_api_route(f"/{endpoint.__name__}", endpoint, methods=["GET"])
-    patch_server_info(app, lambda: 4)
+    patch_server_info(app, lambda: 4, ContextLimits())
     for answer in call(app, ("GET", "/server_info"), ("GET", "/get_server_info")):
         hidden = {**flags, "api_key": "***", "admin_api_key": "***"}
         assert answer.json() == {

@@ -33,6 +33,7 @@ from sglang_kevlar.router.workers.faults import FaultError, ResendError
 from sglang_kevlar.router.workers.http import ServerConnection, parsed
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError
 from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
+from sglang_kevlar.server import truncation_mark
 from sglang_kevlar.server.midstream_errors import is_stream
 
 logger = logging.getLogger(__name__)
@@ -42,6 +43,8 @@ logger = logging.getLogger(__name__)
 PRESUMED_PREFILL_S = 2.0
 #: A response that is not streamed is buffered up to this size, so that it can be requested again until it is complete.
 MAX_BUFFERED_BYTES = 16 << 20
+#: SGLang's limits on the output of a request that has none. Other routes generate to the end of the context.
+_DEFAULT_OUTPUT_LIMITS = {"/generate": 128, "/v1/completions": 16, "/api/chat": 2048, "/api/generate": 2048}
 
 
 @dataclass(frozen=True)
@@ -69,6 +72,8 @@ class RelayAttempt(ChannelTask):
         self._worker: WorkerClient
         #: whether the client has got an error from this worker
         self._is_refusal = False
+        #: whether this worker supports a shorter context than others do or did
+        self._is_on_short_worker = False
 
     def _is_current(self) -> bool:
         """False once the attempt is fenced, or the request has ended."""
@@ -77,6 +82,7 @@ class RelayAttempt(ChannelTask):
     async def run(self, channel: WorkerChannel) -> None:
         request = self._request
         self._channel = channel
+        self._is_on_short_worker = self._context.failover.groups.limits.is_short(channel.server.limits)
         worker = WorkerClient(channel, self.rid, request.job.http, request.prompt, self._on_sending, self._is_current)
         self._worker = worker
         if self._entry.redirects:
@@ -92,7 +98,10 @@ class RelayAttempt(ChannelTask):
                 await channel.admit_migrated(self.rid, request.prompt.tokens + request.events)
             await self._run_with_resends()
         except (CannotResumeError, TranscriptLostError) as why:
-            self._refuse(Failure(502, f"its worker was lost, and it cannot be resumed: {why}", "not_continuable"))
+            if isinstance(why, CannotResumeError) and request.origin is not None:
+                await channel.recover(self.rid, faults.not_resumed(str(why)))
+            cause = "its worker was lost" if request.origin is None else "it has left its worker"
+            self._refuse(Failure(502, f"{cause}, and it cannot be resumed: {why}", "not_continuable"))
         except PrefillRefusedError as refused:
             self._refuse(Failure(refused.status, str(refused), "invalid"))
         except Exception as error:  # otherwise the client would wait forever
@@ -200,6 +209,10 @@ class RelayAttempt(ChannelTask):
 
         def open_direct_path(gate: FaultGate) -> None:
             nonlocal direct
+            if self._why_truncated():
+                gate.marks += truncation_mark.MARKS
+                if stream.sends_faults_with_done:  # the direct path would not look for marks
+                    return
             if stream.is_verbatim and prefilled is None and migration is None:
                 direct = DirectPath(self._request, attempt, channel, self._context.latency, forward, gate)
                 connection.bypass, self._request.unrecorded_events = direct.copy, direct.count_unrecorded
@@ -253,9 +266,13 @@ class RelayAttempt(ChannelTask):
         if fault is not None and await channel.recover(self.rid, fault):
             raise ResendError
         if self._is_current():
+            as_sent = body
             if status == 200 and (migration := self._worker.migration) is not None:
                 migration.read_body(body)
                 body = migration.marked(body)
+            if why := self._why_truncated():
+                body = truncation_mark.marked(body, why)
+            if body is not as_sent:
                 connection.headers[:] = [
                     (name, b"%d" % len(body) if name.lower() == b"content-length" else value)
                     for name, value in connection.headers
@@ -315,6 +332,8 @@ class RelayAttempt(ChannelTask):
 
     def _write(self, events: bytes) -> None:
         request, entry, now = self._request, self._entry, clock.monotonic()
+        if self._is_on_short_worker and (why := self._why_truncated()):
+            events = truncation_mark.marked(events, why)
         self._response.write(events, now)
         if (since := request.waits_since) is None:
             return
@@ -328,6 +347,17 @@ class RelayAttempt(ChannelTask):
         self._context.latency.tokens(now, now - since, 1, not request.events)
         request.waits_since = now
         request.events += 1
+
+    def _why_truncated(self) -> str:
+        """If the response ends by its length: why that is early. Empty if the request's own limit comes first."""
+        request, limits = self._request, self._channel.server.limits
+        if not self._is_on_short_worker or not runs_model(request.job.http.method, request.job.http.path):
+            return ""
+        limit = request.max_new_tokens or _DEFAULT_OUTPUT_LIMITS.get(request.job.http.path)
+        # SGLang 1.0 refuses a limit that does not fit, and 0.5 lowers it by itself.
+        is_lowered = self._channel.server.is_before_1_0 and request.prompt.tokens + (limit or 0) > limits.max_req_len
+        is_early = limit is None or is_lowered or self.rid in self._channel.output_limits
+        return truncation_mark.why_truncated(limits.max_req_len) if is_early else ""
 
     def _note_progress(self) -> None:
         self._worker.on_first_output()

@@ -12,7 +12,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.observability.metrics import RelayReason
-from sglang_kevlar.router.relay import crash_guards, load_report, paths, worker_secrets
+from sglang_kevlar.router.relay import crash_guards, load_report, model_cards, paths, worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
@@ -91,7 +91,10 @@ class RelayMiddleware:
                     report, media_type = load_report.without_workers(held, request.target)
                     return await Response(report, media_type=media_type)(scope, receive, send)
                 send = _rewriting(send, partial(load_report.with_held, held=held))
-            await self._relay.to_one(RelayJob(request, None), scope, receive, send)
+            elif scope["endpoint"].name in model_cards.ENDPOINTS:
+                send = _rewriting(send, partial(model_cards.with_present_limit, limits=self._relay.limits))
+            has_limits = scope["endpoint"].name in (*worker_secrets.ENDPOINTS, *model_cards.ENDPOINTS)
+            await self._relay.to_one(RelayJob(request, None, wants_largest=has_limits), scope, receive, send)
         elif kind is RouteKind.UNKNOWN:
             job = RelayJob(request, "route", is_idempotent=request.method in (b"GET", b"HEAD"))
             await self._relay.to_one(job, scope, receive, send)

@@ -11,10 +11,10 @@ import msgspec
 
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
 from sglang_kevlar.core.prefix_index import block_hashes, text_block_hashes
+from sglang_kevlar.router.shared.output_limit import output_limit
 
 #: in the order in which they appear in a prompt
 _PROMPT_FIELDS = ("system", "instructions", "tools", "messages", "prompt", "text", "input", "input_ids", "query")
-_LIMIT_FIELDS = ("max_completion_tokens", "max_tokens", "max_output_tokens", "max_new_tokens")
 #: The fields of a message, block or item that a chat template prints, on the chat, Messages and Responses APIs.
 _TEXT_FIELDS = frozenset(
     {"content", "text", "reasoning_content", "thinking", "summary", "tool_calls", "function", "arguments", "output"}
@@ -79,9 +79,3 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
 
 def _max_new_tokens(request: Mapping[str, Any]) -> int:
     return output_limit(request) or RESERVE_NEW_TOKENS
-
-
-def output_limit(request: Mapping[str, Any]) -> int | None:
-    sampling = request.get("sampling_params")
-    limits = map((sampling if isinstance(sampling, dict) else request).get, _LIMIT_FIELDS)
-    return next((limit for limit in limits if isinstance(limit, int) and limit > 0), None)

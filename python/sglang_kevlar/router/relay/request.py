@@ -18,8 +18,9 @@ from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
-from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate, output_limit
+from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
 from sglang_kevlar.router.relay.resume.stream import RelayedStream
+from sglang_kevlar.router.shared.output_limit import output_limit
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 
@@ -34,6 +35,8 @@ class RelayJob:
     is_idempotent: bool = True
     #: the worker that should get the request, if the caller has chosen one
     group: int | None = None
+    #: whether it asks about limits, so that the worker with the longest context has to respond
+    wants_largest: bool = False
 
 
 class RelayedRequest(InFlight):
@@ -85,6 +88,8 @@ class RelayedRequest(InFlight):
 
     def context_need(self, full_tokens: int) -> ContextNeed:
         """The prompt may be much shorter than its estimate. A worker that is too small after all says so."""
+        if self.job.reason is None:  # a question about a worker
+            return ContextNeed(0, full_tokens if self.job.wants_largest else 0)
         least, preferred = super().context_need(full_tokens)
         return ContextNeed(least - self.prompt.tokens // 2, preferred)
 

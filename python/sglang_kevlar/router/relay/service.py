@@ -76,6 +76,7 @@ class Relay(RequestHooks):
         self._failover = failover
         self._metrics = metrics
         self.workers = workers
+        self.limits = failover.groups.limits
         #: If so, an empty table is an outage that requests wait out, as in a rollout that replaces all pods at once.
         self._expects_workers = args.service_discovery or bool(workers)
         budget = TranscriptBudget(args.relay_memory << 20)

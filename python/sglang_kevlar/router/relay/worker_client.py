@@ -17,6 +17,7 @@ from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import WorkerRefusedError
 from sglang_kevlar.router.relay.worker_events import FaultGate, WholeEvents
+from sglang_kevlar.router.shared.output_limit import lower_output_limit
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.client_request import ClientRequest
 from sglang_kevlar.router.workers.faults import ResendError
@@ -205,6 +206,13 @@ class WorkerClient:
 
     # ---- any request that generates ------------------------------------------------------------------------------
 
+    def _within_output_limit(self, body: bytes) -> bytes:
+        limit = self._channel.output_limits.get(self._rid)
+        if limit is None or not isinstance(fields := parsed(body), dict):
+            return body
+        lower_output_limit(fields, limit)
+        return msgspec.json.encode(fields)
+
     @asynccontextmanager
     async def _exchange(
         self,
@@ -228,6 +236,7 @@ class WorkerClient:
         pairs = channel.pairs if runs_model(method, path) else None
         given, has_rid = self._http.fields, "rid" in self._http.fields and is_idempotent
         drops_rid = has_rid and self.has_earlier_try
+        body = self._within_output_limit(body)
         fields = None if rank is None and pairs is None and not drops_rid else parsed(body)
         async with AsyncExitStack() as stack:
             if isinstance(fields, dict):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,6 +13,14 @@ from sglang_kevlar.core.finish_reasons import is_out_of_memory
 RUNNING_TIMEOUT = "Request running timeout reached"
 #: How SGLang sheds load from its queue. A request that was preempted or retracted is in that queue again.
 QUEUE_MESSAGES = ("The request queue is full", "The request is aborted by a higher priority", "Request waiting timeout")
+
+#: How SGLang 1.0 and 0.5 refuse a prompt or ``max_tokens`` beyond the context length or the KV pool.
+_TOO_LONG = re.compile(
+    r"maximum context length|longer than the model's context length|exceeds the maximum allowed length"
+    r"|max_completion_tokens is too large|exceeds the KV memory budget"
+)
+_PROMPT_TOKENS = re.compile(r"(?:Input length|The input) \((\d{1,9}) tokens|(\d{1,9}) tokens from the input messages")
+_MAX_NEW_TOKENS = re.compile(r"(\d{1,18}) tokens for the completion")
 
 ABORT = Fault(FaultKind.ABORT, 503, "the worker aborted it")
 
@@ -40,6 +49,20 @@ def malformed(message: str) -> Fault:
     return Fault(FaultKind.INTERNAL_ERROR, 500, message, blames_worker=True)
 
 
+def not_resumed(message: str) -> Fault:
+    return Fault(FaultKind.NOT_RESUMED, 502, message)
+
+
+def _too_long(status: int, message: str) -> Fault:
+    prompt, new = (_number(pattern, message) for pattern in (_PROMPT_TOKENS, _MAX_NEW_TOKENS))
+    return Fault(FaultKind.TOO_LONG, status, message, prompt_tokens=prompt, max_new_tokens=new)
+
+
+def _number(pattern: re.Pattern[str], message: str) -> int:
+    found = pattern.search(message)
+    return 0 if found is None else int(found[found.lastindex or 0])
+
+
 def of_error(error: OSError | FaultError, url: str) -> Fault:
     if isinstance(error, FaultError):
         return error.fault
@@ -51,6 +74,8 @@ def of_status(status: int, message: str, has_output: bool = False, is_decode_wor
 
     ``has_output``: whether the worker had generated anything for this try.
     """
+    if status in (400, 500) and _TOO_LONG.search(message):  # the Responses API streams each error as a 500
+        return _too_long(status, message)
     # SGLang sends neither 502 nor 504.
     if status == 502:
         return Fault(FaultKind.CONNECTION, 502, "a proxy returned status 502", blames_worker=True)

@@ -165,7 +165,9 @@ class PdPairs:
         prefill fails. Raises FaultError, PrefillRefusedError.
         """
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
-        group = self._router.choose(blocks, tokens, weights=decode.weights, among=decode.partners)
+        largest = max((each.max_context_tokens for each in decode.partners if each.serves), default=0)
+        fitting = {each for each in decode.partners if each.max_context_tokens >= min(tokens, largest)}
+        group = self._router.choose(blocks, tokens, weights=decode.weights, among=fitting)
         if group is None:
             raise FaultError(queue_full("no ready prefill worker can transfer KV to its decode worker", is_outage=True))
         worker, bootstrap = self._channels[group], _bootstrap_fields(self._channels[group])

@@ -42,6 +42,8 @@ READINESS_TIMEOUT_S = 1.0
 MAX_CONCURRENT_PREFILLS = 8
 #: Timeout of a control request.
 CONTROL_TIMEOUT_S = 60.0
+#: The faults that do not suggest a crash.
+_REFUSALS = (FaultKind.ABORT, FaultKind.QUEUE_FULL, FaultKind.TOO_LONG, FaultKind.NOT_RESUMED)
 
 
 @dataclass(frozen=True)
@@ -117,6 +119,8 @@ class WorkerChannel(QueuedChannel):
         self._watches: set[Watch] = set()
         #: Requests that wait because the worker's queue is full.
         self.waiting_for_capacity: set[str] = set()
+        #: For each request whose output limit this worker has refused: the limit to send instead.
+        self.output_limits: dict[str, int] = {}
         self._has_refused_abort = False
         self.partial_events = PartialEvents()
         #: Called once the worker has answered a poll that began after they were added.
@@ -192,6 +196,7 @@ class WorkerChannel(QueuedChannel):
         self._own_runs.pop(rid, None)
         self.prompt_tokens.pop(rid, None)
         self._accepted.pop(rid, None)
+        self.output_limits.pop(rid, None)
         self.paused.discard(rid)
         self._end_prefill(rid)
 
@@ -237,7 +242,7 @@ class WorkerChannel(QueuedChannel):
         """
         if fault.kind is FaultKind.ABORT and not await self._is_paused():
             return False  # someone wanted this abort
-        if fault.kind not in (FaultKind.ABORT, FaultKind.QUEUE_FULL):
+        if fault.kind not in _REFUSALS:
             await self.is_alive()  # a crash is the fence's business, which also finds poison requests
         if (own := self._own_runs.get(rid)) is not None:
             step = own.decide(fault, Situation(self.group), clock.monotonic()).step
@@ -249,7 +254,15 @@ class WorkerChannel(QueuedChannel):
             raise asyncio.CancelledError
         if step is Step.WAIT:
             await self._wait_for_capacity(rid)
-        return step is not Step.PASS_ON
+        return self._shorten(rid, fault) if step is Step.SHORTEN else step is not Step.PASS_ON
+
+    def _shorten(self, rid: str, fault: Fault) -> bool:
+        """Returns False if the request was already sent with a limit that should fit."""
+        space = self.server.limits.max_req_len - fault.prompt_tokens - 1  # SGLang 0.5 refuses a total at the limit
+        if space >= self.output_limits.get(rid, fault.max_new_tokens):
+            return False
+        self.output_limits[rid] = space
+        return True
 
     async def _is_paused(self) -> bool:
         """SGLang's ``/pause_generation`` makes the worker unready before it aborts the requests.
@@ -322,7 +335,7 @@ class WorkerChannel(QueuedChannel):
         if status == 200:
             return content
         message = message_of(content, status)
-        if (fault := faults.of_status(status, message)) is None:
+        if (fault := faults.of_status(status, message)) is None or fault.kind is FaultKind.TOO_LONG:
             raise PrefillRefusedError(status, message)
         # The decode worker is not to blame, and may get another prefill worker.
         why = f"prefill worker {self.http.url} failed ({message})"

@@ -127,6 +127,8 @@ class Continuation:
             self._mark_if_approximate(offset, rest.why_approximate)
             if not is_clean:
                 length = next(self._bridge_tokens)
+            if length and len(prompt_ids) + len(choice.tokens) + length >= self._worker.facts.limits.max_req_len:
+                length = None  # the worker's context ends first
         is_last = length is None or not self._shorten(params, len(choice.tokens) - offset + length)
         segment = Segment(choice, offset, self._delivered_text, text, is_clean, is_last)
         read = choice.reader(self._worker.facts)

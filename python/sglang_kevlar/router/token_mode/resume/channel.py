@@ -31,7 +31,7 @@ from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume import batches
 from sglang_kevlar.router.token_mode.resume.body import asked, explicit
-from sglang_kevlar.router.token_mode.resume.continuation import Segment, next_segment
+from sglang_kevlar.router.token_mode.resume.continuation import Segment, next_segment, within_limit
 from sglang_kevlar.router.token_mode.resume.events import BadEventError, Event, EventReader, Failed, Meta
 from sglang_kevlar.router.token_mode.resume.messages import ApproximateOutput, WorkerFieldsOutput
 from sglang_kevlar.router.token_mode.resume.model import Model
@@ -201,6 +201,8 @@ class ExternalWorkerChannel(WorkerChannel):
                         raise CannotResumeError(f"{segment.approximate} (--moved-answers exact)")
                     self.put(ApproximateOutput(rid, segment.approximate))
                     approximate = segment.approximate
+                if (limit := self.output_limits.get(rid)) is not None:
+                    segment = within_limit(segment, limit)
                 response.begin(segment)
                 wire_rid = self._take_id(rid, client, number)
                 try:

@@ -8,7 +8,7 @@ docs/reference/router-failover.md lists what happens to each request type.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
@@ -79,6 +79,17 @@ def next_segment(
             raise CannotResumeError(str(why)) from why
         return _from_the_start(message, asked, model, server)
     return _from_the_start(message, asked, model, server) if segment.approximate and deterministic else segment
+
+
+def within_limit(segment: Segment, max_new_tokens: int) -> Segment:
+    """``max_new_tokens``: what is left of the worker's context. A segment that reaches its end is the last one."""
+    params = segment.body["sampling_params"]
+    if params.get("max_new_tokens") is None or params["max_new_tokens"] < max_new_tokens:
+        return segment
+    params = {**params, "max_new_tokens": max_new_tokens}
+    if params.get("min_new_tokens"):
+        params["min_new_tokens"] = min(params["min_new_tokens"], max_new_tokens)
+    return replace(segment, body={**segment.body, "sampling_params": params}, last=True)
 
 
 def _lost_field(message: TokenizedGenerateReqInput) -> str:
