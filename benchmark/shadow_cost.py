@@ -1,146 +1,226 @@
 #!/usr/bin/env python3
-"""Measure the failure-free overhead of the shadow (KV cache replication): see benchmark/README.md.
+"""Measure what SGLang-Kevlar adds to a decode step while nothing fails: see benchmark/README.md.
 
-    python benchmark/shadow_cost.py [--copies] [--lone] [--quick] [--model DIR]
+    python benchmark/shadow_cost.py [--loads 1 32 256] [--profile 20] [--no-stock] [--quick] [-- SERVER FLAGS]
 
-Runs two groups that can read each other's KV pools, or one group with a persistent KV cache. The same load alternates
-between on and off; for off, every request opts out.
+Two worker groups replicate KV to each other, with a GPU's defaults. The same load alternates between them and
+unmodified SGLang. `step_probe` samples each scheduler, and this program assigns the CPU time to its owners.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import json
+import os
 import random
+import subprocess
 import sys
 import tempfile
-import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import aiohttp
-import numpy as np
-
 import report
+import servers
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 from sglang_kevlar.verify.load.streams import Load, client_session, random_prompt, request_body
 
-LOADS = (1, 8, 16)
+LOADS = (1, 32, 256)
+#: what a launch costs the scheduler's thread on a GPU
+LAUNCH_US = 10.0
+#: Our functions that do tensor arithmetic, with the launches of one call on a GPU. These replace their CPU time.
+DEVICE_WORK = {
+    "sglang_kevlar/upstream/sampling_guard.py:guard": 14,
+    "sglang_kevlar/kv/replication/pool_rows.py:PoolRows._read": 4,
+}
+#: SGLang's tensor arithmetic, which is no part of its loop
+MODEL = ("model_runner.py:ModelRunner.forward", "sampler.py:Sampler.forward")
+#: SGLang's functions that ours override or wrap. Any other function that our code calls is our cost.
+WRAPPED = {
+    *("run_event_loop", "ingest_requests", "process_input_requests", "_poll_timeout_aborts", "_pull_raw_reqs"),
+    *("_broadcast_reqs_across_ranks", "should_process_last_batch_early", "is_disable_overlap_for_batch", "run_batch"),
+    *("_forward_isolation", "forward_batch_generation", "forward", "_build_logit_penalties", "set_launch_state"),
+    *("_preprocess_logits", "_relay_forward_payload", "process_batch_result", "_check_vocab_boundary_finish"),
+    *("_check_str_based_finish", "stream_output", "send_output", "_profile_batch_predicate", "calc_priority"),
+}
+HOOK_REGISTRY = "sglang/srt/plugins/hook_registry.py"
+SGLANG, OURS, REPLICATION, THREADS = "SGLang's loop", "ours", "ours: KV", "threads"
 
 
-class Bench:
-    def __init__(self, server: Server, session: aiohttp.ClientSession, args: argparse.Namespace) -> None:
-        self._server = server
-        self._session = session
-        self._chance = random.Random(args.seed)
-        self._tokens = vocabulary(args.model)
-        self._prompt, self._new = args.prompt_tokens, args.new_tokens
+def owner_of(stack: Sequence[str]) -> tuple[str, str] | None:
+    """The owner of a sample, and our innermost function in it. None for tensor arithmetic and the probe."""
+    owner, function = SGLANG, ""
+    if stack[-1].startswith("sitecustomize.py") or any(frame in DEVICE_WORK for frame in stack):
+        return None
+    for frame in stack:
+        if frame.endswith(MODEL):
+            return None
+        if frame.startswith("sglang_kevlar/kv/"):
+            owner, function = REPLICATION, frame
+        elif frame.startswith(("sglang_kevlar/", HOOK_REGISTRY)):
+            owner, function = REPLICATION if owner == REPLICATION else OURS, frame
+        elif frame.startswith(("sglang/", "sglang_cpu/")) and (
+            function.startswith(HOOK_REGISTRY) or frame.rsplit(".", 1)[-1] in WRAPPED or "_stage_method" in frame
+        ):
+            owner, function = SGLANG, ""
+    return owner, function
 
-    async def run(self, streams: int, shadowed: bool) -> dict[str, float]:
-        before = await asyncio.to_thread(self._cpu)
-        started = time.monotonic()
-        async with Load(self._session, self._server.url) as load:
-            for _ in range(streams):
-                body = request_body(random_prompt(self._chance, self._prompt, self._tokens), self._new)
-                body["sampling_params"]["custom_params"] = {"kevlar_shadow": shadowed}
-                load.start(body)
+
+@dataclass
+class Cost:
+    """The sum of some runs of `step_probe`."""
+
+    steps: int = 0
+    #: CPU time in µs, by owner and function or thread
+    us: Counter[tuple[str, str]] = field(default_factory=Counter)
+
+    def add(self, run: dict[str, Any]) -> None:
+        self.steps += run["steps"]
+        for stack, ns in run["stacks"]:
+            if (owner := owner_of(stack)) is not None:
+                self.us[owner] += ns / 1e3
+        for function, calls in run["calls"].items():
+            self.us[owner_of([function + " (launches)"])] += calls * DEVICE_WORK[function] * LAUNCH_US
+        for thread, ns in run["threads"].items():
+            self.us[THREADS, thread] += ns / 1e3
+
+    def per_step(self, *owners: str) -> float:
+        return sum(us for (owner, _), us in self.us.items() if owner in owners) / self.steps
+
+    def share(self, *owners: str) -> float:
+        return self.per_step(*owners) / self.per_step(SGLANG)
+
+
+def total(runs: Sequence[dict[str, Any]]) -> Cost:
+    cost = Cost()
+    for run in runs:
+        cost.add(run)
+    return cost
+
+
+class ProbedServer(Server):
+    def __init__(self, args: argparse.Namespace, folder: Path, stock: bool) -> None:
+        folder.mkdir()
+        self._folder, self._schedulers = folder, 1 if stock or args.lone else 2
+        path = [str(Path(__file__).resolve().with_name("step_probe")), *filter(None, [os.environ.get("PYTHONPATH")])]
+        variables = {
+            "PYTHONPATH": os.pathsep.join(path),
+            "STEP_PROBE_OUTPUT": str(folder),
+            "STEP_PROBE_COUNTED": " ".join(DEVICE_WORK),
+        }
+        places = max(args.loads)
+        tokens = 2 * places * (args.prompt_tokens + args.steps // 4) + 4 * args.steps
+        flags = ["--sleep-on-idle", "--max-running-requests", str(places), "--max-total-tokens", str(tokens)]
+        if not stock:
+            # An audit's prefill would end a run of decode steps.
+            flags += ["--audit-share", "0", "--next-epoch", "off", "--keep-kv", "on" if args.lone else "off"]
+            flags += ["--policy", "round_robin"]
+        place = args.model, args.port + 100 * stock, folder / "log"
+        super().__init__(*place, *flags, *args.flags, groups=self._schedulers, stock=stock, variables=variables)
+
+    async def _decode(self, args: argparse.Namespace, batch_size: int, chance: random.Random) -> list[dict[str, Any]]:
+        """Give each scheduler a batch of this size. Returns the probe's runs with about that size."""
+        steps, tokens = max(args.steps // 8, round(args.steps / batch_size ** (1 / 3))), vocabulary(args.model)
+        async with client_session() as session, Load(session, self.url) as load:
+            for _ in range(batch_size * self._schedulers):
+                # Unequal lengths, so that the requests fill their blocks of KV in different steps.
+                prompt = random_prompt(chance, args.prompt_tokens + chance.randrange(16), tokens)
+                load.start(request_body(prompt, steps + 16))
             await load.finished(300)
-        elapsed = time.monotonic() - started
         if failed := [stream.error for stream in load.streams if stream.error]:
             raise RuntimeError(f"{len(failed)} streams failed: {failed[0]}")
-        gaps = np.concatenate([np.diff(stream.times) for stream in load.streams])
-        await asyncio.sleep(1.2)  # the counters are written twice a second
-        after = await asyncio.to_thread(self._cpu)
-        return {
-            "throughput": streams * self._new / elapsed,
-            "tpot": float(np.mean([stream.seconds_per_token() for stream in load.streams])),
-            "gap_p99": float(np.percentile(gaps, 99)),
-            "scheduler_cpu": after["scheduler"] - before["scheduler"],
-            "shadow_cpu": after["shadow"] - before["shadow"],
-        }
+        async with asyncio.timeout(60):
+            while any(self._folder.glob("*.running")):
+                await asyncio.sleep(0.1)
+        runs = []
+        for file in self._folder.glob("*.jsonl"):
+            runs += map(json.loads, file.read_text().splitlines())
+            file.unlink()
+        print("steps by batch size:", *(f"{run['batch_size']}: {run['steps']}" for run in runs), file=sys.stderr)
+        return [run for run in runs if abs(run["batch_size"] - batch_size) <= batch_size / 4]
 
-    def _cpu(self) -> dict[str, float]:
-        """The CPU seconds of all scheduler threads, and the part of them that went into the shadow."""
-        groups = self._server.status()["groups"]
-        ranks = [pid for group in groups for pid in group["pids"]["ranks"]]
-        spent = [int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9 for pid in ranks]
-        return {
-            "scheduler": sum(spent),
-            "shadow": sum((group["shadow"] or {"scheduler_cpu_s": 0})["scheduler_cpu_s"] for group in groups),
-        }
+    def measure(self, args: argparse.Namespace, batch_size: int, chance: random.Random) -> list[dict[str, Any]]:
+        """On a noisy machine one group may seem slow, and the other then gets its requests."""
+        for _ in range(3):
+            if runs := asyncio.run(self._decode(args, batch_size, chance)):
+                return runs
+        raise RuntimeError(f"no scheduler kept a batch of {batch_size} requests; raise --steps\n{self._log_end()}")
 
 
-async def measure(server: Server, args: argparse.Namespace, runs: dict[int, list[dict[str, Any]]]) -> None:
-    async with client_session() as session:
-        bench = Bench(server, session, args)
-        for streams in args.loads:
-            await bench.run(streams, True)  # warm-up
-            for pair in range(args.pairs):
-                order = (True, False) if pair % 2 == 0 else (False, True)
-                both = {shadowed: await bench.run(streams, shadowed) for shadowed in order}
-                runs.setdefault(streams, []).append({"on": both[True], "off": both[False]})
-                print(f"{streams} streams, pair {pair + 1}: {both[True]} | {both[False]}", file=sys.stderr, flush=True)
+def table(results: dict[int, list[dict[str, Any]]]) -> str:
+    columns = []
+    for pairs in results.values():
+        rounds = [total(pair["ours"]) for pair in pairs]
+        ours, stock = (total([run for pair in pairs for run in pair.get(side, ())]) for side in ("ours", "stock"))
 
+        def share(*owners: str, ours: Cost = ours, rounds: list[Cost] = rounds) -> str:
+            each = [cost.share(*owners) for cost in rounds]
+            return f"{ours.share(*owners):.1%} ({min(each):.1%} - {max(each):.1%})"
 
-def table(runs: dict[int, list[dict[str, Any]]]) -> str:
-    rows = []
-    for streams, pairs in runs.items():
-
-        def of(side: str, name: str, pairs: list[dict[str, Any]] = pairs) -> np.ndarray:
-            return np.array([[pair[side][name]] for pair in pairs])
-
-        ratios = [
-            report.ratio_of_medians(of("on", name), of("off", name))
-            for name in ("throughput", "tpot", "gap_p99", "scheduler_cpu")
-        ]
-        share = of("on", "shadow_cpu").sum() / of("on", "scheduler_cpu").sum()
-        idle = of("off", "shadow_cpu").sum() / of("off", "scheduler_cpu").sum()
-        rows.append(
-            [
-                streams,
-                f"{np.median(of('on', 'throughput')):.0f}",
-                *(f"{middle:.3f} ({low:.3f} - {high:.3f})" for middle, low, high in ratios),
-                f"{share:.2%}",
-                f"{idle:.2%}",
-            ]
+        columns.append(
+            {
+                "steps": ours.steps,
+                "unmodified SGLang's loop, µs": f"{stock.per_step(SGLANG):.0f}" if stock.steps else "-",
+                "SGLang's loop in our rank, µs": f"{ours.per_step(SGLANG):.0f}",
+                "our scheduler and guards, µs": f"{ours.per_step(OURS):.0f}",
+                "our KV connectors, µs": f"{ours.per_step(REPLICATION):.0f}",
+                "**our code / SGLang's loop**": share(OURS, REPLICATION),
+                "other Python threads / SGLang's loop": share(THREADS),
+            }
         )
-    head = [
-        "streams",
-        "tokens/s, on",
-        "throughput, on / off",
-        "mean ITL, on / off",
-        "p99 ITL, on / off",
-        "CPU of the scheduler thread, on / off",
-        "shadow code in the scheduler thread",
-        "the same, off",
-    ]
-    return report.markdown(head, rows)
+    rows = [[name, *(column[name] for column in columns)] for name in columns[0]]
+    return report.markdown(["CPU time per decode step", *(f"batch size {size}" for size in results)], rows)
+
+
+def profile(results: dict[int, list[dict[str, Any]]], count: int) -> str:
+    costs = [total([run for pair in pairs for run in pair["ours"]]) for pairs in results.values()]
+    names = {name for cost in costs for name in cost.us if name[0] != SGLANG}
+    largest = sorted(names, key=lambda name: -max(cost.us[name] / cost.us[SGLANG, ""] for cost in costs))[:count]
+    rows = [[*name, *(f"{cost.us[name] / cost.steps:.1f}" for cost in costs)] for name in largest]
+    return report.markdown(["owner", "function or thread", *(f"µs at {size}" for size in results)], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
-    parser.add_argument("--loads", type=int, nargs="+", default=list(LOADS), help="concurrent streams")
-    parser.add_argument("--pairs", type=int, default=12, help="on/off pairs per load")
-    parser.add_argument("--prompt-tokens", type=int, default=256)
-    parser.add_argument("--new-tokens", type=int, default=200, help="output tokens; with 8, prefill dominates")
+    parser.add_argument("--loads", type=int, nargs="+", default=list(LOADS), help="batch sizes")
+    parser.add_argument("--pairs", type=int, default=3, help="rounds at each batch size, on each server")
+    parser.add_argument("--prompt-tokens", type=int, default=64)
+    parser.add_argument("--steps", "--new-tokens", type=int, default=400, help="of a round; larger batches take fewer")
+    parser.add_argument("--profile", type=int, default=0, metavar="N", help="list our N most expensive functions")
+    parser.add_argument("--no-stock", action="store_true", help="do not start unmodified SGLang")
     parser.add_argument("--port", type=int, default=30530, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--lone", action="store_true", help="run a single group")
-    parser.add_argument("--copies", action="store_true", help="the groups replicate KV to each other, as on GPUs")
-    args = parse_with_quick(parser, pairs=1, loads=[2], new_tokens=20)
+    parser.add_argument("--lone", action="store_true", help="run a single group, with a persistent KV cache")
+    parser.add_argument("--copies", action="store_true", help=argparse.SUPPRESS)  # now the default
+    parser.add_argument("flags", nargs="*", help="flags for both servers")
+    args = parse_with_quick(parser, pairs=1, loads=[2], steps=40)
     exit_on_sigterm()
     args.model = args.model or make_model()
-    runs: dict[int, list[dict[str, Any]]] = {}
-    with report.keeping("shadow_cost", args, runs) as machine:
-        with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
-            flags = ["--keep-kv", "off"] if args.copies else []
-            groups = 1 if args.lone else 2
-            with Server(args.model, args.port, Path(directory) / "log", *flags, groups=groups) as server:
-                server.wait_ready()
-                asyncio.run(measure(server, args, runs))
-    print(f"{report.describe(machine)}\n\n{table(runs)}")
+    servers.start_process = subprocess.Popen  # only a new interpreter loads the probe
+    chance = random.Random(args.seed)
+    results: dict[int, list[dict[str, Any]]] = {}
+    with report.keeping("shadow_cost", args, results) as machine, ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kevlar-bench-")))
+        names = ["ours"] if args.no_stock else ["ours", "stock"]
+        sides = {name: stack.enter_context(ProbedServer(args, folder / name, name == "stock")) for name in names}
+        for server in sides.values():
+            server.wait_ready()
+            server.measure(args, min(args.loads), chance)  # warm-up
+        for pair in range(args.pairs):
+            for size in args.loads:
+                runs = {name: server.measure(args, size, chance) for name, server in sides.items()}
+                results.setdefault(size, []).append(runs)
+                share = total(runs["ours"]).share(OURS, REPLICATION)
+                print(f"batch size {size}, round {pair + 1}: {share:.1%}", file=sys.stderr, flush=True)
+    print(f"{report.describe(machine)}\n\n{table(results)}")
+    if args.profile:
+        print(f"\n{profile(results, args.profile)}")
 
 
 if __name__ == "__main__":
