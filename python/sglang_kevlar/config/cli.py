@@ -254,22 +254,27 @@ def _problem(args: KevlarArgs) -> str | None:
             f"argument --restart-backoff-max: must not be less than --restart-backoff "
             f"({args.restart_backoff:g}), got {args.restart_backoff_max:g}"
         )
-    if (args.peers is None) != (args.frontend_name is None):
-        return "argument --peers: must be used together with --frontend-name, which identifies this frontend"
-    if args.peers is not None and args.frontend_name is not None:
-        service = address_flags.peer_service(args.peers)
-        addresses = {args.frontend_name: service} if service else address_flags.peer_addresses(args.peers)
-        if args.frontend_name not in addresses:
-            return (
-                f"argument --frontend-name: must be one of --peers ({', '.join(addresses)}), got {args.frontend_name}"
-            )
-        if args.listen is None or args.worker_groups > 0:
-            return "argument --peers: needs --listen and --worker-groups 0: peers share only remote worker groups"
-        for at in addresses.values():
-            if problem := key_problem(args.cluster_key_file, "--peers", at):
-                return problem
+    if problem := _peers_problem(args):
+        return problem
     if args.listen is not None:
         return key_problem(args.cluster_key_file, "--listen", args.listen)
+    return None
+
+
+def _peers_problem(args: KevlarArgs) -> str | None:
+    if args.peers is None and args.frontend_name is None:
+        return None
+    if args.peers is None or args.frontend_name is None:
+        return "argument --peers: must be used together with --frontend-name, which identifies this frontend"
+    service = address_flags.peer_service(args.peers)
+    addresses = {args.frontend_name: service} if service else address_flags.peer_addresses(args.peers)
+    if args.frontend_name not in addresses:
+        return f"argument --frontend-name: must be one of --peers ({', '.join(addresses)}), got {args.frontend_name}"
+    if args.listen is None or args.worker_groups > 0:
+        return "argument --peers: needs --listen and --worker-groups 0: peers share only remote worker groups"
+    for at in addresses.values():
+        if problem := key_problem(args.cluster_key_file, "--peers", at):
+            return problem
     return None
 
 

@@ -271,15 +271,23 @@ def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
             able.setdefault((lifecycle.weights, lifecycle.known.worker_type == "prefill"), []).append(lifecycle)
     serving: set[GroupLifecycle] = set()
     for fit in able.values():
-        can = [lifecycle for lifecycle in fit if not lifecycle.suspicions] or fit
-        active = [lifecycle for lifecycle in can if lifecycle.known.role == "active"]
-        standby = [lifecycle for lifecycle in can if lifecycle.known.role == "standby"]
-        serving |= {*active, *standby[: max(0, (wanted or len(fit)) - len(active))]}
-    paired = {lifecycle for lifecycle in serving if lifecycle.partners & serving}
-    paired |= {partner for lifecycle in paired for partner in lifecycle.partners}
-    serving = {lifecycle for lifecycle in serving if not lifecycle.known.worker_type or lifecycle in paired}
+        serving |= _with_needed_standbys(fit, wanted)
+    serving = _without_unpaired(serving)
     for lifecycle in lifecycles:
         if lifecycle.serves and lifecycle not in serving:
             lifecycle.leave_rotation()
         elif not lifecycle.serves and lifecycle in serving:
             lifecycle.serve()
+
+
+def _with_needed_standbys(fit: list[GroupLifecycle], wanted: int) -> set[GroupLifecycle]:
+    can = [lifecycle for lifecycle in fit if not lifecycle.suspicions] or fit
+    active = [lifecycle for lifecycle in can if lifecycle.known.role == "active"]
+    standby = [lifecycle for lifecycle in can if lifecycle.known.role == "standby"]
+    return {*active, *standby[: max(0, (wanted or len(fit)) - len(active))]}
+
+
+def _without_unpaired(serving: set[GroupLifecycle]) -> set[GroupLifecycle]:
+    paired = {lifecycle for lifecycle in serving if lifecycle.partners & serving}
+    paired |= {partner for lifecycle in paired for partner in lifecycle.partners}
+    return {lifecycle for lifecycle in serving if not lifecycle.known.worker_type or lifecycle in paired}

@@ -144,21 +144,26 @@ class SlowGroups:
             if len(best) < 2 or len(speed.ratios) < SAMPLES:
                 self._set_slowdown(load.lifecycle, 1.0)
                 continue
-            lifecycle, peer = load.lifecycle, best[1] if best[0] is speed else best[0]
-            slowdown, latest = speed.ratio / peer.ratio, speed.latest / peer.ratio
-            threshold = RECOVERED_FACTOR if lifecycle.is_slow else SLOW_FACTOR
-            self._set_slowdown(lifecycle, slowdown if slowdown >= threshold else 1.0)
-            is_trial_due = latest < RECOVERED_FACTOR or now - max(speed.sampled_at, speed.tried_at) > STALE_AFTER_S
-            if lifecycle.is_slow and is_trial_due:
-                lifecycle.needs_speed_trial, speed.tried_at = True, now
-            if slowdown < VERY_SLOW_FACTOR:
-                speed.very_slow_since = None
-            elif speed.very_slow_since is None:
-                speed.very_slow_since = now
-            elif speed.sampled_at == now >= speed.very_slow_since + MIGRATE_AFTER_S and latest >= VERY_SLOW_FACTOR:
-                # If the other groups are idle, one stream first shows whether they are any faster now.
-                is_confirmed = peer.sampled_at >= speed.very_slow_since
-                self._migrate_streams(load, loads, MIGRATIONS_PER_SAMPLE if is_confirmed else 1)
+            self._compare(load, best[1] if best[0] is speed else best[0], loads, now)
+
+    def _compare(self, load: GroupLoad, peer: _Speed, loads: list[GroupLoad], now: float) -> None:
+        """Judge a group by ``peer``, the fastest of the other groups."""
+        lifecycle = load.lifecycle
+        speed = self._speeds[lifecycle]
+        slowdown, latest = speed.ratio / peer.ratio, speed.latest / peer.ratio
+        threshold = RECOVERED_FACTOR if lifecycle.is_slow else SLOW_FACTOR
+        self._set_slowdown(lifecycle, slowdown if slowdown >= threshold else 1.0)
+        is_trial_due = latest < RECOVERED_FACTOR or now - max(speed.sampled_at, speed.tried_at) > STALE_AFTER_S
+        if lifecycle.is_slow and is_trial_due:
+            lifecycle.needs_speed_trial, speed.tried_at = True, now
+        if slowdown < VERY_SLOW_FACTOR:
+            speed.very_slow_since = None
+        elif speed.very_slow_since is None:
+            speed.very_slow_since = now
+        elif speed.sampled_at == now >= speed.very_slow_since + MIGRATE_AFTER_S and latest >= VERY_SLOW_FACTOR:
+            # If the other groups are idle, one stream first shows whether they are any faster now.
+            is_confirmed = peer.sampled_at >= speed.very_slow_since
+            self._migrate_streams(load, loads, MIGRATIONS_PER_SAMPLE if is_confirmed else 1)
 
     def _set_slowdown(self, lifecycle: GroupLifecycle, slowdown: float) -> None:
         was_slow, lifecycle.slowdown = lifecycle.is_slow, slowdown

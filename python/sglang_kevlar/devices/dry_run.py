@@ -20,18 +20,23 @@ def outlook(plan: LaunchPlan, refusals: Mapping[Layout, str]) -> Iterator[str]:
         for group, indices in enumerate(plan.devices.indices)
     ]
     spares = {(host, index) for host in hosts for index in plan.kevlar.spare_gpus}
+    refused = {layout: why for layout, why in refusals.items() if why}
+    for name, lost in _losses(homes, hosts, spares).items():
+        broken = [home for home in homes if lost.intersection(devices_of(home))]
+        idle = spares.union(*map(devices_of, broken)) - lost
+        results = planner.plan([Need(home, refused) for home in broken], idle, spares)
+        yield f"Without {name}: " + "; ".join(_outcome(*each) for each in sorted(results.items()))
+
+
+def _losses(homes: list[Placement], hosts: list[str], spares: set[Device]) -> dict[str, set[Device]]:
+    """By name: each device alone, one device of every replica, and each node."""
     losses = {_name(device): {device} for home in homes for device in devices_of(home)}
     if len(homes) > 1:
         firsts = [devices_of(home)[0] for home in homes]
         losses[" and ".join(map(_name, firsts))] = set(firsts)
     for host in filter(None, hosts):
         losses[host] = {device for device in (*devices_of(homes[0]), *spares) if device[0] == host}
-    refused = {layout: why for layout, why in refusals.items() if why}
-    for name, lost in losses.items():
-        broken = [home for home in homes if lost.intersection(devices_of(home))]
-        idle = spares.union(*map(devices_of, broken)) - lost
-        results = planner.plan([Need(home, refused) for home in broken], idle, spares)
-        yield f"Without {name}: " + "; ".join(_outcome(*each) for each in sorted(results.items()))
+    return losses
 
 
 def _name(device: Device) -> str:

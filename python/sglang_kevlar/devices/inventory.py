@@ -119,6 +119,11 @@ class Inventory:
             replica.become_settled(Assignment(why_idle="it has lost devices"))
         else:
             replica.become_settled(AT_HOME)
+        self._adopt_failures(replica, reports)
+
+    @staticmethod
+    def _adopt_failures(replica: Replica, reports: list[HostReport]) -> None:
+        key = replica.home.replica
         failed = (each for report in reports for each in report.failed_starts if each.replica == key)
         replica.failed_starts = {each.layout: each.cause for each in failed}
         trials = ([each for each in report.failed_placements if each.placement.replica == key] for report in reports)

@@ -113,6 +113,10 @@ class DevicePool:
             if replica.spans_hosts and not host.runs(replica.assignment):  # so that this reply already has the order
                 self._observe(replica, now)
                 self._nodes.bridge(replica, self._domain(report.domain, now))
+        return self._orders_for(host, owners, here, now)
+
+    def _orders_for(self, host: Host, owners: list[Replica | None], here: list[Replica], now: float) -> Orders:
+        """``owners``: the replica whose home each slot is. ``here``: the replicas that have a part on the host."""
         return Orders(
             assignments=[self._assignment_of(host, slot, owner, here) for slot, owner in enumerate(owners)],
             without_remedy=[slot for slot, owner in enumerate(owners) if owner and not self._has_remedy(owner)],

@@ -11,8 +11,10 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.features import is_installed
 
 if TYPE_CHECKING:
+    from sglang_kevlar.cluster.server_plugin import ClusterPlugin
     from sglang_kevlar.server.failover import MakeHooks
     from sglang_kevlar.server.plugin import ServerPlugin
+    from sglang_kevlar.weights.server_plugin import WeightsPlugin
 
 
 def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
@@ -37,18 +39,7 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
 
         found.append(cluster := ClusterPlugin(plan))
     if is_installed("streams"):
-        from sglang_kevlar.streams.peers.server_plugin import PeersPlugin
-        from sglang_kevlar.streams.resumable.registry import ResumableStreams
-        from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
-        from sglang_kevlar.streams.shared_port.server_plugin import SharedPortPlugin
-
-        runs = ResumableStreams(args.stream_retention, args.stream_memory << 20)
-        found.append(ResumableStreamsPlugin(runs))
-        if plan.frontends > 1:
-            assert weights is not None, "the frontends of a launch share the update log"
-            found.append(SharedPortPlugin(plan, paths, weights))
-        if plan.frontends > 1 or (cluster is not None and args.frontend_name is not None):
-            found.append(PeersPlugin(plan, paths, runs, cluster))
+        found += _stream_plugins(plan, paths, weights, cluster)
     if is_installed("integrity"):
         from sglang_kevlar.integrity.server_plugin import IntegrityPlugin
 
@@ -70,6 +61,24 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
         from sglang_kevlar.server.feature_switches import SwitchesPlugin
 
         found.append(SwitchesPlugin(paths) if devices is None else SwitchesPlugin(paths, devices.has_doubtful_device))
+    return found
+
+
+def _stream_plugins(
+    plan: LaunchPlan, paths: Paths, weights: WeightsPlugin | None, cluster: ClusterPlugin | None
+) -> list[ServerPlugin]:
+    from sglang_kevlar.streams.peers.server_plugin import PeersPlugin
+    from sglang_kevlar.streams.resumable.registry import ResumableStreams
+    from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
+    from sglang_kevlar.streams.shared_port.server_plugin import SharedPortPlugin
+
+    runs = ResumableStreams(plan.kevlar.stream_retention, plan.kevlar.stream_memory << 20)
+    found: list[ServerPlugin] = [ResumableStreamsPlugin(runs)]
+    if plan.frontends > 1:
+        assert weights is not None, "the frontends of a launch share the update log"
+        found.append(SharedPortPlugin(plan, paths, weights))
+    if plan.frontends > 1 or (cluster is not None and plan.kevlar.frontend_name is not None):
+        found.append(PeersPlugin(plan, paths, runs, cluster))
     return found
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -124,7 +124,12 @@ class OutputProcessor:
             for hook in self._hooks:
                 hook.on_outputs(batch, rows)
             await self._clients.deliver(batch)
-        for request in rows.values():
+        self._after_delivery(rows.values(), failures, begun)
+
+    def _after_delivery(
+        self, delivered: Iterable[SglangRequest], failures: list[Callable[[], None]], begun: list[SglangRequest]
+    ) -> None:
+        for request in delivered:
             if request.ended:
                 self._dispatcher.close(request.entry)
         for end in failures:

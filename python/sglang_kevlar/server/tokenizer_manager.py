@@ -248,16 +248,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self, obj: GenerateReqInput | EmbeddingReqInput, request: fastapi.Request | None = None
     ) -> AsyncGenerator[Any]:
         outcome = outcome_of(request)
-        try:
-            if request is not None:  # the limit does not apply to an offline Engine
-                check_sub_request_count(obj)
-            for plugin in self._call_checkers:
-                plugin.check_call(obj)
-            check_call(obj, self.failover.sessions, self.lora_registry if self.enable_lora else None)
-        except Exception:
-            if outcome is not None:
-                outcome.is_unsafe = True
-            raise
+        self._validate_call(obj, request, outcome)
         self.keep_allowed_labels(obj)
         refuse_during_shutdown(self._is_draining, outcome)
         _current_outcome.set(outcome)
@@ -274,13 +265,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         call = self.calls.begins(obj.rid)
         call.has_constraint = bool(checks)
         _current_call.set(call)
-        stream = super().generate_request(obj, request)
-        if outcome is not None and outcome.kept is not None:
-            stream = outcome.kept.watch(stream)
-        elif outcome is not None and outcome.fast_path is not None and not checks and not self.crash_dump_folder:
-            repeats = not self.incremental_streaming_output
-            journal = self.failover.journal
-            stream = outcome.fast_path.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
+        stream = self._watched(super().generate_request(obj, request), obj, outcome, has_checks=bool(checks))
         if outcome is None or outcome.kept is None:
             self._generating[id(call)] = None if obj.background else outcome
         try:
@@ -299,6 +284,31 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self.failover.dispatcher.call_ended(call)
             self.calls.ended(call)
             await stream.aclose()
+
+    def _validate_call(
+        self, obj: GenerateReqInput | EmbeddingReqInput, request: fastapi.Request | None, outcome: RequestOutcome | None
+    ) -> None:
+        try:
+            if request is not None:  # the limit does not apply to an offline Engine
+                check_sub_request_count(obj)
+            for plugin in self._call_checkers:
+                plugin.check_call(obj)
+            check_call(obj, self.failover.sessions, self.lora_registry if self.enable_lora else None)
+        except Exception:
+            if outcome is not None:
+                outcome.is_unsafe = True
+            raise
+
+    def _watched(self, stream: Any, obj: Any, outcome: RequestOutcome | None, has_checks: bool) -> Any:
+        """Let a resumable stream or the fast path follow the outputs of a call."""
+        if outcome is None:
+            return stream
+        if outcome.kept is not None:
+            return outcome.kept.watch(stream)
+        if outcome.fast_path is None or has_checks or self.crash_dump_folder:
+            return stream
+        repeats, journal = not self.incremental_streaming_output, self.failover.journal
+        return outcome.fast_path.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
 
     def _check_output(self, checks: Iterable[OutputCheck], output: Any, outcome: RequestOutcome | None) -> None:
         try:

@@ -152,6 +152,42 @@ class _Changes:
     for_trainer: bool = False
 
 
+def _after_update_from_disk(now: _Changes, request: UpdateWeightFromDiskReqInput, content: WeightsName) -> _Changes:
+    version = now.version if request.weight_version is None else None
+    loaded = replace(now, weights=request, version=version, content=content, not_replayable=None, before=None)
+    loaded = replace(loaded, had_files=os.path.exists(request.model_path))
+    if now.before is None:
+        return loaded
+    # An update is open, so a starting group must still wait for its end.
+    return replace(loaded, not_replayable=now.not_replayable, before=loaded)
+
+
+def _after_live_update(now: _Changes, request: Any, content: WeightsName) -> _Changes:
+    why = (
+        f"model weights were changed by {type(request).__name__.removesuffix('ReqInput')}, which only the "
+        f"running groups received; update from disk, or restart the server, to bring it back"
+    )
+    version = now.version
+    named = messages_api.weight_version(request)
+    if named is None and version is None and now.weights is not None:
+        named = now.weights.weight_version  # replayed separately, because `weights` no longer is
+    if named is not None:
+        version = UpdateWeightVersionReqInput(new_version=named)
+    before = None if isinstance(request, EndWeightUpdateReqInput) else now.before
+    for_trainer = now.for_trainer
+    if before is None and isinstance(request, BeginWeightUpdateReqInput):
+        before, for_trainer = now, request.rid == FOR_TRAINER
+    return replace(now, version=version, content=content, not_replayable=why, before=before, for_trainer=for_trainer)
+
+
+def _without_open_update(now: _Changes) -> _Changes:
+    if (before := now.before) is None:
+        return now
+    weights, version = before.weights, before.version
+    why, content = before.not_replayable, before.content
+    return replace(now, weights=weights, version=version, content=content, not_replayable=why, before=None)
+
+
 def _without_files(now: _Changes) -> _Changes:
     weights, version = now.weights, now.version
     assert weights is not None
@@ -371,49 +407,18 @@ class UpdateLog:
     def _after(self, now: _Changes, request: Any, content: WeightsName) -> _Changes:
         """The state after ``request``. Returns the object ``now`` itself if the request changes nothing."""
         if isinstance(request, UpdateWeightFromDiskReqInput):
-            version = now.version if request.weight_version is None else None
-            loaded = replace(now, weights=request, version=version, content=content, not_replayable=None, before=None)
-            loaded = replace(loaded, had_files=os.path.exists(request.model_path))
-            if now.before is None:
-                return loaded
-            # An update is open, so a starting group must still wait for its end.
-            return replace(loaded, not_replayable=now.not_replayable, before=loaded)
+            return _after_update_from_disk(now, request, content)
         if isinstance(request, OpenUpdateLost):
-            if (before := now.before) is None:
-                return now
-            weights, version = before.weights, before.version
-            why, content = before.not_replayable, before.content
-            return replace(now, weights=weights, version=version, content=content, not_replayable=why, before=None)
+            return _without_open_update(now)
         if isinstance(request, LIVE_UPDATES):
-            why = (
-                f"model weights were changed by {type(request).__name__.removesuffix('ReqInput')}, which only the "
-                f"running groups received; update from disk, or restart the server, to bring it back"
-            )
-            version = now.version
-            named = messages_api.weight_version(request)
-            if named is None and version is None and now.weights is not None:
-                named = now.weights.weight_version  # replayed separately, because `weights` no longer is
-            if named is not None:
-                version = UpdateWeightVersionReqInput(new_version=named)
-            before = None if isinstance(request, EndWeightUpdateReqInput) else now.before
-            for_trainer = now.for_trainer
-            if before is None and isinstance(request, BeginWeightUpdateReqInput):
-                before, for_trainer = now, request.rid == FOR_TRAINER
-            changed = replace(now, version=version, content=content, not_replayable=why)
-            return replace(changed, before=before, for_trainer=for_trainer)
+            return _after_live_update(now, request, content)
         if isinstance(request, UpdateWeightVersionReqInput):
             return replace(now, version=request)
         if isinstance(request, LoadLoRAAdapterReqInput | LoadLoRAAdapterFromTensorsReqInput):
             name = request.lora_name
             return replace(now, adapters={**now.adapters, name: (*now.adapters.get(name, ()), request)})
         if isinstance(request, UnloadLoRAAdapterReqInput):
-            adapters = {name: changes for name, changes in now.adapters.items() if name != request.lora_name}
-            if request.lora_name in self._start_adapters:
-                # Only the first unload has the id of the adapter that a new group starts with.
-                earlier = now.adapters.get(request.lora_name, ())
-                unloads = (change for change in earlier if isinstance(change, UnloadLoRAAdapterReqInput))
-                adapters[request.lora_name] = (next(unloads, request),)
-            return replace(now, adapters=adapters)
+            return self._after_unload(now, request)
         if isinstance(request, SetInternalStateReq):
             earlier = {} if now.settings is None else now.settings.server_args
             return replace(now, settings=SetInternalStateReq(server_args={**earlier, **request.server_args}))
@@ -424,6 +429,15 @@ class UpdateLog:
         if isinstance(request, ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput):
             return self._after_memory(now, request)
         return now
+
+    def _after_unload(self, now: _Changes, request: UnloadLoRAAdapterReqInput) -> _Changes:
+        adapters = {name: changes for name, changes in now.adapters.items() if name != request.lora_name}
+        if request.lora_name in self._start_adapters:
+            # Only the first unload has the id of the adapter that a new group starts with.
+            earlier = now.adapters.get(request.lora_name, ())
+            unloads = (change for change in earlier if isinstance(change, UnloadLoRAAdapterReqInput))
+            adapters[request.lora_name] = (next(unloads, request),)
+        return replace(now, adapters=adapters)
 
     @staticmethod
     def _after_memory(

@@ -134,6 +134,18 @@ class _Request:
     unexplained_s: float = 0.0
 
 
+def _unexplained_after(unexplained_s: float, elapsed: float, is_streamed: bool, alive: Sequence[_Rank]) -> float:
+    """How much of a request's silence the load of its ranks does not explain, ``elapsed`` seconds later."""
+    if not is_streamed and any(rank.worked or rank.load.requests for rank in alive):
+        return 0.0
+    if any(rank.has_backlog for rank in alive):
+        # Not a reset: on a busy worker the queue comes and goes, and a lost request is never in it.
+        return max(0.0, unexplained_s - elapsed)
+    if alive and all(rank.turned for rank in alive):
+        return unexplained_s + elapsed
+    return unexplained_s
+
+
 class WorkerSilence:
     """The silence of one epoch of a worker."""
 
@@ -222,11 +234,5 @@ class WorkerSilence:
             was_there = any(limit <= rank.frozen_s <= request.age_s for rank in candidates)
             if own is not None or (poll.is_streamed and was_there):
                 return True
-        if not poll.is_streamed and any(rank.worked or rank.load.requests for rank in alive):
-            request.unexplained_s = 0.0
-        elif any(rank.has_backlog for rank in alive):
-            # Not a reset: on a busy worker the queue comes and goes, and a lost request is never in it.
-            request.unexplained_s = max(0.0, request.unexplained_s - elapsed)
-        elif alive and all(rank.turned for rank in alive):
-            request.unexplained_s += elapsed
+        request.unexplained_s = _unexplained_after(request.unexplained_s, elapsed, poll.is_streamed, alive)
         return request.unexplained_s >= self._args.hang_timeout * (1 if poll.outputs else PREPROCESSING_FACTOR)

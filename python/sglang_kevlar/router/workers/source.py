@@ -319,18 +319,11 @@ class ExternalWorkers(GroupSource):
         encoded = deque([0], maxlen=ENCODE_POLLS)
         while True:
             await asyncio.sleep(FAST_POLL_INTERVAL_S if silent_for else POLL_INTERVAL_S)
-            silent, channel = "", state.channel
+            channel = state.channel
             if not silent_for:
                 first_unanswered_at = clock.monotonic()
             waiting, to_encode = (len(channel.on_next_answer), channel.tokens_to_encode) if channel else (0, 0)
-            try:
-                status, model_info = await state.http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S)
-                if status >= 500:
-                    silent = f"{g.url} returned status {status}"
-                elif isinstance(model_info, dict) and isinstance(version := model_info.get("weight_version"), str):
-                    g.lifecycle.weight_version = version
-            except OSError as error:
-                silent = f"{g.url} does not respond: {type(error).__name__} {error}"
+            silent = await self._why_silent(g)
             poll, now = await self._poll(g, responds=not silent), clock.monotonic()
             # Only time during which we polled counts, and a worker that generates tokens is alive however slow it is.
             elapsed, polled_at = min(now - polled_at, MAX_POLL_GAP_S), now
@@ -348,16 +341,35 @@ class ExternalWorkers(GroupSource):
                 for callback in channel.on_next_answer[:waiting]:
                     callback()
                 del channel.on_next_answer[:waiting]
-                loss, silent_requests = state.silence.look(poll, now)
-                if loss is not None:
-                    certain_since = loss.certain_since if state.paused_since is None else state.paused_since
-                    return Loss(loss.kind, f"{g.url}: {loss.cause}", loss.since, certain_since)
-                channel.report_silent(silent_requests)
-                if not state.silence.needs_probe:
-                    _stop_probe(state)
-                elif state.probe is None or state.probe.done():
-                    state.probe = asyncio.ensure_future(_probe_for_token(state, channel))
+                if (loss := self._judge_scheduler(g, channel, poll, now)) is not None:
+                    return loss
             self.act(self.table.suspect(g, silent or state.silence.suspicion or state.unready))
+
+    async def _why_silent(self, g: ExternalWorker) -> str:
+        """Empty if the worker's HTTP server responds. The response also updates the worker's weight version."""
+        try:
+            status, model_info = await self._states[g.id].http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S)
+        except OSError as error:
+            return f"{g.url} does not respond: {type(error).__name__} {error}"
+        if status >= 500:
+            return f"{g.url} returned status {status}"
+        if isinstance(model_info, dict) and isinstance(version := model_info.get("weight_version"), str):
+            g.lifecycle.weight_version = version
+        return ""
+
+    def _judge_scheduler(self, g: ExternalWorker, channel: WorkerChannel, poll: WorkerPoll, now: float) -> Loss | None:
+        """Act on what a poll shows of the worker's scheduler. Returns the loss if the scheduler hangs."""
+        state = self._states[g.id]
+        loss, silent_requests = state.silence.look(poll, now)
+        if loss is not None:
+            certain_since = loss.certain_since if state.paused_since is None else state.paused_since
+            return Loss(loss.kind, f"{g.url}: {loss.cause}", loss.since, certain_since)
+        channel.report_silent(silent_requests)
+        if not state.silence.needs_probe:
+            _stop_probe(state)
+        elif state.probe is None or state.probe.done():
+            state.probe = asyncio.ensure_future(_probe_for_token(state, channel))
+        return None
 
     async def _poll(self, g: ExternalWorker, responds: bool) -> WorkerPoll:
         channel = self._states[g.id].channel

@@ -357,12 +357,14 @@ class Launcher:
         if role.status is not None:
             self._on_status(role)
             self._drop_status(role)
-        if self._ending is not None:
-            if role.group is None:
-                self._exit_status = self._exit_status or max(0, status)
-                if not self._running(frontend=True):
-                    self._end_groups()
-            return
+        if self._ending is None:
+            self._restart_or_fail(role, child.pid, status)
+        elif role.group is None:
+            self._exit_status = self._exit_status or max(0, status)
+            if not self._running(frontend=True):
+                self._end_groups()
+
+    def _restart_or_fail(self, role: _Role, pid: int, status: int) -> None:
         what = role.name if role.group is None else f"worker group {role.group}"
         if role.group is not None and self._internal.front == GATEWAY:
             self._follow_group_plan()
@@ -378,12 +380,16 @@ class Launcher:
             # No client was served yet, and a retry would fail for the same reason.
             self._fail(f"{what} {describe_exit(status)} before it was ready (its own messages are above)", role, 1)
         else:
-            delay = role.backoff.failed(0.0 if role.ready_at is None else clock.monotonic() - role.ready_at)
-            if role.name == FRONTEND and self._standby.pids:
-                delay = 0.0
-            role.due = clock.monotonic() + delay
             name = what if role.group is None else f"supervisor of {what}"
-            log(f"{name} (pid {child.pid}) {describe_exit(status)}; next start in {delay:g} s")
+            log(f"{name} (pid {pid}) {describe_exit(status)}; next start in {self._schedule_restart(role):g} s")
+
+    def _schedule_restart(self, role: _Role) -> float:
+        """Returns the delay."""
+        delay = role.backoff.failed(0.0 if role.ready_at is None else clock.monotonic() - role.ready_at)
+        if role.name == FRONTEND and self._standby.pids:
+            delay = 0.0
+        role.due = clock.monotonic() + delay
+        return delay
 
     def _follow_group_plan(self) -> None:
         """After a node is lost, another one may become the first of its group, and so need the gateway."""

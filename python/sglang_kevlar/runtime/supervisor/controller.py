@@ -273,29 +273,44 @@ class EpochController(ABC, Generic[M]):
 
     def _check_deadlines(self) -> None:
         now = self._clock()
-        unchecked_s = now - max(self._progress_checked_at, self._started_at)
-        if self._phase == "starting" and unchecked_s >= PROGRESS_INTERVAL_S:
-            self._progress_checked_at = now
-            if now - self._started_at < MAX_PROGRESS_S and self._is_start_progressing():
-                self._start_deadline += unchecked_s
-        if self._phase == "starting" and now >= self._start_deadline:
-            # The supervisor itself may have been stopped, so first read the messages that arrived in time.
-            for member in list(self._members.values()):
-                self._read_status(member)
-            if self._phase == "starting":
-                late = [m.name for m in self._members.values() if not m.ready]
-                self._end_epoch(EpochEnd(f"{', '.join(late)} not ready after {now - self._started_at:.0f} s"))
         if self._phase == "starting":
-            # The frontend detects stopped processes in a serving group. During startup, the supervisor does.
-            stopped = {m.name: m.process.times_run() for m in self._members.values() if m.process.stopped()}
-            seen = Observation({}, frozenset(stopped), runs=stopped)
-            if (loss := self._start_watch.observe(seen, now)) is not None:
-                self._end_epoch(EpochEnd(loss.cause, by_itself=False))
+            self._check_start_deadline(now)
+        if self._phase == "starting":
+            self._check_for_stopped_processes(now)
         for at, end in sorted(self._pending_failures.values(), key=itemgetter(0))[:1]:
             if now >= at:
                 self._end_epoch(end())
         if now >= self._stuck_report_at:
             self._report_stuck_processes()
+        self._check_standby(now)
+        if self._stop_deadline is not None and now >= self._stop_deadline:
+            for member in self._all():
+                member.process.kill()
+            self._stop_deadline = float("inf")
+
+    def _check_start_deadline(self, now: float) -> None:
+        unchecked_s = now - max(self._progress_checked_at, self._started_at)
+        if unchecked_s >= PROGRESS_INTERVAL_S:
+            self._progress_checked_at = now
+            if now - self._started_at < MAX_PROGRESS_S and self._is_start_progressing():
+                self._start_deadline += unchecked_s
+        if now < self._start_deadline:
+            return
+        # The supervisor itself may have been stopped, so first read the messages that arrived in time.
+        for member in list(self._members.values()):
+            self._read_status(member)
+        if self._phase == "starting":
+            late = [m.name for m in self._members.values() if not m.ready]
+            self._end_epoch(EpochEnd(f"{', '.join(late)} not ready after {now - self._started_at:.0f} s"))
+
+    def _check_for_stopped_processes(self, now: float) -> None:
+        """The frontend detects stopped processes in a serving group. During startup, the supervisor does."""
+        stopped = {m.name: m.process.times_run() for m in self._members.values() if m.process.stopped()}
+        seen = Observation({}, frozenset(stopped), runs=stopped)
+        if (loss := self._start_watch.observe(seen, now)) is not None:
+            self._end_epoch(EpochEnd(loss.cause, by_itself=False))
+
+    def _check_standby(self, now: float) -> None:
         if (
             self._phase == "ready"
             and self._standby.members
@@ -306,10 +321,6 @@ class EpochController(ABC, Generic[M]):
             self._postpone_standby(f"its processes were not ready after {self._kevlar.start_timeout:g} s", now)
         if self._phase == "ready" and not self._fork_server.importing and now >= self._standby.due:
             self._start_standby(now)
-        if self._stop_deadline is not None and now >= self._stop_deadline:
-            for member in self._all():
-                member.process.kill()
-            self._stop_deadline = float("inf")
 
     # -- an epoch begins
 

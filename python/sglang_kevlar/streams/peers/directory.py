@@ -209,13 +209,17 @@ class Directory:
                 return Remote(name)
         if found is None or (isinstance(found, NotContinuable) and behind is not None):
             # An unreachable frontend may have more of the stream.
-            missing = [
-                peer
-                for peer, since in self._missing.items()
-                if (begun or peer not in self._synced) and (peer in self._peers or now - since < self._peer_timeout_s)
-            ]
-            return Unknown(tuple(sorted(missing))) if missing else found or NotFound()
+            missing = self._unreachable_peers(now, begun)
+            return Unknown(missing) if missing else found or NotFound()
         return found
+
+    def _unreachable_peers(self, now: float, begun: bool) -> tuple[str, ...]:
+        """The frontends that are not connected, and may have a stream that this frontend does not know."""
+        return tuple(
+            peer
+            for peer, since in sorted(self._missing.items())
+            if (begun or peer not in self._synced) and (peer in self._peers or now - since < self._peer_timeout_s)
+        )
 
     def _find_in_lost(
         self, identity: Identity | None, rid: str | None, principal: str, behind: EventId | None

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
 from http import HTTPStatus
 from typing import Any, TypeAlias
 
@@ -15,6 +18,7 @@ from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.streams.peers.directory import (
     Adopt,
+    Directory,
     Identity,
     Local,
     NotContinuable,
@@ -46,6 +50,48 @@ logger = logging.getLogger(__name__)
 
 #: HTTP status and message, for the client or for the frontend that forwarded the request.
 Refusal: TypeAlias = tuple[int, str]
+
+
+@dataclass
+class _Search:
+    """One client's search for its stream, and what peers have said so far."""
+
+    identity: Identity | None
+    rid: str | None
+    principal: str
+    last_event: EventId | None
+    begun: bool
+    #: whether the request comes from another frontend
+    forwarded: bool
+    #: peers that cannot resume the request, and the latest refusal
+    asked: set[str] = field(default_factory=set)
+    refused: Refusal | None = None
+    #: the refusal of a peer that cannot resume the request now, but may be able to later
+    unsure: Refusal | None = None
+
+    def next_in(self, directory: Directory) -> Where:
+        stream = self.identity, self.rid, self.principal, self.last_event
+        return directory.find(*stream, clock.monotonic(), self.asked, self.begun, self.forwarded)
+
+    def is_new_request(self, where: Where) -> bool:
+        return isinstance(where, NotFound) and self.unsure is None and not self.begun and not self.forwarded
+
+    def final_refusal(self, where: Where) -> Refusal | None:
+        """The refusal that ends the search, or None if a peer is still to be asked."""
+        if isinstance(where, Unknown):
+            why = f"frontend {', '.join(where.missing)} may have this request but is not connected; retry"
+            # The forwarding frontend may have the records that are missing here.
+            return STATUS_UNSURE if self.forwarded else 503, why
+        if self.unsure is not None and not isinstance(where, Remote):
+            return self.unsure
+        if self.forwarded or (self.asked and not isinstance(where, Remote)):
+            return self.refused if self.refused is not None and isinstance(where, NotFound) else _refusal(where)
+        return None
+
+    def on_refusal(self, refusal: Refusal | None) -> None:
+        self.refused = refusal
+        if refusal is not None and refusal[0] == STATUS_UNSURE:
+            self.unsure = 503, refusal[1]
 
 
 class PeerTakeover:
@@ -99,53 +145,43 @@ class PeerTakeover:
         # If the client read that event from another frontend, the local run may have generated different output.
         if isinstance(here, Run) and (here.lineage is None or last_event is None or here.lineage.shares(last_event)):
             return here
-
-        def refuse(refusal: Refusal) -> Gone:
-            status, why = refusal
-            if isinstance(here, Gone) and status == HTTPStatus.NOT_FOUND:
-                return here  # its reason is more informative than a 404
-            raise RefusedError(status, why, 1 if status in (STATUS_UNSURE, HTTPStatus.SERVICE_UNAVAILABLE) else None)
-
         # A request is forwarded at most once, which rules out loops.
         forwarded = any(name == FORWARDED.encode() for name, _ in scope["headers"])
-        #: Peers that cannot resume the request, and the latest refusal.
-        asked: set[str] = set()
-        refused: Refusal | None = None
-        #: The refusal of a peer that cannot resume the request now, but may be able to later.
-        unsure: Refusal | None = None
+        search = _Search(identity, rid, principal, last_event, begun, forwarded)
+        found = await self._search(search, partial(self._forward, scope=scope, body=body, receive=receive, send=send))
+        if not isinstance(found, tuple):
+            return found
+        status, why = found
+        if isinstance(here, Gone) and status == HTTPStatus.NOT_FOUND:
+            return here  # its reason is more informative than a 404
+        raise RefusedError(status, why, 1 if status in (STATUS_UNSURE, HTTPStatus.SERVICE_UNAVAILABLE) else None)
+
+    async def _search(
+        self, search: _Search, forward: Callable[[list[str]], Awaitable[Refusal | None]]
+    ) -> Run | Gone | Refusal | None:
+        """Ask the directory, and then the peers that it names, until one resumes the request or none is left."""
         while True:
-            where = self.records.directory.find(
-                identity, rid, principal, last_event, clock.monotonic(), asked, begun, forwarded
-            )
+            where = search.next_in(self.records.directory)
             if isinstance(where, Local):
-                found = self._runs.find_rid(principal, where.rid)
-                return found if isinstance(found, Run) else refuse(_JUST_ENDED)
+                found = self._runs.find_rid(search.principal, where.rid)
+                return found if isinstance(found, Run) else _JUST_ENDED
             if isinstance(where, Adopt):
-                return self.adopt(where) or refuse(_NO_CAPACITY)
-            if isinstance(where, Unknown):
-                missing = ", ".join(where.missing)
-                why = f"frontend {missing} may have this request but is not connected; retry"
-                # The forwarding frontend may have the records that are missing here.
-                return refuse((STATUS_UNSURE if forwarded else 503, why))
-            if unsure is not None and not isinstance(where, Remote):
-                return refuse(unsure)
-            if isinstance(where, NotFound) and not begun and not forwarded:
+                return self.adopt(where) or _NO_CAPACITY
+            if search.is_new_request(where):
                 # A retry may have started the request on this frontend meanwhile, so check again.
-                return None if identity is None else self._runs.find(*identity)
-            if forwarded or (asked and not isinstance(where, Remote)):
-                return refuse(refused if refused is not None and isinstance(where, NotFound) else _refusal(where))
+                return None if search.identity is None else self._runs.find(*search.identity)
+            if (refusal := search.final_refusal(where)) is not None:
+                return refusal
             # If the owner is unknown, ask all peers: one may have recorded more of the request, or may just have
             # adopted it.
             names = [where.name] if isinstance(where, Remote) else self.records.directory.peers
             try:
-                refused = await self._forward(names, scope, body, receive, send)
+                search.on_refusal(await forward(names))
             except UnreachableError as problem:
-                return refuse((503, f"a frontend that may have this request is unreachable ({problem})"))
-            if refused is not None and refused[0] == STATUS_UNSURE:
-                unsure = 503, refused[1]
+                return 503, f"a frontend that may have this request is unreachable ({problem})"
             if not isinstance(where, Remote):
-                return refuse(unsure or _refusal(where))
-            asked.add(where.name)
+                return search.unsure or _refusal(where)
+            search.asked.add(where.name)
 
     async def _forward(
         self, names: list[str], scope: Scope, body: bytes, receive: Receive, send: Send

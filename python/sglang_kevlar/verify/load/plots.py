@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -23,10 +24,7 @@ def comparison(results: Sequence[SystemResult], target: LatencyTarget, title: st
     for number, result in enumerate(results):
         line = {"color": f"C{number}", "linestyle": "--" if number else "-"}
         dots = {"color": f"C{number}", "marker": "x" if number else "o", "s": 16, "alpha": 0.8}
-        started = [request for request in result.requests if request.tokens]
-        ttft.scatter([r.arrived for r in started], [r.ttft for r in started], label=result.name, **dots)
-        longest = [max(zip(r.itls, r.tokens, strict=False)) for r in started if r.itls]
-        itl.scatter([when for _, when in longest], [gap for gap, _ in longest], **dots)
+        _plot_latencies(ttft, itl, result, dots)
         edges, rates = throughput_over_time(result, (end - begin) / THROUGHPUT_BINS)
         tokens.stairs(rates, edges, linewidth=1.5, **line)
         for panel, moments in (
@@ -51,6 +49,13 @@ def comparison(results: Sequence[SystemResult], target: LatencyTarget, title: st
     figure.legend(*ttft.get_legend_handles_labels(), loc="outside lower center", ncols=3)
     figure.suptitle(title)
     return figure
+
+
+def _plot_latencies(ttft: Axes, itl: Axes, result: SystemResult, style: dict[str, Any]) -> None:
+    started = [request for request in result.requests if request.tokens]
+    ttft.scatter([r.arrived for r in started], [r.tokens[0] - r.arrived for r in started], label=result.name, **style)
+    longest = [max(zip(r.itls, r.tokens, strict=False)) for r in started if r.itls]
+    itl.scatter([when for _, when in longest], [gap for gap, _ in longest], **style)
 
 
 def use_log_scale(panel: Axes) -> None:

@@ -170,6 +170,10 @@ class RankWeights:
             with suppress(TransferError):  # the weights are incomplete
                 self._check_servable()
                 self._gpu_weights.keep()
+        return self._due_reply()
+
+    def _due_reply(self) -> ServeWeightsReqOutput | FetchWeightsReqOutput | None:
+        """The reply to the pending request, once all ranks have reported or its deadline has passed."""
         now = clock.monotonic()
         if self._pending is None or now < self._next_poll:
             return None

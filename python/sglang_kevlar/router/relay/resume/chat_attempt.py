@@ -112,15 +112,8 @@ class ResumedChoice:
 
     def new_part(self, choice: Event) -> Event | None:
         """What the client lacks of an event's choice, except for the finish reason. Raises ReplayDivergedError."""
-        delta = dict(choice.get("delta") or {})
-        had_text = any(pieces_of(delta))
-        for kind in (REASONING, CONTENT):
-            if delta.get(kind):
-                delta[kind] = self._new_text(Piece(kind, delta[kind])) or None
-        if delta.get("tool_calls"):
-            delta["tool_calls"] = list(filter(None, map(self._new_call, delta["tool_calls"]))) or None
-        if self.history.has_started and delta.get("role"):
-            delta["role"] = None
+        whole = choice.get("delta") or {}
+        had_text, delta = any(pieces_of(whole)), self._new_delta(whole)
         has_text = any(pieces_of(delta))
         is_new = has_text or (self.has_caught_up and (not had_text or not self._logprob_tokens))
         logprobs = self._new_logprobs(logprobs_of(choice), is_new and not self.history.is_finished)
@@ -135,6 +128,17 @@ class ResumedChoice:
         if not (has_text or logprobs or delta.get("role")):
             return None
         return choice | {"delta": delta, "logprobs": choice["logprobs"] | {"content": logprobs} if logprobs else None}
+
+    def _new_delta(self, whole: Event) -> Event:
+        delta = dict(whole)
+        for kind in (REASONING, CONTENT):
+            if delta.get(kind):
+                delta[kind] = self._new_text(Piece(kind, delta[kind])) or None
+        if delta.get("tool_calls"):
+            delta["tool_calls"] = list(filter(None, map(self._new_call, delta["tool_calls"]))) or None
+        if self.history.has_started and delta.get("role"):
+            delta["role"] = None
+        return delta
 
     def _finish(self, choice: Event) -> None:
         if not self.has_caught_up and choice["finish_reason"] != "abort":

@@ -119,31 +119,48 @@ async def continuation(
         if not has_input_ids:
             raise CannotResumeError("it was cut in a second block of reasoning")
         body = with_final_message(request, markers.start)
-    # With thinking on, such a worker would ban EOS, and force another end marker when a thinking budget is used up.
-    must_not_think = bool(closed and worker.facts.info.get("enable_strict_thinking"))
-    if must_not_think and not (has_input_ids and await _has_thinking_option(worker)):
-        raise CannotResumeError("with --enable-strict-thinking, the chat route would take its content for reasoning")
+    must_not_think = bool(closed) and await _needs_thinking_off(worker, request, has_input_ids)
     if has_input_ids:
         reasoning = await tokens_by_piece(worker, texts[:closed], output.control_tokens)
         tokens = reasoning + await tokens_by_piece(worker, texts[closed:], output.control_tokens)
         body["input_ids"], count = prompt + tokens, len(tokens)
-        if must_not_think or (closed and (chat_request.has_tools(request) or chat_request.has_value_grammar(request))):
-            # With thinking on, a grammar would wait for an end marker. The template is not rendered again.
+        if must_not_think:  # the template is not rendered again
             thinking_off = dict.fromkeys(_THINKING_OPTIONS, False)
             body["chat_template_kwargs"] = (request.get("chat_template_kwargs") or {}) | thinking_off
     else:
-        reasoning, tokens = await tokenize(worker, ["".join(texts[:closed]) or text, text])
-        if any(token not in tokens for marker, token in output.control_tokens.items() if marker in text):
-            raise CannotResumeError("the worker would split the markers of its reasoning into letters")
+        reasoning, tokens = await _tokenize_whole(worker, "".join(texts[:closed]), text, output)
         count = await _appended_tokens(worker, prompt, body, text)
     is_reasoning = not closed and (pieces[-1].kind == REASONING or not request.get("separate_reasoning", True))
     history = History(prompt, tokens, is_reasoning, count)
     rest = carry_over(body, history, worker.facts, unlisted=unlisted_field(request, worker))
-    limit = int(request.get("max_completion_tokens") or request.get("max_tokens") or count)
+    limit = chat_request.token_limit(request) or count
     reasoning_tokens = len(reasoning) if closed else None
     return ChatPrefix(
         rest.params, text, count, min(count, limit), pieces[-1].kind, reasoning_tokens, inexact=rest.why_approximate
     )
+
+
+async def _needs_thinking_off(worker: Worker, request: Request, has_input_ids: bool) -> bool:
+    """Whether a chat whose reasoning has ended must resume with thinking off. Raises CannotResumeError."""
+    # With thinking on, such a worker would ban EOS, and force another end marker when a thinking budget is used up.
+    if worker.facts.info.get("enable_strict_thinking"):
+        if not (has_input_ids and await _has_thinking_option(worker)):
+            raise CannotResumeError(
+                "with --enable-strict-thinking, the chat route would take its content for reasoning"
+            )
+        return True
+    # With thinking on, a grammar would wait for an end marker.
+    return chat_request.has_tools(request) or chat_request.has_value_grammar(request)
+
+
+async def _tokenize_whole(
+    worker: Worker, reasoning: str, text: str, output: OutputFormat
+) -> tuple[list[int], list[int]]:
+    """The tokens of ``reasoning`` and of all ``text``, as the chat route would make them. Raises CannotResumeError."""
+    reasoning_tokens, tokens = await tokenize(worker, [reasoning or text, text])
+    if any(token not in tokens for marker, token in output.control_tokens.items() if marker in text):
+        raise CannotResumeError("the worker would split the markers of its reasoning into letters")
+    return reasoning_tokens, tokens
 
 
 def unlisted_field(request: Request, worker: Worker) -> str:

@@ -21,6 +21,11 @@ def can_tokenize_chats(facts: ServerFacts) -> bool:
     return "messages" in facts.fields.get("/v1/tokenize", ()) if facts.fields else not facts.is_before_1_0
 
 
+def token_limit(request: Request) -> int:
+    """The most tokens that the response may have, or 0 if the request sets no limit."""
+    return int(request.get("max_completion_tokens") or request.get("max_tokens") or 0)
+
+
 def has_tools(request: Request) -> bool:
     return bool(tools(request)) and request.get("tool_choice") != "none"
 

@@ -89,15 +89,22 @@ class ChatResume:
             attempts = [self._attempt(ChatPrefix(dict(self.request)), choices, 0, "")]
             await self._run(attempts[0], partial(self.worker.stream, CHAT_PATH))
         else:
-            needed = [choice for choice in history.choices if has_usage or not choice.is_finished]
-            tasks = [asyncio.create_task(self._resume_choice(choice)) for choice in needed]
-            try:
-                attempts = await asyncio.gather(*tasks)
-            finally:
-                for task in tasks:
-                    task.cancel()
-                # No task may write once the relay has moved on to another worker.
-                await asyncio.gather(*tasks, return_exceptions=True)
+            attempts = await self._resume_choices(
+                [each for each in history.choices if has_usage or not each.is_finished]
+            )
+        return self._closing_events(history, attempts, has_usage)
+
+    async def _resume_choices(self, choices: list[DeliveredChoice]) -> list[ChatAttempt]:
+        tasks = [asyncio.create_task(self._resume_choice(choice)) for choice in choices]
+        try:
+            return await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            # No task may write once the relay has moved on to another worker.
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _closing_events(self, history: ChatHistory, attempts: list[ChatAttempt], has_usage: bool) -> list[Event]:
         events = [
             choice.history.head | {"choices": [choice.finish]}
             for attempt in attempts
@@ -140,9 +147,7 @@ class ChatResume:
                 if isinstance(error, WorkerRefusedError) and error.is_busy:
                     raise
                 if attempt and attempt.has_written:
-                    # The client has more than the steps expect, and only /generate continues from any place.
-                    may_retry = isinstance(error, StillReasoningError | InvalidCallError)
-                    steps = [Step(Route.GENERATE, len(choice.pieces)) for each in steps if may_retry and _is_raw(each)]
+                    steps = _steps_after_output(steps, choice, error)
                 elif isinstance(error, StillReasoningError) and not (unseen or choice.reasoning_pieces):
                     unseen.append(Piece(REASONING, ""))
                     steps.insert(0, step)
@@ -224,6 +229,13 @@ class ChatResume:
         if len(why) > len(self.progress.approximate):
             self.mark_approximate(why)
             self.progress.approximate = why
+
+
+def _steps_after_output(steps: list[Step], choice: DeliveredChoice, error: CannotResumeError) -> list[Step]:
+    """A failed step has given the client more than ``steps`` expect, and only /generate continues from any place."""
+    if not isinstance(error, StillReasoningError | InvalidCallError):
+        return []
+    return [Step(Route.GENERATE, len(choice.pieces)) for step in steps if _is_raw(step)]
 
 
 def _is_raw(step: Step) -> bool:

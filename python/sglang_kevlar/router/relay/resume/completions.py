@@ -96,7 +96,8 @@ class CompletionStream(token_stream.TokenStream):
     def _wants_usage(self) -> bool:
         return wants_usage(self.request, self._facts)
 
-    async def _recorded_choices(self) -> list[Choice]:
+    def _empty_choices(self) -> list[CompletionChoice]:
+        """One choice for each sample of each prompt, in the order of their indices."""
         request = {name: value for name, value in self.request.items() if name not in request_fields.PER_ATTEMPT}
         request = {"max_tokens": _DEFAULT_MAX_TOKENS, **request}
         samples = int(request.get("n") or 1)
@@ -106,6 +107,11 @@ class CompletionStream(token_stream.TokenStream):
             for sample in range(samples):
                 params = token_stream.params_of_sample(alone, sample, self._facts, "seed")
                 choices.append(CompletionChoice(len(choices), prompt, params, self._facts))
+        return choices
+
+    async def _recorded_choices(self) -> list[Choice]:
+        choices = self._empty_choices()
+        counts_tokens = self._wants_usage or self.request.get("logprobs") is not None
         first: Json = {}
         async for event in sse.recorded(self.transcript):
             if event is None:
@@ -117,7 +123,7 @@ class CompletionStream(token_stream.TokenStream):
                 self._closed_with.update(filter(event.get, ("sglext", "usage")))
         for choice in choices:
             choice.identity = choice.identity or _identity(first)
-            if choice.has_started and not choice.has_ids and (self._wants_usage or request.get("logprobs") is not None):
+            if choice.has_started and not choice.has_ids and counts_tokens:
                 raise CannotResumeError("its worker sent no token ids, without which tokens cannot be counted")
             if choice.missing_logprobs > 0 and not choice.is_finished:
                 raise CannotResumeError("the log-probs of its last tokens were lost with the worker")

@@ -222,11 +222,16 @@ class GenerateChoice(Choice):
             spans = [_shifted(span, offset, count) for span in meta.get("weight_versions") or ()]
             if meta.get("weight_version") is not None:
                 meta["weight_versions"] = joined(earlier_versions, spans) if spans else self._weight_versions
-        if marks := {name: mark for name in ("redirects", "approximate") if (mark := getattr(self, name))}:
-            if self.redirects and self._recomputed_tokens is not None:
-                marks["recomputed_tokens"] = self._recomputed_tokens
+        if marks := self._marks():
             meta["kevlar"] = marks
         return event
+
+    def _marks(self) -> Json:
+        """What failovers did to the response."""
+        marks = {name: mark for name in ("redirects", "approximate") if (mark := getattr(self, name))}
+        if self.redirects and self._recomputed_tokens is not None:
+            marks["recomputed_tokens"] = self._recomputed_tokens
+        return marks
 
     def _whole_finish_reason(self, finish: Json, offset: int) -> Json:
         """A segment's finish reason, with positions that count from the choice's first token."""

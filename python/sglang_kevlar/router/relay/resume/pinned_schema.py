@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections import deque
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any, TypeAlias
@@ -146,11 +147,7 @@ class _Pinning:
         pinned = {key: self.pin(declared.get(key, additional), member) for key, member in value.members.items()}
         if None in pinned.values():
             return None
-        names = list(declared)
-        # A grammar writes properties in the order of their declaration, so those that were skipped cannot follow.
-        later = names[max((at + 1 for at, name in enumerate(names) if name in pinned), default=0) :]
-        required = [name for name in schema.get("required", ()) if name in declared and name not in pinned]
-        later = [name for name in names if name in later or name in required]
+        later, required = _remaining_properties(schema, pinned)
 
         def followed_by(rest: list[str], next_keys: list[str]) -> Schema:
             properties = pinned | {name: declared.get(name, additional) for name in rest}
@@ -179,6 +176,15 @@ class _Pinning:
         least = max(len(pinned) + (value.next_member is not None), schema.get("minItems", 0))
         items = {"prefixItems": [*pinned, *first[len(pinned) :]], "items": others}
         return schema | {"type": "array", **items, "minItems": max(least, len(items["prefixItems"]))}
+
+
+def _remaining_properties(schema: Schema, written: Collection[str]) -> tuple[list[str], list[str]]:
+    """The declared properties that may follow those that are ``written``, and the ones among them that must."""
+    names = list(schema.get("properties", {}))
+    # A grammar writes properties in the order of their declaration, so those that were skipped cannot follow.
+    later = names[max((at + 1 for at, name in enumerate(names) if name in written), default=0) :]
+    required = [name for name in schema.get("required", ()) if name in names and name not in written]
+    return [name for name in names if name in later or name in required], required
 
 
 def _any_of(schemas: list[Schema | None]) -> Schema | None:

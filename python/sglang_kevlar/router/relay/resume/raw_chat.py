@@ -111,7 +111,7 @@ class RawChat:
             reasoning_tokens = len(await worker_text.tokens_by_piece(worker, reasoning_texts, output.control_tokens))
             reasoning_tokens += bool(reasoning)
         body, inexact = self._body(prompt, tokens)
-        limit = int(request.get("max_completion_tokens") or request.get("max_tokens") or len(tokens))
+        limit = chat_request.token_limit(request) or len(tokens)
         count = len(tokens)
         text, kind = "".join(texts), self._raw.kind
         return ChatPrefix(body, text, count, min(count, limit), kind, reasoning_tokens, is_raw=True, inexact=inexact)

@@ -49,14 +49,21 @@ class Segment:
         if kind is not None and not self._tokens.has_caught_up:
             raise ReplayDivergedError
         if self._is_clean and self._watched_tokens > 0:
-            checked = len(self._watched_text)
-            self._watched_text += output.text
-            self._watched_tokens -= len(output.tokens)
-            self.may_have_stopped |= bool(new.tokens) and self._stops.match(self._watched_text, checked) is not None
+            self._watch_for_stop(output, bool(new.tokens))
         if not self._is_clean or self.may_have_stopped or (kind == "length" and not self._is_last):
             self.held = new if self.held is None else self.held.followed_by(new)
             return None
-        self._unsent_text += output.text
+        return self._with_new_text(new, output.text, kind)
+
+    def _watch_for_stop(self, output: Output, has_new_tokens: bool) -> None:
+        checked = len(self._watched_text)
+        self._watched_text += output.text
+        self._watched_tokens -= len(output.tokens)
+        self.may_have_stopped |= has_new_tokens and self._stops.match(self._watched_text, checked) is not None
+
+    def _with_new_text(self, new: Output, generated: str, kind: str | None) -> Output | None:
+        """``new`` with the text that the client lacks. ``kind``: the type of its finish reason."""
+        self._unsent_text += generated
         if not self._tokens.has_caught_up:  # delivering text now would confirm tokens that may still differ
             return None
         text, self._unsent_text = self._text.new_part(self._unsent_text), ""

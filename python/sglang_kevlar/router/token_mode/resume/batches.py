@@ -43,17 +43,23 @@ def batch_of(rows: Sequence[Row]) -> BatchStrOutput:
         "weight_versions": [_versions(row) for row in rows],
     }
     if any(row.logprobs for row in rows):
-        for side in ("input", "output"):
-            for name in LOGPROBS:
-                columns = [_columns(row.logprobs.get(f"{side}_{name}", ()), name) for row in rows]
-                fields[f"{side}_{name}_val"] = [values for values, _ in columns]
-                fields[f"{side}_{name}_idx"] = [tokens for _, tokens in columns]
+        fields |= _logprob_fields(rows)
     for ours, theirs in (("output_hidden_states", "hidden_states"), *((name, name) for name in _PASSED_THROUGH)):
         if any(getattr(row.meta, theirs) is not None for row in rows):
             fields[ours] = [getattr(row.meta, theirs) for row in rows]
     if any(row.beams for row in rows):
         fields["beam_search_output"] = [_beams(row.beams) for row in rows]
     return BatchStrOutput(**{**_OPTIONAL, **fields})
+
+
+def _logprob_fields(rows: Sequence[Row]) -> dict[str, Any]:
+    fields = {}
+    for side in ("input", "output"):
+        for name in LOGPROBS:
+            columns = [_columns(row.logprobs.get(f"{side}_{name}", ()), name) for row in rows]
+            fields[f"{side}_{name}_val"] = [values for values, _ in columns]
+            fields[f"{side}_{name}_idx"] = [tokens for _, tokens in columns]
+    return fields
 
 
 def _as_scheduler_reports(reason: dict[str, Any]) -> dict[str, Any]:
