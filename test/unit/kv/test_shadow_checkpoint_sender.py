@@ -75,6 +75,7 @@ class Rank:
         core.get_component_device_value = lambda node, _: torch.tensor([node])
         self.tree, self.table = Mock(sliding_window_size=WINDOW, tree_core=core), numbers.view(2, -1)
         self.tree.match_prefix.return_value = SimpleNamespace(device_prefix_len=0, host_hit_length=0)
+        self.tree.window_reprefill_tail_tokens.return_value = 0
         scheduler: Any = Mock(tree_cache=self.tree, page_size=1, step_tokens=1, max_running_requests=2)
         scheduler.req_to_token_pool.req_to_token = self.table
         scheduler.token_to_kv_pool_allocator.full_to_swa_index_mapping = numbers.view(-1)
