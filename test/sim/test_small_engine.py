@@ -56,7 +56,8 @@ class Clients(ResponseSink):
 @pytest.mark.parametrize("seed", range(3))
 def test_third_party_engine_serves_crashes_and_recovers(seed: int) -> None:
     loop, chance, clients = VirtualLoop(), random.Random(seed), Clients()
-    described, metrics = plan(KevlarArgs(worker_groups=0)), NoMetrics()
+    # With a crash every 15 tokens, the defaults would take some requests for the cause.
+    described, metrics = plan(KevlarArgs(worker_groups=0, poison_deaths=10, max_redirects=20)), NoMetrics()
 
     async def main() -> None:
         engine = SmallEngine(3, lambda event: failover.on_event(event), answer)
@@ -71,7 +72,7 @@ def test_third_party_engine_serves_crashes_and_recovers(seed: int) -> None:
             await asyncio.sleep(0.05)
             if number % 3 == 2:
                 engine.crash(chance.randrange(3))
-        while failover.dispatcher.in_flight:
+        while failover.dispatcher.in_flight and not running.done():
             await asyncio.sleep(0.1)
         await asyncio.sleep(1.0)
         assert {group["state"] for group in groups.snapshot()} == {"ready"} and not running.done()

@@ -13,10 +13,10 @@ import pytest
 
 TESTS = Path(__file__).parents[1]
 FILES = sorted(TESTS.rglob("*.py"))
-#: top-level modules that a rename or an upgrade of SGLang can move
+#: top-level modules that a rename or an upgrade of SGLang can move; the tests' mock of torch is not one
 TRACKED = {"sglang", "sglang_kevlar", "sglang_cpu"} | {
     path.stem for file in FILES for path in (file, file.parent) if path != TESTS
-}
+} - {"torch"}
 IMPORT = re.compile(r"(?:^|;) *(?:from ([\w.]+) import |import ([\w., ]+)(?=;|#|$))", re.MULTILINE)
 CONTROL_FLOW = (ast.If, ast.For, ast.While, ast.With, ast.Try, ast.Raise, ast.Assert)
 

@@ -15,8 +15,8 @@ from project_version import IMAGE_TAG, MANIFESTS, ROOT, VERSION_FILE, read_versi
 from sglang_kevlar import __version__
 from sglang_kevlar.install_engine import pins
 
-#: Recordings show the version that was recorded, and pins are the versions of other packages.
-UNRELATED = (":!test/kevlar_testing/scripted/downloads.py", ":!docs/img", ":!*requirements*.txt")
+#: Recordings show the version that was recorded, pins are the versions of other packages, and the chart has its own.
+UNRELATED = (":!test/kevlar_testing/scripted/downloads.py", ":!docs/img", ":!*requirements*.txt", ":!*/Chart.yaml")
 
 
 @pytest.fixture

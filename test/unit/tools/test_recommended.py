@@ -73,8 +73,8 @@ def test_a_pool_that_the_ranks_no_longer_accept_leaves_the_counts(monkeypatch):
 
 
 def test_the_report_imports_neither_sglang_nor_torch():
-    program = "import sys; sys.modules.update(sglang=None, torch=None); from sglang_kevlar import recommended as r"
-    done = subprocess.run([sys.executable, "-c", f"{program}; r.main([])"], capture_output=True, text=True, timeout=120)
+    command = [sys.executable, Path(__file__).parents[1] / "programs/recommended_without_engine.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.stdout == recommended.report(), done.stderr
 
 
