@@ -4,4 +4,4 @@ import runpy
 import sys
 
 sys.modules.update(sglang=None, torch=None)
-runpy.run_module("sglang_kevlar.recommended", run_name="__main__")
+runpy.run_module("sglang_kevlar.recommended", run_name="__main__", alter_sys=True)
