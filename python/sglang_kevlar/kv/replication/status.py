@@ -47,13 +47,10 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
     """
     if not ranks:
         return None
-    linked = sum(rank.ranks for rank in ranks) == count and all(rank.linked for rank in ranks)
+    linked = _are_linked(ranks, count)
     every, ranks = ranks, [rank for rank in ranks if rank.ranks] or ranks  # those that have rows
-    leaders = [ranks[0], *(rank for rank in ranks[1:] if rank.lookups)]  # the first rank of each DP rank
-    running = sum(rank.running_tokens for rank in every)
-    coverage = sum(rank.covered_tokens for rank in every) / running if running else 1.0
     return {
-        "coverage": round(min(1.0, coverage), 3) if linked else 0.0,
+        "coverage": _coverage(every) if linked else 0.0,
         "to": _target_label(ranks[0].to) if linked else None,
         "lag_tokens": max(rank.lag_tokens for rank in ranks),
         "lag_ms": max(rank.lag_ms for rank in every),
@@ -67,18 +64,33 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
         "scheduler_cpu_s": round(max(rank.scheduler_cpu_s for rank in every), 3),
         "checkpoint_bytes": sum(rank.checkpoint_bytes for rank in every),
         "checkpoint_interval_tokens": ranks[0].checkpoint_interval_tokens,
-        "store": {
-            "tokens": min(rank.store_tokens for rank in ranks),
-            "capacity_tokens": min(rank.store_capacity_tokens for rank in ranks),
-            "evicted_tokens": max(rank.evicted_tokens for rank in ranks),
-            "rejected_frames": sum(rank.rejected_frames for rank in every),
-            "lookups": sum(rank.lookups for rank in leaders),
-            "hits": sum(rank.hits for rank in leaders),
-            "promoted_tokens": sum(rank.promoted_tokens for rank in leaders),
-            "audited_blocks": sum(rank.audited_blocks for rank in ranks),
-            "wrong_blocks": sum(rank.wrong_blocks for rank in ranks),
-            "promoted_ahead_tokens": ranks[0].promoted_ahead_tokens,
-        },
+        "store": _store_summary(every, ranks),
+    }
+
+
+def _are_linked(ranks: list[ShadowCounters], count: int) -> bool:
+    return sum(rank.ranks for rank in ranks) == count and all(rank.linked for rank in ranks)
+
+
+def _coverage(ranks: list[ShadowCounters]) -> float:
+    running = sum(rank.running_tokens for rank in ranks)
+    return round(min(1.0, sum(rank.covered_tokens for rank in ranks) / running), 3) if running else 1.0
+
+
+def _store_summary(every: list[ShadowCounters], ranks: list[ShadowCounters]) -> dict[str, int]:
+    """``ranks``: those of ``every`` rank that have rows."""
+    leaders = [ranks[0], *(rank for rank in ranks[1:] if rank.lookups)]  # the first rank of each DP rank
+    return {
+        "tokens": min(rank.store_tokens for rank in ranks),
+        "capacity_tokens": min(rank.store_capacity_tokens for rank in ranks),
+        "evicted_tokens": max(rank.evicted_tokens for rank in ranks),
+        "rejected_frames": sum(rank.rejected_frames for rank in every),
+        "lookups": sum(rank.lookups for rank in leaders),
+        "hits": sum(rank.hits for rank in leaders),
+        "promoted_tokens": sum(rank.promoted_tokens for rank in leaders),
+        "audited_blocks": sum(rank.audited_blocks for rank in ranks),
+        "wrong_blocks": sum(rank.wrong_blocks for rank in ranks),
+        "promoted_ahead_tokens": ranks[0].promoted_ahead_tokens,
     }
 
 
