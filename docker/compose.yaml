@@ -33,7 +33,7 @@ services:
       - --port=30000
       - --worker-groups=2
     ports: ["30000:30000"]
-    # 32 MiB for each rank's shadow, and what torch and NCCL take; the default is 64 MiB for all.
+    # For torch and NCCL; the default is 64 MiB.
     shm_size: 8gb
     deploy:
       resources:

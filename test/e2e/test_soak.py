@@ -36,7 +36,5 @@ def test_no_resource_grows_or_leaks(models: Path, tmp_path: Path, minutes: float
         flush(server)
         time.sleep(5)
         assert [group["epoch"] for group in server.status()["groups"]] == epochs
-        # Shared memory windows are unlinked once both sides have mapped them.
-        assert not {name for name in shared_memory(launch) if ".window" in name}
     assert not shared_memory(launch)
     assert not server.descendants()

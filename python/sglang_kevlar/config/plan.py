@@ -378,7 +378,7 @@ def weights_name(group: int, rank: int) -> str:
 
 
 def window_name(launch_id: str, group: int, epoch: int, rank: int, number: int) -> str:
-    """File in /dev/shm through which a rank sends KV. The receiver's rank or the janitor deletes it."""
+    """Names the memory through which a rank sends KV, and the session that uses it."""
     return f"{instance_id(launch_id, group, epoch)}.window{rank}.{number}"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
 from collections.abc import Iterator
@@ -16,7 +17,6 @@ from sglang_kevlar.kv.replication import counters
 from sglang_kevlar.kv.replication import sender as sender_module
 from sglang_kevlar.kv.replication import server as server_module
 from sglang_kevlar.kv.transport import Transport, TransportError, choose, require
-from sglang_kevlar.kv.transport import shared_memory as shm_module
 
 TRANSPORTS = ("shm", "tcp", "mooncake")
 WINDOW = 8 * LAYOUT.block_bytes
@@ -60,14 +60,19 @@ class World:
         self._made.append(peer)
         return peer
 
-    def windows(self) -> list[str]:
-        return [name for name in os.listdir(shm_module.DIRECTORY) if self.launch in name]
+    def windows(self) -> set[str]:
+        """The shared memory windows that this process has open or mapped."""
+        names = set()
+        for number in os.listdir("/proc/self/fd"):
+            with contextlib.suppress(FileNotFoundError):
+                names.add(os.readlink(f"/proc/self/fd/{number}"))
+        return {name for name in names if name.startswith(f"/memfd:kevlar-{self.launch}")}
 
     def end(self) -> None:
         while self._made:
             made = self._made.pop()
             made.close() if isinstance(made, Peer) else made.stop()
-        assert self.windows() == []
+        assert not self.windows()
         if self.transport_name == "mooncake":
             SPARE.extend(self._transports)
 

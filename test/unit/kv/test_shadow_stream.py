@@ -24,8 +24,6 @@ from sglang_kevlar.kv.replication.protocol import (
     ResyncMessage,
     ShadowCounters,
 )
-from sglang_kevlar.kv.transport import TransportError
-from sglang_kevlar.kv.transport import shared_memory as shm_module
 
 pytestmark = pytest.mark.gate
 
@@ -45,7 +43,7 @@ def written(store: Store) -> ShadowCounters:
 def test_blocks_arrive_intact_and_shared_blocks_are_sent_once(world):
     store, source = world.store(), world.source()
     source.to(store).linked()
-    assert world.windows() == [], "both have it mapped: its name is gone"
+    assert not [name for name in os.listdir("/dev/shm") if world.launch in name], "a container has little space there"
     one, other = sequence(1, 20, shared=6), sequence(2, 12, shared=6)
     source.send(one).send(other, b"request")
     assert store.has(one) == 20 and store.has(other) == 12
@@ -139,7 +137,7 @@ def test_stopped_store_never_blocks_the_scheduler_and_memory_stays_bounded(world
             source.end(b"%d" % turn)
             time.sleep(0.001)
         assert source.counters.resyncs >= 1
-        assert len(world.windows()) <= 1
+        assert len(world.windows()) <= 2, "the store has one, and the source the next"
         assert source.sender._staged <= WINDOW
         assert len(source.sender._queue) < 1000
     assert source.most_staged <= WINDOW
@@ -196,22 +194,17 @@ def test_refusing_target_is_retried_later(world, monkeypatch):
 
 @pytest.mark.parametrize("world", ["shm"], indirect=True)
 def test_replication_starts_once_shared_memory_is_available(world, monkeypatch):
-    """A container has 64 MiB of shared memory by default, and writing beyond that would crash the process."""
     monkeypatch.setattr(sender_module, "RECONNECT_DELAY_S", 0.2)
-    free = os.statvfs(shm_module.DIRECTORY)
-    with pytest.raises(TransportError, match="No space"):
-        world.transport().offer(f"kevlar-{world.launch}-g0e0.window0.0", free.f_blocks * free.f_frsize + (1 << 20))
-    assert world.windows() == []
 
     def full(*_):
-        raise OSError(28, "No space left on device")
+        raise OSError(12, "Cannot allocate memory")
 
     store, source = world.store(), world.source()
     with monkeypatch.context() as patch:
-        patch.setattr(os, "posix_fallocate", full)
+        patch.setattr(os, "ftruncate", full)
         source.to(store)
         eventually(lambda: source.windows >= 2)
-        eventually(lambda: world.windows() == [])  # each attempt has a file for a moment
+        eventually(lambda: not world.windows())  # each attempt has a file for a moment
         assert source.sender.link is None
     source.linked().send(sequence(1, 3))
     assert store.has(sequence(1, 3)) == 3
@@ -278,7 +271,6 @@ def test_older_epoch_is_refused_while_a_newer_one_is_connected(world):
 
 
 def test_duplicate_hello_does_not_disturb_the_session(world):
-    """The window's file is already unlinked when the second hello arrives."""
     store = world.store()
     peer = world.peer(store)
     assert isinstance(peer.ask(peer.hello), AcceptMessage)
@@ -308,10 +300,10 @@ def test_a_source_with_another_layout_is_refused(world, field):
     [
         ("../../etc/passwd", 100, "not a window name"),
         ("/etc/passwd", 100, "not a window name"),
-        ("kevlar-00000000-g0e1.window0.0/../x", 100, "not a window name"),
-        ("kevlar-00000000-g0e1.window0.0\n", 100, "not a window name"),
+        ("/proc/0/fd/0/../x kevlar-00000000-g0e1.window0.0", 100, "not a window name"),
+        ("/proc/0/fd/0 kevlar-00000000-g0e1.window0.0\n", 100, "not a window name"),
         ("", 100, "not a window name"),
-        ("kevlar-00000000-g0e1.window0.0", 100, "cannot be opened"),
+        ("/proc/0/fd/0 kevlar-00000000-g0e1.window0.0", 100, "cannot be opened"),
         (None, 4097, "smaller"),
         (None, 0, "smaller"),
         (None, -1, "smaller"),
@@ -322,7 +314,7 @@ def test_foreign_or_short_window_is_refused(world, name, size, why):
     store = world.store()
     peer = world.peer(store, size=4096)
     answer = peer.ask(
-        msgspec.structs.replace(peer.hello, window=peer.session if name is None else name, window_bytes=size)
+        msgspec.structs.replace(peer.hello, window=peer.hello.window if name is None else name, window_bytes=size)
     )
     assert isinstance(answer, RefuseMessage) and why in answer.reason
     assert store.counters.rejected_frames == 1
@@ -330,16 +322,13 @@ def test_foreign_or_short_window_is_refused(world, name, size, why):
 
 
 @pytest.mark.parametrize("world", ["shm"], indirect=True)
-def test_window_behind_a_symlink_is_refused(world):
+def test_another_file_under_the_number_of_a_window_is_refused(world):
     store = world.store()
     peer = world.peer(store)
     (world.directory / "secret").write_bytes(b"x" * 4096)
-    link = f"kevlar-{world.launch}-g0e1.window0.1"
-    os.symlink(world.directory / "secret", f"{shm_module.DIRECTORY}/{link}")
-    try:
-        answer = peer.ask(msgspec.structs.replace(peer.hello, window=link))
-    finally:
-        os.unlink(f"{shm_module.DIRECTORY}/{link}")
+    with open(world.directory / "secret") as file:
+        window = f"/proc/{os.getpid()}/fd/{file.fileno()} {peer.session}"
+        answer = peer.ask(msgspec.structs.replace(peer.hello, window=window))
     assert isinstance(answer, RefuseMessage) and "cannot be opened" in answer.reason
 
 

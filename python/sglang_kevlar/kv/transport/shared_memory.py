@@ -1,7 +1,7 @@
 """The ``shm`` transport: a shared memory window between two processes of one host.
 
-The file is unlinked as soon as the target has opened it, so a later crash leaks nothing. Files from an earlier crash
-are cleaned up by name (`config.plan.window_name`).
+A window is a memfd, which the target opens by its path in ``/proc``. So a crash leaks nothing, and the size of /dev/shm
+is no limit: a container has 64 MiB there by default.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ import numpy as np
 
 from sglang_kevlar.kv.transport.base import Incoming, Outgoing, TransportError
 
-DIRECTORY = "/dev/shm"
-_NAME = re.compile(r"kevlar-[0-9a-f]{8}-g\d+e\d+\.window\d+\.\d+")
+#: the source's path of the memfd, and the memfd's name
+_DESCRIPTOR = re.compile(r"(/proc/\d+/fd/\d+) (kevlar-[0-9a-f]{8}-g\d+e\d+\.window\d+\.\d+)")
 
 
 class SharedMemory:
@@ -27,11 +27,11 @@ class SharedMemory:
         return OutgoingWindow(name, size)
 
     def take(self, descriptor: str, size: int) -> Incoming:
-        """Rejects a name that is not a window name, and a file that is missing or too short."""
-        if _NAME.fullmatch(descriptor) is None:
+        """Rejects a descriptor that names no window, and a window that is gone or too short."""
+        if (parsed := _DESCRIPTOR.fullmatch(descriptor)) is None:
             raise TransportError(f"{descriptor[:100]!r} is not a window name")
         try:
-            file = os.open(f"{DIRECTORY}/{descriptor}", os.O_RDONLY | os.O_NOFOLLOW)
+            file = _open_memfd(*parsed.groups())
         except OSError as error:
             raise TransportError(f"the window cannot be opened: {error}") from None
         try:
@@ -44,33 +44,34 @@ class SharedMemory:
             os.close(file)
 
 
+def _open_memfd(path: str, name: str) -> int:
+    # The source may have closed the window, and have another file under the same number. O_PATH does not open that.
+    found = os.open(path, os.O_PATH)
+    try:
+        if os.readlink(own := f"/proc/self/fd/{found}") != f"/memfd:{name} (deleted)":
+            raise FileNotFoundError(f"{path} is another file")
+        return os.open(own, os.O_RDONLY)
+    finally:
+        os.close(found)
+
+
 class OutgoingWindow(Outgoing):
     def __init__(self, name: str, size: int) -> None:
-        self.descriptor = name
-        path = f"{DIRECTORY}/{name}"
+        self._file = -1
         try:
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+            self._file = os.memfd_create(name, os.MFD_CLOEXEC)
+            os.ftruncate(self._file, size)
+            super().__init__(np.frombuffer(mmap.mmap(self._file, size), dtype=np.uint8))
         except OSError as error:
-            raise TransportError(f"{path}: {error}") from None
-        try:
-            # Allocate now: if /dev/shm is too small (64 MiB in a container by default), a write would crash the rank.
-            os.posix_fallocate(descriptor, 0, size)
-            super().__init__(np.frombuffer(mmap.mmap(descriptor, size), dtype=np.uint8))
-        except OSError as error:
-            self._remove()
-            raise TransportError(f"{size} bytes of shared memory in {DIRECTORY}: {error}") from None
-        finally:
-            os.close(descriptor)
-
-    def accepted(self, descriptor: str) -> None:
-        self._remove()  # it is mapped on both sides
+            self._close_file()
+            raise TransportError(f"{size} bytes of shared memory: {error}") from None
+        self.descriptor = f"/proc/{os.getpid()}/fd/{self._file} {name}"
 
     def close(self) -> None:
-        self._remove()
+        self._close_file()
         super().close()
 
-    def _remove(self) -> None:
-        try:
-            os.unlink(f"{DIRECTORY}/{self.descriptor}")
-        except FileNotFoundError:
-            pass
+    def _close_file(self) -> None:
+        if self._file != -1:
+            os.close(self._file)
+            self._file = -1
