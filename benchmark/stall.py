@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measure how long streams stall when their worker group is killed, by context length: see benchmark/README.md.
 
-    python benchmark/stall.py [--quick] [--model DIR] [--ways pool copies computed before] [--before CHECKOUT]
+    python benchmark/stall.py [--quick] [--model DIR] [--ways replicated pool copies computed before]
+                              [--before CHECKOUT]
 
 Servers with two groups take turns. In each server, the surviving group gets the failed group's KV by another method.
 """
@@ -33,7 +34,13 @@ CONTEXTS = (512, 2048, 8192, 16384)
 BEFORE, AFTER = 60, 40
 NEW_TOKENS = 400
 #: How the surviving group gets the KV, and the flags for each method.
-WAYS = {"pool": [], "copies": ["--standby-groups", "1", "--keep-kv", "off"], "computed": [], "before": []}
+WAYS = {
+    "replicated": [],
+    "pool": ["--shadow-memory", "0"],
+    "copies": ["--standby-groups", "1", "--keep-kv", "off"],
+    "computed": [],
+    "before": [],
+}
 
 
 class Bench:
@@ -98,14 +105,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
     parser.add_argument("--contexts", type=int, nargs="+", default=list(CONTEXTS))
-    parser.add_argument("--ways", nargs="+", choices=list(WAYS), default=["pool", "copies", "computed"])
+    parser.add_argument("--ways", nargs="+", choices=list(WAYS), default=["replicated", "copies", "computed"])
     parser.add_argument("--before", type=Path, help="a checkout of an older commit, for `--ways before`")
     parser.add_argument("--streams", type=int, default=1, help="concurrent streams, over both groups")
     parser.add_argument("--turns", type=int, default=2, help="starts of each server")
     parser.add_argument("--kills", type=int, default=3, help="kills per start and context length")
     parser.add_argument("--port", type=int, default=30520, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    args = parse_with_quick(parser, ways=["pool"], turns=1, kills=1, contexts=[512])
+    args = parse_with_quick(parser, ways=["replicated"], turns=1, kills=1, contexts=[512])
     if ("before" in args.ways) is not (args.before is not None):
         parser.error("`--ways before` and --before must be used together")
     exit_on_sigterm()

@@ -14,25 +14,21 @@ from kevlar_testing.e2e.family import NEW_TOKENS, reference
 from kevlar_testing.e2e.resume_cases import prompt
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import through_a_kill
-from kevlar_testing.e2e.token_requests import assert_same, flush, request, run_all
+from kevlar_testing.e2e.token_requests import assert_same, flush, max_recomputed, request, run_all
 from model_parts import copy_tokenizer, write_json
 
 LENGTHS = (20, 90, 300, 600)
-#: The last token has no KV yet. A recurrent state is copied every 16 tokens.
-RECOMPUTED = {"lfm2": 17, "lfm2_moe": 17, "qwen3_5_moe_text": 17}
 CONFIG = Path(__file__).with_name("programs") / "remote_code_config.py"
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-def check_resumes_exactly(
-    model: Path, *flags: str, recomputed: int = 1, env: dict[str, str] | None = None
-) -> list[Answer]:
+def check_resumes_exactly(model: Path, *flags: str, env: dict[str, str] | None = None) -> list[Answer]:
     """Returns the responses."""
     with Server(model, model.with_name("log"), "--max-total-tokens", "8000", *flags, env=env) as server:
         cases = [request(prompt(length, length), 80) for length in LENGTHS]
         expected = run_all(server, cases)
         flush(server)
-        answers = through_a_kill(server, cases)
+        answers, recomputed = through_a_kill(server, cases), max_recomputed(server)
     assert_same(expected, answers)
     moved = [answer.recomputed for answer in answers if answer.redirects]
     assert moved and max(moved) <= recomputed, moved
@@ -46,7 +42,7 @@ def test_outputs_match_transformers_and_survive_a_kill(model_type: str, tmp_path
     fields: dict[str, Any] = {"num_hidden_layers": 2, **KNOWN[model_type]}
     model = tmp_path / "model"
     make_model(model, CONFIG_MAPPING[model_type](**(COMMON | fields)), fields, "float32", 0)
-    answers = check_resumes_exactly(model, recomputed=RECOMPUTED.get(model_type, 1))
+    answers = check_resumes_exactly(model)
     # The faster attention implementations lack the logit soft-capping that Gemma 2 needs.
     expected = reference(model, LENGTHS, attn_implementation="eager")
     assert [answer.token_ids[0][:NEW_TOKENS] for answer in answers] == [expected[length] for length in LENGTHS]

@@ -25,8 +25,7 @@ def test_a_busy_pipeline_of_more_than_two_stages_resumes_requests_from_their_kv(
     cases = [request(tokens(200, seed), 120) for seed in range(6)]
     with Server(four_layers, tmp_path / "log", *layout, env={warm.BROKEN: "small_promotion_rounds"}) as server:
         expected = run_all(server, cases)
-        if "--keep-kv off" in flags:
-            wait_linked(server)
+        wait_linked(server)
         flush(server)
         streams = Streams(server, cases)
         streams.wait(20)

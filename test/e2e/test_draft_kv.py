@@ -1,4 +1,4 @@
-"""KV cache persistence and replication with speculative decoding, for both the target model and the draft model."""
+"""KV cache persistence and copies between pools with speculative decoding, for the target and the draft model."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from kevlar_testing.e2e.peer_kv_copy import NO_REPLICATION
 from kevlar_testing.e2e.peer_kv_copy import check as check_moved
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import check as check_alone
@@ -48,7 +49,7 @@ def check_drafts(server: Server) -> None:
 def test_kv_is_reused_after_a_crash_with_speculative_decoding(
     models: Path, tmp_path: Path, algorithm: str, page: int
 ) -> None:
-    flags = [*command_line(models, algorithm), "--page-size", str(page)]
+    flags = [*command_line(models, algorithm), "--page-size", str(page), *NO_REPLICATION]
     for groups, check in ((1, check_alone), (2, check_moved)):
         log = tmp_path / f"log{groups}"
         with Server(models / ALGORITHMS[algorithm].target, log, *flags, groups=groups, env=CHECKS) as server:

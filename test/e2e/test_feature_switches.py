@@ -19,8 +19,7 @@ pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
 ON_GPU = ("--device", "cuda", "--attention-backend", "torch_native", "--sampling-backend", "pytorch")
 ON_GPU += ("--disable-cuda-graph", "--mem-fraction-static", "0.5")
-#: With --allow-chaos, groups that read each other's pools replicate too.
-ALL_FEATURES = ("--keep-kv", "on", "--allow-chaos")
+ALL_FEATURES = ("--keep-kv", "on")
 DEVICES = ["cpu", "simulated GPU"]
 SLOW_ON_GPU = ["cpu", pytest.param("simulated GPU", marks=pytest.mark.slow)]
 NEW_TOKENS = 120

@@ -9,11 +9,21 @@ from typing import Any
 import pytest
 
 from kevlar_testing.e2e.family import check_answers, check_resumes_exactly, engine_of, reference
+from kevlar_testing.e2e.peer_kv_copy import NO_REPLICATION
 from kevlar_testing.e2e.peer_kv_copy import check as check_moved
 from kevlar_testing.e2e.resume_engine import ResumeEngine
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import run_through_a_kill
-from kevlar_testing.e2e.token_requests import CHECKS, assert_same, flush, request, run_all, tokens
+from kevlar_testing.e2e.token_requests import (
+    CHECKS,
+    assert_same,
+    flush,
+    max_recomputed,
+    request,
+    run_all,
+    tokens,
+    wait_linked,
+)
 from sglang_kevlar.kv.persistent.recurrent_states import SNAPSHOT_INTERVAL_TOKENS
 
 pytestmark = pytest.mark.gate
@@ -22,7 +32,7 @@ PORT = 33970
 NO_BUFFER = {"mamba_radix_cache_strategy": "no_buffer", "disable_overlap_schedule": True}
 NO_OVERLAP = "--disable-overlap-schedule"
 OTHERS = ("qwen3.5", "falcon-h1", "nemotron-h", "granite-hybrid")
-#: A migrated request recomputes this many tokens plus one. Outputs of the last forward passes may not have been sent.
+#: From a persistent pool, a request recomputes this many tokens plus one. The last outputs may not have been sent.
 MOST = SNAPSHOT_INTERVAL_TOKENS + 2
 
 CONFIGURATIONS: list[Any] = [
@@ -73,6 +83,24 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
 def test_migrated_requests_reuse_their_recurrent_state(models: Path, tmp_path: Path, family: str) -> None:
     """The server is started with no model-specific flag."""
     with Server(models / f"{family}-f32", tmp_path / "log") as server:
+        wait_linked(server)
+        check_moved(server, max_recomputed(server), 1)
+        assert not any(group["kv"]["copied_tokens"] for group in server.status()["groups"])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("family", "flags"),
+    [
+        *((family, NO_REPLICATION) for family in ("qwen3-next", *OTHERS)),
+        ("qwen3-next", ("--mamba-radix-cache-strategy", "no_buffer", NO_OVERLAP)),  # which cannot be replicated
+    ],
+)
+def test_without_replication_states_are_copied_from_the_crashed_groups_pool(
+    models: Path, tmp_path: Path, family: str, flags: tuple[str, ...]
+) -> None:
+    with Server(models / f"{family}-f32", tmp_path / "log", *flags) as server:
         check_moved(server, MOST, 1)
 
 

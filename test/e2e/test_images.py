@@ -26,6 +26,7 @@ from kevlar_testing.e2e.images import about, png, url_of
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import BEFORE, start_on, through_a_kill
+from kevlar_testing.e2e.token_requests import RECOMPUTED
 from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import gone
 
@@ -76,7 +77,7 @@ def test_a_response_survives_a_kill(server: Server, images: int) -> None:
     case = about(*[png(112, 56 + 28 * number, number) for number in range(images)], tokens=200)
     expected = case.run(server.url)
     moved = through_kill(server, case)
-    assert moved.redirects == 1 and moved.recomputed <= 2, moved.recomputed
+    assert moved.redirects == 1 and moved.recomputed <= RECOMPUTED, moved.recomputed
     assert expected.difference(moved) is None
     wait_media_released(server)
 
@@ -88,8 +89,8 @@ def test_a_response_survives_a_kill_during_image_prefill(server: Server) -> None
     expected = case.run(server.url)
     moved = through_kill(server, case, 0)
     (prompt, _) = expected.choices[0].usage
-    # Chunks that were replicated before the kill are not recomputed. After the prefill, two tokens at most would be.
-    assert moved.redirects == 1 and 2 < moved.recomputed <= prompt, "the kill came after the prefill"
+    # Chunks that were replicated before the kill are not recomputed. After the prefill, few tokens would be.
+    assert moved.redirects == 1 and RECOMPUTED < moved.recomputed <= prompt, "the kill came after the prefill"
     assert expected.difference(moved) is None
     wait_media_released(server)
 

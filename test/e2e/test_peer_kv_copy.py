@@ -1,4 +1,4 @@
-"""Local groups copy KV from each other's pools: from a crashed peer for its requests, and from a live peer."""
+"""Without replication, local groups copy KV from each other's pools: from a crashed peer, and from a live one."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kevlar_testing.e2e.peer_kv_copy import PROMPT, check, copied_by_the_other, kept_in_one, run_in
+from kevlar_testing.e2e.peer_kv_copy import NO_REPLICATION, PROMPT, check, copied_by_the_other, kept_in_one, run_in
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import HOST_TIER
 from kevlar_testing.e2e.token_requests import CHECKS, flush, request, tokens, update
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.gate
 
 @pytest.fixture(scope="module")
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    flags = ("--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16")
+    flags = (*NO_REPLICATION, "--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16")
     with Server(models / "llama-f32", tmp_path_factory.mktemp("neighbours") / "log", *flags, env=CHECKS) as server:
         yield server
 
@@ -42,7 +42,7 @@ def test_migrated_requests_recompute_one_token(server: Server) -> None:
     ],
 )
 def test_kv_is_copied_in_every_layout(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
-    with Server(models / model, tmp_path / "log", *flags, env=CHECKS) as server:
+    with Server(models / model, tmp_path / "log", *NO_REPLICATION, *flags, env=CHECKS) as server:
         check(server, int(flags[flags.index("--page-size") + 1]) if "--page-size" in flags else 1, 3)
 
 

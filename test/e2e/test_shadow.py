@@ -38,7 +38,7 @@ from sglang_kevlar.kv import transport
 
 pytestmark = pytest.mark.gate
 
-#: without this, groups of one launch would read each other's pools, and need no shadow
+#: as on GPUs: a restarted rank has no KV, and no pool makes up for KV that was not replicated
 COPIES = ("--keep-kv", "off")
 BLANK = {"KEVLAR_TEST_BROKEN": "blank_shadow"}
 #: KV of other tenants or weights must not be reused on any of three paths: from a shadow, by a restarted rank

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.e2e.family import check_answers, check_resumes_exactly, engine_of, reference
+from kevlar_testing.e2e.peer_kv_copy import NO_REPLICATION
 from kevlar_testing.e2e.peer_kv_copy import check as check_moved
 from kevlar_testing.e2e.resume_engine import ResumeEngine
 from kevlar_testing.e2e.server import Server
@@ -55,7 +56,8 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("family", ["mellum", pytest.param("gpt-oss", marks=pytest.mark.slow)])
 def test_migrated_requests_reuse_their_kv_and_sliding_windows(models: Path, tmp_path: Path, family: str) -> None:
-    with Server(models / f"{family}-f32", tmp_path / "log", "--page-size", "16") as server:
+    """From the crashed group's pool. test_shadow_checkpoints.py tests replication."""
+    with Server(models / f"{family}-f32", tmp_path / "log", "--page-size", "16", *NO_REPLICATION) as server:
         check_moved(server, 16, 1)
 
 

@@ -1,4 +1,4 @@
-"""The persistent KV cache on a GPU (`--keep-kv on`): its memory, a killed group, and a peer that copies KV."""
+"""The persistent KV cache on a GPU (`--keep-kv on`): its memory, a killed group, and a warm standby."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from kevlar_testing.e2e.peer_kv_copy import copied_by_the_other
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import check, run_through_a_kill
 from kevlar_testing.e2e.token_requests import request, run_all, tokens, update
@@ -32,14 +31,6 @@ def test_a_single_group_resumes_with_its_kv(models: Path, tmp_path: Path) -> Non
     with Server(models / "llama-f32", tmp_path / "log", *KERNELS, *POOL, "--keep-kv", "on", groups=1) as server:
         check(server, 1, 3)
         assert "KV of" in server.log.read_text() and "tokens from the persistent cache" in server.log.read_text()
-
-
-@pytest.mark.gpu(1)
-@pytest.mark.timeout(900)
-def test_another_group_copies_kv(models: Path, tmp_path: Path) -> None:
-    flags = [*KERNELS, *POOL, "--keep-kv", "on", "--shadow-memory", "0"]
-    with Server(models / "llama-f32", tmp_path / "log", *flags, groups=2) as server:
-        copied_by_the_other(server)
 
 
 @pytest.mark.gpu(1)

@@ -19,10 +19,10 @@ from kevlar_testing.e2e import planted_models
 from kevlar_testing.e2e.audits import ctl
 from kevlar_testing.e2e.cases import Answer, Case
 from kevlar_testing.e2e.live_weights import post
-from kevlar_testing.e2e.peer_kv_copy import copied_by_the_other
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import kill, run_through_a_kill
-from kevlar_testing.e2e.token_requests import flush, request, run_all, tokens, update, wait_linked
+from kevlar_testing.e2e.streams import start_on
+from kevlar_testing.e2e.token_requests import RECOMPUTED, flush, request, run_all, tokens, update, wait_linked
 from kevlar_testing.gpu_simulated import compiled
 
 pytestmark = pytest.mark.gate
@@ -65,21 +65,28 @@ def run_with_new_weights(server: Server, cases: list[Case], updates: int) -> lis
 
 @pytest.mark.timeout(600)
 @pytest.mark.feature_kill("gpu")
-def test_a_group_copies_kv_from_the_gpu_of_another_one(models: Path, tmp_path: Path) -> None:
+def test_groups_with_persistent_pools_replicate_their_kv_for_a_failover(models: Path, tmp_path: Path) -> None:
     pytest.importorskip("cuda.bindings")
     if reason := compiled.why_not():
         pytest.skip(reason)
     compiled.library()
-    flags = [*FLAGS, "--keep-kv", "on", "--shadow-memory", "0"]
+    flags = [*FLAGS, "--keep-kv", "on"]
     env = {warm.BROKEN: "on_simulated_gpu", "KEVLAR_TEST_FULL_GPU": str(tmp_path / "full")}
     with Server(models / "llama-bf16", tmp_path / "log", *flags, env=env) as server:
-        copied_by_the_other(server)
+        wait_linked(server)
+        run_all(server, [request(tokens(600, seed), 20) for seed in (1, 2)])
 
         # A background audit may begin during any of these tests, and must pass too.
         audits = json.loads(ctl(server, "audit", "--json").stdout)
         assert not server.status()["failovers"]
         assert [row["result"] for row in audits if row["kind"] == "known_answer"] == ["healthy"] * 2
         assert {row["result"] for row in audits} <= {"healthy", "inconclusive"}
+
+        streams = start_on(server, 0, [request(tokens(300, 3), 100)], 30)
+        server.kill(0)
+        (answer,) = streams.answers()
+        assert (answer.error, answer.redirects, len(answer.token_ids[0])) == ("", 1, 100)
+        assert answer.recomputed <= RECOMPUTED and server.group(1)["kv"]["copied_tokens"] == 0
 
 
 @pytest.mark.timeout(600)

@@ -154,39 +154,6 @@ def test_ranks_serve_without_persistent_kv_if_descriptors_cannot_be_kept(models:
     assert min(result["recomputed"]) > 30, result
 
 
-def peer_kv_copy(models: Path, tokens: int, rounds: list[int], *fault: str) -> Any:
-    pytest.importorskip("cuda.bindings")
-    return on_simulated_gpu("peer_kv_copy", str(models / "llama-bf16"), str(tokens), json.dumps(rounds), *fault)
-
-
-def test_kv_on_another_groups_gpu_is_not_recomputed(models: Path) -> None:
-    result = peer_kv_copy(models, 1000, [0, 0])
-    assert result["wrong"] == 0 and result["unordered"] == ""
-    assert result["recomputed"][1] == [1, 1, 1]
-    assert result["copied"][1] > 300
-    assert all(held > 0 == later for held, later in result["maps"])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "fault",
-    [
-        None,
-        "numbers_of_others_are_not_compared",
-    ],
-)
-def test_kv_of_another_group_is_not_used_while_that_group_overwrites_it(models: Path, fault: str | None) -> None:
-    result = peer_kv_copy(models, 450, [0, 1, 4], *([fault] if fault else []))
-    assert bool(result["wrong"]) is bool(fault)
-    assert result["unordered"] == "" and min(result["copied"]) > 50
-
-
-@pytest.mark.slow
-def test_a_group_that_cannot_map_another_groups_pool_recomputes(models: Path) -> None:
-    result = peer_kv_copy(models, 1000, [0], "others_cannot_be_mapped")
-    assert result["wrong"] == 0 and result["copied"] == [0]
-
-
 def warm_standby_on_device(models: Path, *how: str) -> Any:
     pytest.importorskip("cuda.bindings")
     return on_simulated_gpu("warm_standby_on_device", str(models / "llama-bf16"), "1000", *how)

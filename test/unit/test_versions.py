@@ -55,7 +55,7 @@ RefusedReqOutput request message success
 ServeWeightsReqOutput ticket success message busy endpoints
 FetchWeightsReqOutput ticket success message busy bytes
 ResumeState output_ids cached_tokens input_logprobs_sent correct_drafts
-ShadowTarget name epoch endpoints same_launch
+ShadowTarget name epoch endpoints
 """
 
 

@@ -342,10 +342,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     keep_kv: Annotated[
         Literal["auto", "on", "off"],
         Flag(
-            "Persist a rank's KV cache across crashes. The replacement rank reuses the cache, and other worker groups "
-            "of the same launch copy from it the KV of migrated requests. auto: on CPUs, for full-attention models. "
-            "on: also on GPUs, where the weights persist too (tested on a simulated GPU only). off: a new rank starts "
-            "with an empty cache.",
+            "Persist a rank's KV cache across crashes. The replacement rank reuses the cache. On CPUs, other worker "
+            "groups of the same launch copy from it the KV that replication does not bring. auto: on CPUs, for "
+            "full-attention models. on: also on GPUs, where the weights persist too (tested on a simulated GPU only). "
+            "off: a new rank starts with an empty cache.",
             remote="inherited",
         ),
     ] = "auto"
@@ -409,9 +409,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float | None,
         Flag(
             "Maximum host memory per rank, in GiB, for KV cache replicated from another worker group (the shadow), so "
-            "that migrated requests need no recomputation. Allocated on demand. 0 disables replication. Groups of the "
-            "same launch do not need it where --keep-kv works. Default: as much as the KV pool holds, and for all "
-            "ranks together at most a quarter of the host memory that is free at startup.",
+            "that migrated requests need no recomputation. Allocated on demand. 0 disables replication. Default: as "
+            "much as the KV pool holds, and for all ranks together at most a quarter of the host memory that is free "
+            "at startup.",
             lambda gib: None if gib is None else _non_negative_number(gib),
             metavar="GIB",
             remote="inherited",
@@ -420,7 +420,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     shadow_min_context: Annotated[
         int,
         Flag("Do not replicate the KV cache of contexts with fewer tokens than this.", at_least(0), remote="inherited"),
-    ] = 64
+    ] = 16
     shadow_bandwidth: Annotated[
         float,
         Flag(
@@ -444,7 +444,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Fraction (0 to 1) of the requests with replicated KV cache for which the KV is also recomputed and "
             "compared. Results are in the log and in /kevlar/status. Above 0, KV is not copied into a group's pool "
-            "before it is needed, and groups of the same launch also replicate to each other.",
+            "before it is needed, nor from the pool of another group.",
             _fraction,
             metavar="SHARE",
             remote="inherited",

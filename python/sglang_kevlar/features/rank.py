@@ -129,10 +129,11 @@ def _kv_connectors(incarnation: Incarnation, rank: int, faults: FaultInjector | 
 
         connectors.append(DisaggregationConnector(plan, group))
     persistent = PersistentKVConnector(PoolStart(plan, paths, group, rank, incarnation), weight_fetches)
+    replication = ReplicationConnector(incarnation, rank, persistent, faults)
     return [
         *connectors,
         HiCacheStorageConnector(weight_fetches),
         persistent,
-        PeerCopyConnector(persistent),
-        ReplicationConnector(incarnation, rank, persistent, faults),
+        PeerCopyConnector(persistent, replication.local_sources),
+        replication,
     ]

@@ -19,9 +19,9 @@ def replication_outlook(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     if decision.refusal:
         return f"off: {decision.refusal}"
     if decision.ran_end_to_end:
-        return f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) ran end to end with a tiny model"
+        return f"{_state(plan)}. Its kind of KV pool ({setup.pools[0]}) ran end to end with a tiny model"
     return (
-        f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) never ran end to end, so it is replicated "
+        f"{_state(plan)}. Its kind of KV pool ({setup.pools[0]}) never ran end to end, so it is replicated "
         "only if the self-check at startup proves the result"
     )
 
@@ -48,14 +48,7 @@ def _switched_off(plan: LaunchPlan) -> str:
     )
 
 
-def _state(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
-    from sglang_kevlar.kv.persistent.startup import why_not
-    from sglang_kevlar.kv.replication.rank import always_replicates
-
-    if plan.kevlar.advertise is not None:
-        return "on"
-    if plan.kevlar.worker_groups == 1:
+def _state(plan: LaunchPlan) -> str:
+    if plan.kevlar.worker_groups == 1 and plan.kevlar.advertise is None:
         return "possible, once there is a second worker group on this host or another"
-    if not plan.on_device and why_not(plan, launch.view) is None and not always_replicates(plan):
-        return "possible, but not needed: on a CPU, worker groups read each other's persistent KV caches"
     return "on"

@@ -31,7 +31,7 @@ from kevlar_testing.gpu_simulated.driven_scheduler import (
 )
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.resume_state import ResumeState
-from sglang_kevlar.kv.persistent.connector import PeerCopyConnector, PersistentKVConnector
+from sglang_kevlar.kv.persistent.connector import PersistentKVConnector
 from sglang_kevlar.kv.persistent.startup import PoolStart
 from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
@@ -95,7 +95,7 @@ class Rank(DrivenScheduler):
 
     def make_connectors(self) -> list[Any]:
         self.persistent = PersistentKVConnector(self.start)
-        return [self.persistent, PeerCopyConnector(self.persistent)]
+        return [self.persistent]
 
     @property
     def pool(self) -> Any:

@@ -1,4 +1,4 @@
-"""Checks that a group copies KV from another group's pool instead of recomputing it."""
+"""Checks that a group copies KV from another group's pool instead of recomputing it, as it does without replication."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import through_a_kill
 from kevlar_testing.e2e.token_requests import assert_same, flush, request, run_all, tokens
 
+NO_REPLICATION = ("--shadow-memory", "0")
 PROMPT = 600
 SEEDS = itertools.count(1000)  # one for each prompt that has never run
 

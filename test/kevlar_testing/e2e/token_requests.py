@@ -40,6 +40,11 @@ def wait_linked(server: Server) -> None:
     server.wait(lambda s: all((g["shadow"] or {}).get("to") is not None for g in s["groups"]), "shadow links", 60)
 
 
+def max_recomputed(server: Server) -> int:
+    """Like `RECOMPUTED`, for any model: one with sliding windows or recurrent states resumes from a checkpoint."""
+    return RECOMPUTED + max((g["shadow"] or {}).get("checkpoint_interval_tokens", 0) for g in server.status()["groups"])
+
+
 def run_all(server: Server, cases: list[Case]) -> list[Answer]:
     def run(case: Case) -> Answer:
         with server.network():

@@ -9,9 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from sglang_kevlar.kv.persistent.device_memory import DeviceMemory
 from sglang_kevlar.kv.persistent.device_pool import DevicePool
-from sglang_kevlar.kv.persistent.device_reader import DeviceReader
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.replication import pool_rows
 from sglang_kevlar.kv.replication.checkpoints import Checkpoints
@@ -106,21 +104,6 @@ def nobody_keeps_descriptors() -> None:
     persistent_memory.keep = keep
 
 
-def numbers_of_others_are_not_compared() -> None:
-    """A rank trusts another rank's page hashes, although that rank has begun to overwrite the pages."""
-    copy = DeviceReader._copy_pages
-    DeviceReader._copy_pages = lambda *of: copy(*of) is not None  # type: ignore[method-assign]
-
-
-def others_cannot_be_mapped() -> None:
-    """As between GPUs without peer access."""
-
-    def refuse(*_: Any, **__: Any) -> None:
-        raise OSError("a CUDA driver call for persistent GPU memory failed: CUDA_ERROR_NOT_SUPPORTED")
-
-    DeviceMemory.adopt = refuse  # type: ignore[method-assign, assignment]
-
-
 FAULTS: dict[str, Callable[[], None]] = {
     each.__name__: each
     for each in (
@@ -134,7 +117,5 @@ FAULTS: dict[str, Callable[[], None]] = {
         checkpoints_are_read_too_early,
         numbers_are_not_compared,
         nobody_keeps_descriptors,
-        numbers_of_others_are_not_compared,
-        others_cannot_be_mapped,
     )
 }

@@ -20,13 +20,14 @@ from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq  # noqa: E40
 from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridPeerPools  # noqa: E402
 from sglang_kevlar.kv.persistent.namespaces import Namespace  # noqa: E402
 from sglang_kevlar.kv.persistent.page_hashes import hashes_behind  # noqa: E402
-from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools  # noqa: E402
+from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPlaces, PeerPools  # noqa: E402
 from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES  # noqa: E402
 
 PAGE = 4
 #: bytes per token, so that a chunk has 8 pages
 TOKEN = PIECE_BYTES // PAGE // 8
 TOKENS = array("q", range(100, 200))
+PLACES = PeerPlaces(paths={}, groups={7: 7}, own_group=0)
 
 
 class World:
@@ -34,12 +35,10 @@ class World:
 
     def __init__(self, there: int, here: int = 0) -> None:
         self.here = here
-        self.pool = SimpleNamespace(
-            page=PAGE, ahead=0, content="w", is_readable=True, kv=[np.zeros((1, TOKEN), np.uint8)]
-        )
+        self.pool = SimpleNamespace(page=PAGE, ahead=0, content="w", kv=[np.zeros((1, TOKEN), np.uint8)])
         core = SimpleNamespace(match_full_device_prefix=lambda key: (self.here,))
         tree: Any = SimpleNamespace(tree_core=core)
-        self.neighbours = PeerPools(self.pool, None, {}, tree, lambda numbers: numbers)  # type: ignore[arg-type]
+        self.neighbours = PeerPools(self.pool, None, PLACES, tree, lambda numbers: numbers)  # type: ignore[arg-type]
         pages = np.array(TOKENS[:there]).reshape(-1, PAGE)
         hashes = hashes_behind(Namespace("w", None, "salt").hash, pages)
         known = {each: number for number, each in enumerate(hashes)}
@@ -115,10 +114,26 @@ def test_a_hybrid_models_context_is_copied_in_one_step(usable: int, missing: int
     """The copy ends at the last token for which the peer group has a state."""
     world = World(there=100)
     world.pool.auxiliary = SimpleNamespace(usable=lambda source: usable, better_pages=lambda view: None)
-    neighbours = HybridPeerPools(world.pool, None, {}, world.neighbours._tree, lambda numbers: numbers)  # type: ignore[arg-type]
+    neighbours = HybridPeerPools(world.pool, None, PLACES, world.neighbours._tree, lambda numbers: numbers)  # type: ignore[arg-type]
     table = SimpleNamespace(find=lambda hashes, better: np.arange(len(hashes)))
     neighbours._views = {7: SimpleNamespace(has=lambda name: True, refresh=lambda: table, view=None)}  # type: ignore[dict-item]
     orders = neighbours.with_copies([CopyKvEarlyReq(rid="a", extra_key=None, cache_salt="salt", tokens=TOKENS)])
     assert [len(order.tokens) for order in orders] == [usable * PAGE] * bool(usable)
     assert not neighbours.with_copies([])
     assert [answer.missing for answer in neighbours.early.take_replies()] == [missing]
+
+
+@pytest.mark.parametrize(
+    ("moved", "replicated", "groups"),
+    [
+        pytest.param(False, None, [0, 1, 2, 3], id="replication is off"),
+        pytest.param(False, {2}, [1], id="a new request reads only the other DP rank"),
+        pytest.param(True, {0, 2, 3}, [0, 1], id="a handoff reads the prefill group"),
+        pytest.param(True, {2}, [0, 1, 3], id="a group has no copy here"),
+    ],
+)
+def test_only_kv_that_replication_does_not_bring_is_copied(
+    moved: bool, replicated: set[int] | None, groups: list[int]
+) -> None:
+    places = PeerPlaces(paths={}, groups={10 + group: group for group in range(4)}, own_group=1, prefill_groups=1)
+    assert places.sources(moved, replicated) == [10 + group for group in groups]

@@ -108,7 +108,7 @@ def test_remote_groups_get_tcp_endpoints_and_local_groups_unix_sockets():
     news = {who.group: plan.target for who, plan in changed_plans(plans, [here, beside, there])}
     assert news == {0: ShadowTarget("b7", 3, ["tcp://b:1"]), 1: news[0], 7: ShadowTarget("0", 1, ["tcp://a:1"])}
     news = {who.group: plan.target for who, plan in changed_plans(plans, [here, beside])}
-    assert news[0] == ShadowTarget("1", 1, ["ipc:///run/g1e1.shadow0"], same_launch=True)
+    assert news[0] == ShadowTarget("1", 1, ["ipc:///run/g1e1.shadow0"])
     # The group has new endpoints in the same epoch, because it belongs to a new launch.
     changed_plans(plans, [here, there])
     moved = Channel(7, 3, Place("b7", "b", local=False, endpoints=("tcp://b:2",)))
@@ -120,8 +120,8 @@ def test_tcp_transport_gives_local_groups_tcp_endpoints_too():
     channels = [Channel(group, 1, Place(str(group), endpoints=(f"tcp://a:{group}",))) for group in range(2)]
     news = {who.group: plan.target for who, plan in changed_plans(plans, channels)}
     assert news == {
-        0: ShadowTarget("1", 1, ["tcp://a:1"], same_launch=True),
-        1: ShadowTarget("0", 1, ["tcp://a:0"], same_launch=True),
+        0: ShadowTarget("1", 1, ["tcp://a:1"]),
+        1: ShadowTarget("0", 1, ["tcp://a:0"]),
     }
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -45,8 +45,6 @@ class PersistentKVConnector(KVConnector):
         #: Whether restored pages may enter the radix tree on demand. Must be False if anything else looks up the tree
         #: to find out which KV to load, or if the ranks do not see the same requests in the same step.
         self.restores_lazily = False
-        #: whether the pool would be persistent if the feature were on
-        self.is_switched_off = False
         self._pipelined = False
         #: what `PersistentPool.begin_pass` has returned for the pass that is being launched
         self._begun: Any = None
@@ -111,7 +109,8 @@ class PersistentKVConnector(KVConnector):
     def switch_off(self) -> list[Any]:
         if self.pool is not None:
             self.pool.stop()
-        self.pool, self.is_switched_off = None, self._pool_start.give_up()
+        self.pool = None
+        self._pool_start.give_up()
         return []
 
     def on_crash(self) -> None:
@@ -126,9 +125,12 @@ class PeerCopyConnector(KVConnector):
 
     _peers: PeerPools
 
-    def __init__(self, persistent: PersistentKVConnector) -> None:
-        """``persistent`` must be before this connector in the scheduler's list."""
-        self._persistent = persistent
+    def __init__(self, persistent: PersistentKVConnector, replicated: Callable[[], Collection[int] | None]) -> None:
+        """``persistent`` must be before this connector in the scheduler's list.
+
+        ``replicated`` returns the groups that replicate their KV to this rank, or None while replication is off.
+        """
+        self._persistent, self._replicated = persistent, replicated
         #: messages that wait for the next step, because a plan in this step must be applied first
         self._deferred: Sequence[Any] = ()
 
@@ -147,12 +149,13 @@ class PeerCopyConnector(KVConnector):
         return True
 
     def add_init_info(self, info: dict[str, Any]) -> None:
-        if self._peers.are_readable:
-            info[COPIES_KV] = True
+        info[COPIES_KV] = True
 
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
+        if not (messages or self._deferred or self._peers.early):
+            return messages
         messages, self._deferred = self._peers.until_plan([*self._deferred, *messages])
-        messages = self._peers.with_copies(messages)
+        messages = self._peers.with_copies(messages, self._replicated())
         for reply in self._peers.early.take_replies():
             self._scheduler.send_to_frontend(reply)
         return messages

@@ -118,7 +118,7 @@ class DeviceMemory:
         self._checked(self._cuda.cuMemMap(address, self.rounded(size), 0, handle, 0))
         try:
             self.allow(Piece(address, size), writes)
-        except OSError:  # e.g. GPUs without peer access; the mapping would pin the other GPU's memory
+        except OSError:  # the mapping would pin the memory
             self._cuda.cuMemUnmap(address, self.rounded(size))
             raise
 
@@ -193,15 +193,6 @@ class DeviceTensors:
                 self._on_new()
                 self.let_go()
         return None
-
-    def of_other(self, name: str, number: int) -> tuple[int, int]:
-        """The descriptor and size of tensor ``number`` of the rank called ``name``. The caller closes the descriptor.
-
-        Raises FileNotFoundError if there is no such tensor, and OSError.
-        """
-        if (found := persistent_memory.find(self._keeper, f"{name}.{number}.")) is None:
-            raise FileNotFoundError(f"{name} has no persistent tensor {number}")
-        return found
 
     def _next(self, shape: Sequence[int], kind: torch.dtype) -> torch.Tensor:
         memory = self._memory = self._memory or DeviceMemory(torch.cuda.current_device())

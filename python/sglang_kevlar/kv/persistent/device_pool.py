@@ -9,7 +9,6 @@ rank is killed, only intact pages have valid hashes.
 from __future__ import annotations
 
 import logging
-import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -17,14 +16,9 @@ import torch
 
 from sglang_kevlar.kv.persistent.allocation import Least, buffers_of
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
-from sglang_kevlar.kv.persistent.device_reader import DeviceReader
-from sglang_kevlar.kv.persistent.memory import Description, PoolMemory
-from sglang_kevlar.kv.persistent.namespaces import Namespace
-from sglang_kevlar.kv.persistent.page_hashes import Written
+from sglang_kevlar.kv.persistent.memory import PoolMemory
 from sglang_kevlar.kv.persistent.page_hashing import still_holds_kv
 from sglang_kevlar.kv.persistent.pool import PersistentPool
-from sglang_kevlar.kv.persistent.reader import PoolReader
-from sglang_kevlar.upstream.adapter import scheduler_api
 
 logger = logging.getLogger(__name__)
 
@@ -48,27 +42,16 @@ class DevicePool(PersistentPool):
     ) -> None:
         """``tensors`` has allocated the pool. ``owner``, ``least``: as for `HostPool`. Raises OSError."""
         super().__init__(scheduler, memory, least)
-        buffers = buffers_of(self.auxiliary.kv)
-        #: All KV buffers, viewed with one row per page. Some of SGLang's layouts have that shape already.
-        self.kv = [buffer[: len(buffer) // self._pages * self._pages].view(self._pages, -1) for buffer in buffers]
         self._rows: torch.Tensor = scheduler.req_to_token_pool.req_to_token
         #: the allocation number of each slot
         numbers = tensors.take((self._pages * self.page,), torch.int64)
         if numbers is None:
             raise OSError(tensors.problem)
         self._numbers = numbers
-        # A reader that still maps an earlier pool's memory must not find the same numbers here.
-        self._given_out = int(self._numbers.max()) or time.time_ns()
-        self._tensors = tensors
-        self._stream = scheduler.forward_stream if scheduler_api.overlaps(scheduler) else None
-        #: Identifies the model, shard and layout of the KV, but not the capacity, which may differ between groups.
-        self.owner = f"{owner} {[(rows.shape[1], rows.dtype) for rows in self.kv]}"
-        self._begin(self.owner)
+        self._given_out = int(self._numbers.max())
+        self._begin(f"{owner} {[(buffer.shape[1:], buffer.dtype) for buffer in buffers_of(self.auxiliary.kv)]}")
         memory.prove(True)  # the weights fit beside the pool
         self._watch_allocations()
-
-    def reader(self, path: str, own: Description) -> PoolReader:
-        return DeviceReader(path, own, self._numbers.view(self._pages, self.page), self._tensors, self._stream)
 
     # -- restoring
 
@@ -96,10 +79,6 @@ class DevicePool(PersistentPool):
     def _give_out(self, slots: torch.Tensor) -> None:
         self._given_out += 1
         self._numbers.index_fill_(0, slots.long(), self._given_out)
-
-    def add_copies(self, namespace: Namespace, copies: Written, hashes: np.ndarray) -> None:
-        self._hashes.begin(copies.pages, np.array(self._given_out, np.uint64))
-        super().add_copies(namespace, copies, hashes)
 
     def begin_pass(self, batch: ScheduleBatch) -> _Begun | None:
         if not self.content or not batch.reqs or batch.forward_mode.is_idle():

@@ -12,6 +12,8 @@ from sglang_kevlar.kv.persistent import speculation
 from sglang_kevlar.kv.persistent.allocation import Least, buffers_of
 from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
 from sglang_kevlar.kv.persistent.memory import Description, PoolMemory
+from sglang_kevlar.kv.persistent.namespaces import Namespace
+from sglang_kevlar.kv.persistent.page_hashes import Written
 from sglang_kevlar.kv.persistent.page_hashing import EndedPass, still_holds_kv
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.reader import PoolReader
@@ -24,8 +26,6 @@ if TYPE_CHECKING:
 
 class HostPool(PersistentPool):
     """Any process on this host can read this pool."""
-
-    is_readable = True
 
     def __init__(
         self,
@@ -58,6 +58,13 @@ class HostPool(PersistentPool):
 
     def reader(self, path: str, own: Description) -> PoolReader:
         return PoolReader(path, own, self.page, self.ahead)
+
+    def add_copies(self, namespace: Namespace, copies: Written, hashes: np.ndarray) -> None:
+        """Pages were copied from another pool, where they had these hashes."""
+        if self._namespaces.add(namespace) is not None:
+            self._hashes.keep_copies(copies, hashes)
+        self._counts = self._counts._replace(copied=self._counts.copied + copies.tokens.size)
+        self._memory.count(self._counts)
 
     def _give_out(self, slots: torch.Tensor) -> None:
         pages = slots.numpy()

@@ -15,10 +15,9 @@ from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixPara
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.persistent.auxiliary_states import Source
-from sglang_kevlar.kv.persistent.host_pool import HostPool
 from sglang_kevlar.kv.persistent.namespaces import Namespace
 from sglang_kevlar.kv.persistent.page_hashes import Written, hashes_behind, words_of
-from sglang_kevlar.kv.persistent.peer_copy import MIN_COPY_TOKENS, CopyKvReq, PeerPools
+from sglang_kevlar.kv.persistent.peer_copy import MIN_COPY_TOKENS, CopyKvReq, PeerPools, Views
 from sglang_kevlar.kv.persistent.prefetch import Context
 from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.kv.replication.index import Origin
@@ -28,9 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 class HybridPeerPools(PeerPools):
-    _pool: HostPool
-
-    def _lacking(self, origin: Origin, tokens: array[int], moved: bool) -> CopyKvReq | None:
+    def _lacking(self, views: Views, origin: Origin, tokens: array[int], moved: bool) -> CopyKvReq | None:
         namespace = Namespace(self._pool.content, *origin)
         page = self._pool.page
         # The last token is computed in any case, for its logits.
@@ -44,11 +41,11 @@ class HybridPeerPools(PeerPools):
             return None
         pages = np.frombuffer(tokens, np.int64, usable * page).reshape(usable, page)
         first = hashes_behind(namespace.hash, pages[:1])
-        holders = [group for group, view in self._views.items() if view.has(first[0])]
+        holders = [group for group, view in views.items() if view.has(first[0])]
         if not holders:
             return None
         hashes = words_of([*first, *hashes_behind(first[0], pages[1:])])
-        found = {group: self._usable(self._views[group], hashes) for group in holders}
+        found = {group: self._usable(views[group], hashes) for group in holders}
         group = max(holders, key=lambda group: found[group])
         end = found[group]
         return CopyKvReq(group, namespace, tokens[: end * page], 0, namespace.hash, hashes[:end]) if end else None
@@ -58,7 +55,7 @@ class HybridPeerPools(PeerPools):
         if context.namespace is not None or not self._pool.content:
             return None
         context.namespace = Namespace(self._pool.content, *context.origin)
-        order = self._lacking(context.origin, context.tokens, moved=True)
+        order = self._lacking(self._views, context.origin, context.tokens, moved=True)
         context.done = 0 if order is None else len(order.hashes)
         return order
 

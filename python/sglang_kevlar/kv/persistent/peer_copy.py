@@ -1,4 +1,6 @@
-"""Copies KV from the pools of this server's other groups, whether their ranks are alive or not.
+"""On a CPU: copies KV from the pools of this server's other ranks, whether they are alive or not.
+
+That is for KV which replication does not bring (`PeerPlaces.sources`), so that a failover runs as it does on GPUs.
 
 The first rank looks up the KV that an arriving request lacks, and broadcasts the page hashes ahead of the request. Each
 rank then copies these pages from the other group's rank that holds the same shard.
@@ -8,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from array import array
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,13 +21,13 @@ from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.allocation import Least
-from sglang_kevlar.kv.persistent.device_pool import DevicePool
 from sglang_kevlar.kv.persistent.host_pool import HostPool
 from sglang_kevlar.kv.persistent.insertion import insert_copies
 from sglang_kevlar.kv.persistent.memory import Description
 from sglang_kevlar.kv.persistent.namespaces import Namespace
 from sglang_kevlar.kv.persistent.page_hashes import Written, hashes_behind, rows_of, words_of
 from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES, Context, KvPrefetcher
+from sglang_kevlar.kv.persistent.reader import PoolReader
 from sglang_kevlar.kv.persistent.request_context import context_of, is_moved
 from sglang_kevlar.kv.replication.index import Origin
 
@@ -35,6 +37,8 @@ logger = logging.getLogger(__name__)
 MIN_COPY_TOKENS = 64
 #: Hashing about this many tokens takes as long as computing one token.
 _HASHED_PER_COMPUTED_TOKEN = 256
+#: readers of pools, by the numbers of `PeerPlaces`
+Views = Mapping[int, PoolReader]
 
 
 @dataclass(frozen=True)
@@ -56,21 +60,41 @@ class CopyKvReq:
     pages: np.ndarray | None = None
 
 
+@dataclass(frozen=True)
+class PeerPlaces:
+    """The other ranks that hold the same shard as this one, under numbers that all ranks of its group agree on."""
+
+    #: the memory of each rank's pool, and the rank's group
+    paths: Mapping[int, str]
+    groups: Mapping[int, int]
+    own_group: int
+    #: how many of the first groups hand their requests off
+    prefill_groups: int = 0
+
+    def sources(self, moved: bool, replicated: Collection[int] | None) -> list[int]:
+        """The pools in which an arriving request looks for KV. ``moved``: another group began the request.
+
+        ``replicated``: the groups that replicate their KV to this rank; None if replication is off here.
+        """
+        return [
+            number
+            for number, group in self.groups.items()
+            if replicated is None
+            or group == self.own_group
+            or (moved and (group < self.prefill_groups or group not in replicated))
+        ]
+
+
 class PeerPools:
     """The scheduler calls all methods, on its thread."""
 
-    def __init__(
-        self, pool: HostPool | DevicePool, own: Description, paths: dict[int, str], tree: Any, least: Least
-    ) -> None:
-        """``own`` describes this rank's pool. ``paths``: the memory of each other rank that holds the same shard, under
-        a number that is the same on all ranks of this group. ``least``: the element-wise minimum over ranks.
-        """
+    def __init__(self, pool: HostPool, own: Description, places: PeerPlaces, tree: Any, least: Least) -> None:
+        """``own`` describes this rank's pool. ``least``: the element-wise minimum over ranks."""
         self._pool = pool
+        self._places = places
         self._tree = tree
         self._least = least
-        #: Whether copies are certain to work. Between GPUs, the driver may refuse them.
-        self.are_readable = pool.is_readable
-        self._views = {group: pool.reader(path, own) for group, path in paths.items()}
+        self._views = {number: pool.reader(path, own) for number, path in places.paths.items()}
         #: first rank only: copies KV before its request migrates here
         self.early = KvPrefetcher(self)
         #: whether other groups may still have KV from before a flush
@@ -88,8 +112,11 @@ class PeerPools:
         end = next((at + 1 for at, message in enumerate(messages) if isinstance(message, ShadowPlanReq)), len(messages))
         return messages[:end], messages[end:]
 
-    def with_copies(self, messages: Sequence[Any]) -> list[Any]:
-        """This step's messages, with a `CopyKvReq` before each request that can use another group's KV."""
+    def with_copies(self, messages: Sequence[Any], replicated: Collection[int] | None = None) -> list[Any]:
+        """This step's messages, with a `CopyKvReq` before each request that can use another pool's KV.
+
+        For ``replicated`` see `PeerPlaces.sources`.
+        """
         result: list[Any] = []
         flushed = self._flushing
         for message in messages:
@@ -100,7 +127,7 @@ class PeerPools:
             if isinstance(message, CopyKvEarlyReq) and not message.arrives:
                 self.early.add(Context.of(message))
                 continue
-            if not flushed and (copy := self._find(message)) is not None:
+            if not flushed and (copy := self._find(message, replicated)) is not None:
                 result.append(copy)
             result.append(message)
         if flushed:
@@ -109,12 +136,14 @@ class PeerPools:
             result.append(copy)
         return result
 
-    def _find(self, message: Any) -> CopyKvReq | None:
-        if not self._pool.content or (context := context_of(message)) is None:
+    def _find(self, message: Any, replicated: Collection[int] | None) -> CopyKvReq | None:
+        moved = is_moved(message)
+        views = {number: self._views[number] for number in self._places.sources(moved, replicated)}
+        if not views or not self._pool.content or (context := context_of(message)) is None:
             return None
-        return self._lacking(*context, is_moved(message))
+        return self._lacking(views, *context, moved)
 
-    def _lacking(self, origin: Origin, tokens: array[int], moved: bool) -> CopyKvReq | None:
+    def _lacking(self, views: Views, origin: Origin, tokens: array[int], moved: bool) -> CopyKvReq | None:
         """The order to copy what the tree lacks of a context. ``moved``: another group began the request."""
         namespace = Namespace(self._pool.content, *origin)
         page, ahead = self._pool.page, self._pool.ahead
@@ -128,24 +157,26 @@ class PeerPools:
         if (usable - first) * page < least:
             return None
         pages = rows_of(np.frombuffer(tokens, np.int64, usable * page + ahead), page, ahead)
-        if moved and (copy := self._of_request(namespace, tokens, pages, first)) is not None:
+        if moved and (copy := self._of_request(views, namespace, tokens, pages, first)) is not None:
             return copy
         known = [namespace.hash, *hashes_behind(namespace.hash, pages[: first + 1])]
-        holders = [group for group, view in self._views.items() if view.has(known[-1])]
+        holders = [group for group, view in views.items() if view.has(known[-1])]
         if not holders:
             return None
         hashes = words_of([known[-1], *hashes_behind(known[-1], pages[first + 1 :])])
-        found = {group: self._views[group].count(hashes) for group in holders}
+        found = {group: views[group].count(hashes) for group in holders}
         group = max(holders, key=lambda group: found[group])
         if not found[group]:
             return None
         end = (first + found[group]) * page + ahead
         return CopyKvReq(group, namespace, tokens[:end], first, known[-2], hashes[: found[group]])
 
-    def _of_request(self, namespace: Namespace, tokens: array[int], pages: np.ndarray, first: int) -> CopyKvReq | None:
+    def _of_request(
+        self, views: Views, namespace: Namespace, tokens: array[int], pages: np.ndarray, first: int
+    ) -> CopyKvReq | None:
         """Fast path: the pages in the request table of the group that ran the request, if they are nearly complete."""
         page, ahead = self._pool.page, self._pool.ahead
-        for group, view in self._views.items():
+        for group, view in views.items():
             there, hashes = view.of_request(namespace.hash, pages)
             end = len(there) * page
             if len(there) > first and len(pages) * page - end <= 1 + end // _HASHED_PER_COMPUTED_TOKEN:

@@ -19,7 +19,7 @@ from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
 from sglang_kevlar.kv.persistent.lazy_restore import CountedAsEvictable, LazyRestore
 from sglang_kevlar.kv.persistent.memory import Counts, PoolMemory
 from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
-from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, rows_of
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, rows_of
 from sglang_kevlar.kv.persistent.page_hashing import EndedPass, PageHasher
 from sglang_kevlar.kv.persistent.page_paths import PagePaths
 from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
@@ -36,9 +36,6 @@ _ALLOCATIONS = ("alloc", "alloc_extend", "alloc_decode")
 
 class PersistentPool:
     """The scheduler calls all methods, on its thread."""
-
-    #: whether other processes of this host can read the KV
-    is_readable = False
 
     def __init__(
         self, scheduler: Scheduler, memory: PoolMemory, least: Least, auxiliary: type[AuxiliaryStates] = AuxiliaryStates
@@ -252,13 +249,6 @@ class PersistentPool:
     def _ended(self, allocations: int) -> EndedPass:
         """``allocations``: the allocation count when the forward pass began."""
         return EndedPass(self.content, self._cached_of == self.content, allocations)
-
-    def add_copies(self, namespace: Namespace, copies: Written, hashes: np.ndarray) -> None:
-        """Pages were copied from another pool, where they had these hashes."""
-        if self._namespaces.add(namespace) is not None:
-            self._hashes.keep_copies(copies, hashes)
-        self._counts = self._counts._replace(copied=self._counts.copied + copies.tokens.size)
-        self._memory.count(self._counts)
 
     # -- invalidation
 

@@ -92,21 +92,16 @@ class PoolReader:
         if there is None or (table.proof(there)[:, :2] != hashes[: len(there)]).any():
             there = table.find(hashes)
         proof = table.proof(there)
-        unchanged = self._copy_pages(pool, pages[: len(there)], there, proof)
+        self._copy_pages(pool, pages[: len(there)], there)
         if self.refresh() is not table:
             return 0
-        valid = unchanged & (proof[:, :2] == hashes[: len(there)]).all(axis=1)
+        valid = (proof[:, :2] == hashes[: len(there)]).all(axis=1)
         valid &= (proof == table.proof(there)).all(axis=1)
         wrong = np.flatnonzero(~valid)
         return int(wrong[0]) if len(wrong) else len(there)
 
-    def _copy_pages(
-        self, pool: Sequence[Any], pages: np.ndarray, there: np.ndarray, proof: np.ndarray
-    ) -> np.ndarray | bool:
-        """Copy the peer's pages ``there`` to the local ``pages``. ``proof`` is their stamp from before the copy.
-
-        Returns which pages were not reallocated by the end of the copy, as far as the KV memory itself shows.
-        """
+    def _copy_pages(self, pool: Sequence[Any], pages: np.ndarray, there: np.ndarray) -> None:
+        """Copy the peer's pages ``there`` to the local ``pages``."""
         kv = list(zip(map(self._by_page, pool), self._kv[: len(pool)], strict=True))
         max_pages = max(1, _STEP_BYTES // max(to.shape[1] for to, _ in kv))
         ranges = _copy_ranges(pages, there, max_pages)
@@ -116,7 +111,6 @@ class PoolReader:
                     source.take(other, 0, to[here], "clip")  # fancy indexing would make an extra copy
                 else:
                     to[here] = source[other]
-        return True
 
     def _by_page(self, rows: np.ndarray) -> np.ndarray:
         whole = len(rows) // self._page

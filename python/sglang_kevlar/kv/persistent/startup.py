@@ -20,7 +20,7 @@ from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
 from sglang_kevlar.kv.persistent.device_pool import DevicePool
 from sglang_kevlar.kv.persistent.host_pool import HostPool
 from sglang_kevlar.kv.persistent.memory import PoolMemory
-from sglang_kevlar.kv.persistent.peer_copy import PeerPools
+from sglang_kevlar.kv.persistent.peer_copy import PeerPlaces, PeerPools
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors, StandbyMemory
 from sglang_kevlar.upstream.adapter import flags_api, kv_api
@@ -95,9 +95,13 @@ class PoolStart:
         same_shard = [
             (other, first + dp_rank * width + rank % width) for other in groups for dp_rank in range(plan.attn_dp_size)
         ]
-        self._peer_paths = {
-            number: paths.pool(*place) for number, place in enumerate(same_shard) if place != (group, rank)
-        }
+        others = {number: place for number, place in enumerate(same_shard) if place != (group, rank)}
+        self._peers = PeerPlaces(
+            paths={number: paths.pool(*place) for number, place in others.items()},
+            groups={number: other for number, (other, _) in others.items()},
+            own_group=group,
+            prefill_groups=plan.kevlar.prefill_groups,
+        )
         self._ownership = ownership
         self._is_owner = False
         self._memory: PoolMemory | None = None
@@ -155,12 +159,11 @@ class PoolStart:
             if isinstance(self._tensors, BorrowedTensors):
                 self._tensors.promote()
 
-    def give_up(self) -> bool:
-        """Use the memory as an ordinary pool, which no other rank reads. Returns whether it was persistent."""
+    def give_up(self) -> None:
+        """Use the memory as an ordinary pool, which no other rank reads."""
         if self._memory is not None:
             self._own(self._memory)
             self._memory.disown()
-        return self._memory is not None
 
     def take_over(self, scheduler: Scheduler) -> tuple[PersistentPool | None, PeerPools | None]:
         """Returns the pool and the reader of other groups' pools, or None for each that is unavailable.
@@ -182,7 +185,6 @@ class PoolStart:
             f"tp{parallel.attn_tp_rank}/{parallel.attn_tp_size} pp{parallel.pp_rank}/{parallel.pp_size} "
             f"page {scheduler.page_size} {weight_files(args.model_path)}"
         )
-        pool: DevicePool | HostPool
         if self._tensors is not None:
             if not auxiliary.plain:
                 logger.info(
@@ -190,19 +192,17 @@ class PoolStart:
                 )
                 return None, None
             try:
-                pool = DevicePool(scheduler, self._memory, self._tensors, owner, min_over_dp_rank)
+                return DevicePool(scheduler, self._memory, self._tensors, owner, min_over_dp_rank), None
             except OSError:  # already logged
                 return None, None
-            owner = pool.owner
-        else:
-            pool = HostPool(scheduler, self._memory, owner, min_over_dp_rank, auxiliary)
-        if not self._peer_paths or not kv_api.has_radix_core(scheduler):
+        pool = HostPool(scheduler, self._memory, owner, min_over_dp_rank, auxiliary)
+        if not self._peers.paths or not kv_api.has_radix_core(scheduler):
             return pool, None
         peer_pools = PeerPools
         if not auxiliary.plain:
             from sglang_kevlar.kv.persistent.hybrid_peer_copy import HybridPeerPools as peer_pools
         own = self._memory.description(owner)
-        return pool, peer_pools(pool, own, self._peer_paths, scheduler.tree_cache, min_over_dp_rank)
+        return pool, peer_pools(pool, own, self._peers, scheduler.tree_cache, min_over_dp_rank)
 
 
 def weight_files(model_path: str) -> list[str]:

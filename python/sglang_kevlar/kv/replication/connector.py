@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -49,11 +49,8 @@ class ReplicationConnector(KVConnector):
 
     def start(self, scheduler: Scheduler) -> bool:
         incarnation, persistent = self._incarnation, self._persistent
-        is_local = not incarnation.plan.on_device and incarnation.plan.kevlar.advertise is None
-        if persistent.is_switched_off and is_local and not replication.always_replicates(incarnation.plan):
-            return False  # the other groups read each other's pools, and have no store
         place = (incarnation.plan, incarnation.paths, incarnation.group, incarnation.epoch, self._rank)
-        self.shadow, promoter = replication.start(scheduler, *place, self._faults, persistent.peers)
+        self.shadow, promoter = replication.start(scheduler, *place, self._faults)
         if promoter is None:
             return False
         self._scheduler, self.promoter = scheduler, promoter
@@ -63,8 +60,12 @@ class ReplicationConnector(KVConnector):
         promoter.follow_speeds()
         if self.shadow is not None:
             self.shadow.follow_payoff()
-            persistent.restores_lazily = False  # promotions are for what the radix tree lacks
+        persistent.restores_lazily = False  # promotions are for what the radix tree lacks
         return True
+
+    def local_sources(self) -> Collection[int] | None:
+        """The groups of this launch that replicate their KV to this rank. None if the rank has no store."""
+        return None if self.shadow is None else self.shadow.local_sources()
 
     def self_checks(self) -> Mapping[str, Check]:
         trial = partial(LoopbackTrial, self._scheduler, self.shadow, self.promoter)

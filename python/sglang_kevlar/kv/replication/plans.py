@@ -69,11 +69,10 @@ class ShadowPlans:
 
     def _target(self, source: Channel, target: Channel) -> ShadowTarget:
         endpoints = list(target.place.endpoints)
-        same_launch = source.place.local and target.place.local
-        if self._uses_ipc and same_launch:
+        if self._uses_ipc and source.place.local and target.place.local:
             shadow = [f"shadow{rank}" for rank in range(self._ranks)]
             endpoints = [self._paths.channel(target.group, target.epoch, name) for name in shadow]
-        return ShadowTarget(target.place.name, target.epoch, endpoints, same_launch)
+        return ShadowTarget(target.place.name, target.epoch, endpoints)
 
 
 class ReplicationHooks(RequestHooks):

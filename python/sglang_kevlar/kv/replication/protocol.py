@@ -57,8 +57,6 @@ class ShadowTarget(msgspec.Struct, frozen=True):
     epoch: int
     #: addresses of its shadow stores, in the order of the ranks; empty for a rank that has none
     endpoints: list[str]
-    #: whether both groups belong to one launch
-    same_launch: bool = False
 
 
 class StoreAddress(msgspec.Struct, frozen=True):

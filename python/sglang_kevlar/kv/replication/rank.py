@@ -19,7 +19,7 @@ from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
-from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
+from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
 from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS, CheckpointSender
@@ -116,13 +116,7 @@ class Place:
 class RankShadow:
     """The sender, store and lookups of one rank. The scheduler calls all methods, on its thread."""
 
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        place: Place,
-        faults: FaultInjector | None = None,
-        peers: PeerPools | None = None,
-    ) -> None:
+    def __init__(self, scheduler: Scheduler, place: Place, faults: FaultInjector | None = None) -> None:
         args, paths, layout = place.plan.kevlar, place.paths, place.layout
         at = group, epoch, rank = place.group, place.epoch, place.rank
         capacity, checkpoints, has_rows = place.store_blocks, place.checkpoints, rank == place.storing_rank
@@ -131,10 +125,9 @@ class RankShadow:
         if checkpoints is not None and capacity < KEPT_CHECKPOINTS * checkpoints.blocks + has_rows:
             needed_gib = KEPT_CHECKPOINTS * checkpoints.blocks * layout.block_bytes / 2**30
             raise ValueError(f"--shadow-memory is too small for one request's checkpoints, of {needed_gib:.3g} GiB")
-        self._rank = rank
+        self._launch, self._rank = place.plan.launch_id, rank
         #: False if another rank stores this rank's rows, and the store has only checkpoints
         self.has_rows = has_rows
-        self._only_other_launches = _reads_peer_pools(peers, place.plan)
         self.counters = ShadowCounters(
             ranks=place.sharers if has_rows else 0,
             token_bytes=layout.token_bytes,
@@ -236,11 +229,13 @@ class RankShadow:
         self._sender.retarget(None if plan.target is None else self._store_of(plan.target))
 
     def _store_of(self, target: ShadowTarget) -> StoreAddress | None:
-        """The store of the target's corresponding rank. None if that rank has no store, or needs no replica."""
-        if self._only_other_launches and target.same_launch:
-            return None
+        """The store of the target's corresponding rank. None if that rank has no store."""
         endpoint = target.endpoints[self._rank] if self._rank < len(target.endpoints) else ""
         return StoreAddress(target.name, target.epoch, endpoint) if endpoint else None
+
+    def local_sources(self) -> set[int]:
+        """The groups of this launch that replicate to this rank, or did until they crashed."""
+        return {int(group) for launch, group in self._server.sources() if launch == self._launch}
 
     def flushed(self) -> None:
         """The cache was flushed: clear this rank's store, and the replica of this rank's KV."""
@@ -323,21 +318,19 @@ def start(
     epoch: int,
     rank: int,
     faults: FaultInjector | None = None,
-    peers: PeerPools | None = None,
 ) -> tuple[RankShadow | None, Promoter | None]:
     """Start replication on this rank. ``faults`` damages the KV that is sent.
 
     A rank whose rows and checkpoints another rank sends and stores gets only a promoter. If replication is not
-    possible, both results are None: requests are then recomputed after a failover, and the log says why.
+    possible, both results are None, and the log says why.
     """
-    alone = plan.kevlar.worker_groups == 1 or _reads_peer_pools(peers, plan)
-    if plan.kevlar.shadow_memory == 0 or (alone and plan.kevlar.advertise is None):
+    if plan.kevlar.shadow_memory == 0 or (plan.kevlar.worker_groups == 1 and plan.kevlar.advertise is None):
         return None, None
     shadow = promoter = None
     try:
-        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, faults, peers)
+        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, faults)
     except (ValueError, TransportError, keys.ClusterKeyError) as reason:
-        logger.warning("KV cache replication is off: %s. Requests are recomputed after a failover.", reason)
+        logger.warning("KV cache replication is off: %s.", reason)
     # Promotion is a collective, so it must work on all ranks.
     if min_over_ranks(np.array([promoter is not None], np.int64))[0]:
         return shadow, promoter
@@ -354,7 +347,6 @@ def _make(
     epoch: int,
     rank: int,
     faults: FaultInjector | None,
-    peers: PeerPools | None,
 ) -> tuple[RankShadow | None, Promoter]:
     """Raises ValueError, TransportError or ClusterKeyError with the reason why replication is not possible."""
     description = describe(scheduler)
@@ -371,19 +363,8 @@ def _make(
         common_blocks.check()
     if place.storing_rank != rank and not place.shares_only_rows:
         return None, _promoter(scheduler, place, None, ShadowCounters())
-    shadow = RankShadow(scheduler, place, faults, peers)
+    shadow = RankShadow(scheduler, place, faults)
     return shadow, shadow.promoter
-
-
-def _reads_peer_pools(peers: PeerPools | None, plan: LaunchPlan) -> bool:
-    """Whether this server's groups need no replicas of each other, because they read each other's pools."""
-    return peers is not None and peers.are_readable and not always_replicates(plan)
-
-
-def always_replicates(plan: LaunchPlan) -> bool:
-    # A standby group promotes KV before it is needed, and learns of that KV from its store. Injecting faults into
-    # replication needs a store, too.
-    return bool(plan.kevlar.standby_groups or plan.kevlar.allow_chaos)
 
 
 def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:

@@ -114,6 +114,10 @@ class ShadowServer:
         self._stopping = True
         self._thread.join()
 
+    def sources(self) -> list[tuple[str, str]]:
+        """The launch and the group of each open session. Any thread may call this."""
+        return [_source(session.hello) for session in list(self._sessions.values())]
+
     def _run(self) -> None:
         poller = zmq.Poller()
         for port in self._ports:
