@@ -124,7 +124,7 @@ def source(directory: str, transport_name: str, host: str, endpoint: str, megaby
             sequence.tokens = array("q", [sent] * count * BLOCK)
             sequence.chain.grow_to(sequence.tokens)
             sequence.follow(link)
-            sender.queue(sequence, count, Staged(rows, LAYOUT.rows))
+            sender.queue([(sequence, 0, count)], Staged(rows, LAYOUT.rows))
             sent += count
         else:
             time.sleep(0.001)

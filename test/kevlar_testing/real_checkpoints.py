@@ -194,11 +194,11 @@ class HybridReplica(SimulatedReplica):
                 cursor, req.seqlen - 1, window=model.window_tokens, shares_prefixes=True, **sizes
             )
 
-    def _store(self, link, piece, block: int) -> None:
-        super()._store(link, piece, block)
-        if piece.sequence.is_checkpoint and block == self.checkpoints.blocks - 1:
-            request, position = piece.sequence.request.split(b"\0")[:2]
-            self._arrived[request][int(position)] = piece.sequence.chain.keys[block]
+    def _store(self, link, sequence, block: int, runs: bool) -> None:
+        super()._store(link, sequence, block, runs)
+        if sequence.is_checkpoint and block == self.checkpoints.blocks - 1:
+            request, position = sequence.request.split(b"\0")[:2]
+            self._arrived[request][int(position)] = sequence.chain.keys[block]
 
     def _stored_tokens(self, req) -> int:
         rows_tokens, arrived = super()._stored_tokens(req), self._arrived[req.rid.encode()]

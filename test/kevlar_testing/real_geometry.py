@@ -105,12 +105,12 @@ class Launches(TorchDispatchMode):
 
 class _Request(TextRequest):
     input_embeds = positional_embed_overrides = beam_group = session = extra_key = cache_salt = None
-    skip_radix_cache_insert = is_retracted = is_done = False
+    skip_radix_cache_insert = is_retracted = False
     sampling_params = SimpleNamespace(custom_params=None)
     kv = SimpleNamespace(holds_kv=True, req_pool_idx=0)
 
     def finished(self) -> bool:
-        return self.is_done
+        return self.finished_reason is not None
 
 
 class SimulatedReplica:
@@ -153,7 +153,7 @@ class SimulatedReplica:
 
     def _process_token(self, req: _Request) -> None:
         req.output_ids.append(1)
-        req.is_done = len(req.output_ids) >= req.wanted
+        req.finished_reason = "length" if len(req.output_ids) >= req.wanted else None
 
     def _stored_tokens(self, req: _Request) -> int:
         return self._layout.block_tokens * self.index.longest(req.kevlar_sequence.chain.keys)
@@ -177,7 +177,7 @@ class SimulatedReplica:
             for req in running:
                 self._process_token(req)
             self._timed(self._exporter.after_result, batch)
-            running = [req for req in running if not req.is_done]
+            running = [req for req in running if not req.finished()]
         shares = statistics.mean(coverage), statistics.mean(reported), self._wasted / max(1, self._sent)
         counts = (self._sent - sent_in_warm_up) * self._layout.block_bytes, streams * (steps - warm_up)
         return Result(*shares, self._cpu_s / (steps - warm_up), *(each / self._simulated_s for each in counts))
@@ -195,25 +195,27 @@ class SimulatedReplica:
         while self._sender._queue and self._credit_bytes > 0:
             link, item = self._sender._queue.popleft()
             if not callable(item):
-                size = (item.end - item.start) * self._layout.block_bytes
-                self._credit_bytes -= size
-                self._sender._staged -= size
-                for block in range(item.start, item.end):
-                    self._store(link, item, block)
+                spans = item.spans if hasattr(item, "spans") else [item[:3]]  # older versions send one sequence
+                for sequence, first, last in spans:
+                    size = (last - first) * self._layout.block_bytes
+                    self._credit_bytes -= size
+                    self._sender._staged -= size
+                    for block in range(first, last):
+                        self._store(link, sequence, block, item.runs)
             elif item.keywords.get("discard"):
                 link.known.difference_update(self.index.discard(item.keywords["request"]))
             else:
                 self.index.end_live(item.keywords["request"])
 
-    def _store(self, link: ShadowLink, piece, block: int) -> None:
-        chain = piece.sequence.chain
+    def _store(self, link: ShadowLink, sequence, block: int, runs: bool) -> None:
+        chain = sequence.chain
         key, gone = chain.keys[block], []
-        self._sent, self._senders[key] = self._sent + 1, piece.sequence
+        self._sent, self._senders[key] = self._sent + 1, sequence
         if key not in self.index:
-            slot, gone = self.index.add(key, chain.parent_of(block), 0, b"", (None, None), piece.runs)
+            slot, gone = self.index.add(key, chain.parent_of(block), 0, b"", (None, None), runs)
             gone += [key] if slot is None else []
-        if piece.runs and key in self.index:
-            self.index.extend_live(piece.sequence.request, key)
+        if runs and key in self.index:
+            self.index.extend_live(sequence.request, key)
         link.known.difference_update(gone)
         self._wasted += sum(self._senders.pop(each).runs for each in gone)
 

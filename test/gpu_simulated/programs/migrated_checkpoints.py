@@ -3,7 +3,6 @@ promoted and resumes while others decode."""
 
 from __future__ import annotations
 
-import copy
 import json
 import math
 import random
@@ -59,10 +58,10 @@ class LateSender(LoopbackSender):
         super().__init__(*args)
         self._waiting: list[tuple[Any, ...]] = []
 
-    def queue(self, sequence: Any, last: int, rows: Any, first: int = 0) -> None:
-        self._waiting.append((copy.copy(sequence), last, rows, first))
-        self.link.known.update(sequence.chain.keys[sequence.sent : last])
-        sequence.sent = last
+    def queue(self, spans: Any, rows: Any) -> None:
+        self._waiting.append((spans, rows))
+        for sequence, first, last in spans:
+            self.link.known.update(sequence.chain.keys[first:last])
 
     def arrive(self) -> None:
         for each in self._waiting:

@@ -13,7 +13,7 @@ class TextRequest(SimpleNamespace):
 
     __hash__, __eq__ = object.__hash__, object.__eq__
     origin_input_ids = output_ids = ()
-    owner_list = mm_cache_proof = multimodal_inputs = None
+    owner_list = mm_cache_proof = multimodal_inputs = finished_reason = None
     media_prefix_identity = SimpleNamespace(boundaries=())
     bidir_prefix_len = -1
 

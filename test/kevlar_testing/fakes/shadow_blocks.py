@@ -7,7 +7,7 @@ from array import array
 
 import numpy as np
 
-from sglang_kevlar.kv.replication.protocol import ParcelMessage
+from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import checksum
 
@@ -29,17 +29,18 @@ def names(prefix: str, count: int) -> list[bytes]:
     return [f"{prefix}{number}".encode() for number in range(count)]
 
 
-def parcel(keys: list[bytes], data: np.ndarray, parent: bytes | None = None) -> ParcelMessage:
+def parcel(
+    keys: list[bytes], data: np.ndarray, parent: bytes | None = None, request: bytes | None = None
+) -> ParcelMessage:
     checksums = [checksum(row.data) for row in data]
     return ParcelMessage(
         session="",
         sequence=0,
         offset=0,
-        parent=parent,
+        runs=[Run(len(keys), parent, ORIGIN, request)],
         keys=keys,
         checksums=checksums,
         tokens=tokens(keys),
-        origin=ORIGIN,
     )
 
 
@@ -47,4 +48,4 @@ def put(
     store: ShadowStore, keys: list[bytes], parent: bytes | None = None, request: bytes | None = None
 ) -> list[bytes]:
     data = np.stack([content(key) for key in keys])
-    return store.put(parcel(keys, data, parent), data, request)
+    return store.put(parcel(keys, data, parent, request), data)

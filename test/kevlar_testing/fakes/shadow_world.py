@@ -25,7 +25,7 @@ torchvision_shim.install()
 from sglang_kevlar.config.plan import window_name  # noqa: E402
 from sglang_kevlar.kv.replication.counters import CountersFile  # noqa: E402
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key  # noqa: E402
-from sglang_kevlar.kv.replication.link_state import SentSequence  # noqa: E402
+from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import Staged  # noqa: E402
 from sglang_kevlar.kv.replication.protocol import (  # noqa: E402
     SHADOW_VERSION,
@@ -34,6 +34,7 @@ from sglang_kevlar.kv.replication.protocol import (  # noqa: E402
     HelloMessage,
     Layout,
     ParcelMessage,
+    Run,
     ShadowCounters,
     StoreAddress,
     ToStore,
@@ -153,17 +154,22 @@ class Source:
         first = link.missing(keys, 0)
         last = min(len(keys), first + self.sender.free_blocks())
         if first < last:
-            rows = np.concatenate([part.reshape(-1) for part in rows_of(keys[first:last])])
-            sent = SentSequence(request or b"", "", ORIGIN, TOKENS)
-            sent.runs = request is not None
-            sent.chain.keys = keys
-            sent.tokens.frombytes(tokens_of(keys))
-            sent.follow(link)
-            sent.sent = first
-            self.sender.queue(sent, last, Staged(torch.from_numpy(rows), LAYOUT.rows))
+            self.queue(link, [(keys, first, last, request)])
         self.most_staged = max(self.most_staged, self.sender._staged)
         self.slowest = max(self.slowest, time.thread_time() - started)
         return first == len(keys)
+
+    def queue(self, link: ShadowLink, parts: list[tuple[list[bytes], int, int, bytes | None]]) -> None:
+        """One export. Each part has the keys of a sequence, the range of those to send, and its running request."""
+        spans, blocks = [], []
+        for keys, first, last, request in parts:
+            sent = SentSequence(request or b"", "", ORIGIN, TOKENS)
+            sent.runs, sent.chain.keys, sent.link = request is not None, keys, link
+            sent.tokens.frombytes(tokens_of(keys))
+            spans.append((sent, first, last))
+            blocks += keys[first:last]
+        rows = np.concatenate([part.reshape(-1) for part in rows_of(blocks)])
+        self.sender.queue(spans, Staged(torch.from_numpy(rows), LAYOUT.rows))
 
     def end(self, request: bytes) -> None:
         """End a request, even one that the target does not know."""
@@ -291,11 +297,10 @@ class Peer:
             session=self.session,
             sequence=number,
             offset=offset,
-            parent=None,
+            runs=[Run(len(keys), None, ORIGIN)],
             keys=keys,
             checksums=checksums,
             tokens=tokens_of(keys),
-            origin=ORIGIN,
             digests=[] if self._transport.authentic else [digest(content(key).data) for key in keys],
         )
         return msgspec.structs.replace(parcel, **changes)

@@ -23,7 +23,7 @@ from sglang_kevlar.kv.replication.blocks import pack
 from sglang_kevlar.kv.replication.connector import ReplicationConnector
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, block_tokens, root_key
-from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.link_state import ShadowLink, Span
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.pool_rows import PoolRows, Staged
 from sglang_kevlar.kv.replication.pools import describe_pool
@@ -106,25 +106,24 @@ class Copies:
         self.link = ShadowLink(1 << 30)
         self.blocks: dict[bytes, bytes] = {}
         self._block = block
-        self._waiting: list[tuple[list[bytes], Staged, int]] = []
+        self._waiting: list[tuple[list[bytes], Staged]] = []
 
     # -- for the exporter
 
     def free_blocks(self) -> int:
         return 64
 
-    def queue(self, sequence: SentSequence, last: int, rows: Staged, first: int = 0) -> None:
-        keys = sequence.chain.keys[sequence.sent : last]
-        sequence.sent = last
+    def queue(self, spans: Sequence[Span], rows: Staged) -> None:
+        keys = [key for sequence, first, last in spans for key in sequence.chain.keys[first:last]]
         self.link.known.update(keys)
-        self._waiting.append((keys, rows, first))
+        self._waiting.append((keys, rows))
         if not self.blocks:
             self.arrive()
 
     def ended(self, request: bytes) -> None: ...
 
-    def _read(self, keys: list[bytes], rows: Staged, first: int) -> None:
-        parts = rows.read(first, len(keys) * self._block)
+    def _read(self, keys: list[bytes], rows: Staged) -> None:
+        parts = rows.read(0, len(keys) * self._block)
         out = np.empty((len(keys), sum(part.shape[0] * part.shape[2] for part in parts) * self._block), np.uint8)
         pack(parts, self._block, out)
         self.blocks |= zip(keys, map(bytes, out), strict=True)

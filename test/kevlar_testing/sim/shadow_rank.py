@@ -65,8 +65,9 @@ class Request:
     def tokens(self) -> array[int]:
         return self.origin_input_ids + self.output_ids
 
-    def finished(self) -> bool:
-        return self.done
+    @property
+    def finished_reason(self) -> str | None:
+        return "length" if self.done else None
 
 
 class SimRank:

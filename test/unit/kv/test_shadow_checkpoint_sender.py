@@ -21,7 +21,7 @@ from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import belong
-from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.link_state import ShadowLink, Span, contents_of
 from sglang_kevlar.kv.replication.lookup import CheckpointShape, Lookups, PromoteReq
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds, checkpoint_interval
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
@@ -46,18 +46,16 @@ class Sender:
     def free_blocks(self) -> int:
         return max(0, self.blocks)
 
-    def queue(self, sequence: SentSequence, last: int, rows: Any, first: int = 0) -> None:
-        keys, tokens = sequence.chain.keys[sequence.sent : last], sequence.tokens[sequence.sent * BLOCK : last * BLOCK]
-        parent, data = sequence.chain.parent_of(sequence.sent), np.empty((len(keys), BLOCK_BYTES), np.uint8)
-        assert belong(keys, parent, tokens.tobytes())
-        pack(rows.read(first, len(tokens)), BLOCK, data)
+    def queue(self, spans: list[Span], rows: Any) -> None:
+        runs, keys, tokens, _ = contents_of(spans, BLOCK, are_running=True)
+        data = np.empty((len(keys), BLOCK_BYTES), np.uint8)
+        assert len(spans) > 1 or belong(keys, runs[0].parent, tokens)
+        pack(rows.read(0, len(keys) * BLOCK), BLOCK, data)
         sums = [checksum(block.data) for block in data]
-        parcel = ParcelMessage(
-            session="", sequence=0, offset=0, parent=parent, keys=keys, checksums=sums, tokens=b"", origin=(None, None)
-        )
+        parcel = ParcelMessage(session="", sequence=0, offset=0, runs=runs, keys=keys, checksums=sums, tokens=b"")
         self.link.known.update(keys)
-        self.link.acknowledge(0, self.store.put(parcel, data, sequence.request) + self.store.take_dropped())
-        sequence.sent, self.blocks = last, self.blocks - len(keys)
+        self.link.acknowledge(0, self.store.put(parcel, data) + self.store.take_dropped())
+        self.blocks -= len(keys)
 
     def ended(self, request: bytes, discard: bool = False) -> None:
         self.store.end(request, discard)
@@ -96,7 +94,7 @@ class Rank:
         req = TextRequest(rid=str(row), kv=kv, last_node=in_tree, decode_batch_idx=0, **dict.fromkeys(unused))
         req.origin_input_ids, req.output_ids = array("q", [row]) * prompt_tokens, array("q")
         req.skip_radix_cache_insert = req.is_retracted = False
-        req.sampling_params, req.finished = SimpleNamespace(custom_params=None), lambda: False
+        req.sampling_params = SimpleNamespace(custom_params=None)
         self.exporter.begin(req)
         mode = {"forward_mode.is_decode.return_value": False}
         self.exporter.before_result(Mock(reqs=[req], prefix_lens=[0], extend_lens=[prompt_tokens], **mode))
@@ -246,7 +244,7 @@ def test_checkpoints_count_in_the_budget_and_are_evictable_once_their_request_ha
     first, second = rank.start(300, 300), rank.start(300, 300, row=1)
     rank.decode(20, first, second)
     assert rank.find(first) and not rank.find(second) and not rank.sender.store.evicted
-    first.finished = lambda: True
+    first.finished_reason = "length"
     rank.exporter.after_result(Mock(reqs=[first]))
     assert rank.find(first)
     rank.decode(400, second)

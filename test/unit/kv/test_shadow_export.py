@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from array import array
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +15,7 @@ from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from kevlar_testing.fakes.scheduler_fakes import TextRequest
 from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL_STEPS, Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, belong, root_key
-from sglang_kevlar.kv.replication.link_state import MAX_RESENDS, SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.link_state import MAX_RESENDS, SentSequence, ShadowLink, Span
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 BLOCK = 16
@@ -50,8 +51,13 @@ class Sender:
     def free_blocks(self) -> int:
         return self.blocks if self.link is not None else 0
 
-    def queue(self, sequence: SentSequence, last: int, rows: list[int], first: int = 0) -> None:
-        begin, sequence.sent = sequence.sent, last
+    def queue(self, spans: list[Span], rows: list[int]) -> None:
+        first = 0
+        for sequence, begin, last in spans:
+            self._send(sequence, begin, last, rows, first)
+            first += (last - begin) * BLOCK
+
+    def _send(self, sequence: SentSequence, begin: int, last: int, rows: list[int], first: int) -> None:
         keys = sequence.chain.keys[begin:last]
         assert sequence.link is not None and sequence.link is self.link and 0 < len(keys) <= self.blocks
         self.blocks -= len(keys)
@@ -97,12 +103,14 @@ class Tree:
 
 
 class World:
-    def __init__(self, min_context: int = 32) -> None:
+    def __init__(self, min_context: int = 32, **options: Any) -> None:
         self.sender = Sender()
         self.tree = Tree()
         self.counters = ShadowCounters()
         self.table = torch.arange(8 * 512).view(8, 512)
-        self.exporter = Exporter(Rows(), BLOCK, self.table, self.tree, self.sender, min_context, self.counters)  # type: ignore[arg-type]
+        self.exporter = Exporter(
+            Rows(), BLOCK, self.table, self.tree, self.sender, min_context, self.counters, **options
+        )  # type: ignore[arg-type]
         self.exporter.set_content(CONTENT)
 
     def request(self, name: str, prompt: list[int], row: int, **fields: Any) -> Any:
@@ -117,12 +125,10 @@ class World:
             cache_salt=None,
             skip_radix_cache_insert=False,
             is_retracted=False,
-            end=None,
             kv=SimpleNamespace(holds_kv=True, req_pool_idx=row),
             sampling_params=SimpleNamespace(custom_params=None),
             **plain,
         )
-        req.finished = lambda: req.end is not None
         for key, value in fields.items():
             setattr(req, key, value)
         self.exporter.begin(req)
@@ -145,7 +151,7 @@ class World:
             for req in reqs:
                 req.output_ids.append(1)
                 if last and step == steps - 1:
-                    req.end = "length"
+                    req.finished_reason = "length"
             self.exporter.after_result(batch)
 
     def keys(self, req: Any, content: str = CONTENT) -> list[bytes]:
@@ -294,10 +300,27 @@ def test_a_lagging_request_catches_up_as_soon_as_the_window_has_space(world: Wor
     world.sender.blocks = 100
     world.decode(1, req)
     world.assert_holds(req, 32)
-    world.decode(7, req)
-    assert world.exporter._decode_steps - req.kevlar_sequence.exported_at_step == 7, (
-        "with nothing missing the next copy is in its time"
-    )
+
+
+@pytest.mark.parametrize("fields", [{}, {"skip_radix_cache_insert": True}], ids=["replicated", "not replicated"])
+def test_requests_without_a_new_block_cost_no_call(fields: dict[str, Any]) -> None:
+    def calls(batch_size: int) -> int:
+        world = World()
+        reqs = [world.request(str(number), [number] * 4 * BLOCK, row=0, **fields) for number in range(batch_size)]
+        world.prefill(*reqs)
+        events: list[str] = []
+        sys.setprofile(
+            lambda frame, event, _: events.append(event) if "sglang_kevlar" in frame.f_code.co_filename else None
+        )
+        try:
+            world.decode(DECODE_INTERVAL_STEPS, *reqs)
+        finally:
+            sys.setprofile(None)
+        assert world.counters.running_tokens == batch_size * (4 * BLOCK + DECODE_INTERVAL_STEPS)
+        return events.count("call")
+
+    gc.collect()
+    assert calls(200) == calls(1) <= 2 * DECODE_INTERVAL_STEPS + 12
 
 
 def test_the_backlog_of_finished_requests_is_bounded_by_the_pool_capacity(world: World) -> None:
@@ -414,7 +437,7 @@ def test_a_lagging_request_still_catches_up_after_the_prefill_of_another(world: 
 
 
 def test_alternating_microbatches_of_a_pipeline_are_all_exported():
-    world = World()
+    world = World(microbatches=2)
     reqs = [world.request(name, list(range(first, first + 64)), row) for name, first, row in CASES]
     for req in reqs:
         world.prefill(req)

@@ -12,7 +12,14 @@ from kevlar_testing.fakes.shadow_transports import TRANSPORTS, WINDOW, make_worl
 from kevlar_testing.fakes.shadow_world import LAYOUT, sequence
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.kv.replication import sender as sender_module
-from sglang_kevlar.kv.replication.protocol import AcceptMessage, AckMessage, ParcelMessage, RefuseMessage, ResyncMessage
+from sglang_kevlar.kv.replication.protocol import (
+    AcceptMessage,
+    AckMessage,
+    ParcelMessage,
+    RefuseMessage,
+    ResyncMessage,
+    Run,
+)
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport import mooncake as mooncake_module
 
@@ -39,6 +46,9 @@ PARCEL_FAULTS = {
     "a wrong checksum": lambda message, data: change(checksums=[each ^ 1 for each in message.checksums])(message, data),
     "fewer checksums": change(checksums=[]),
     "no blocks": change(keys=[], checksums=[], digests=[]),
+    "no runs": change(runs=[]),
+    "a run twice": lambda message, data: change(runs=message.runs * 2)(message, data),
+    "an empty run": lambda message, data: change(runs=[*message.runs, Run(0, None, (None, None))])(message, data),
     "fewer tokens": lambda message, data: change(tokens=message.tokens[8:])(message, data),
     "other tokens": lambda message, data: change(tokens=message.tokens[:-1] + b"\xff")(message, data),
     "behind the window": change(offset=WINDOW - 1),

@@ -23,7 +23,7 @@ from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, Promo
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
-from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
+from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run, ShadowCounters
 from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT_S, RankShadow
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.store import ShadowStore
@@ -70,13 +70,12 @@ class World:
             session="",
             sequence=0,
             offset=0,
-            parent=None,
+            runs=[Run(len(chain.keys), None, (None, None), request)],
             keys=chain.keys,
             checksums=[checksum(block.data) for block in data],
             tokens=array("q", tokens).tobytes(),
-            origin=(None, None),
         )
-        assert not self.store.put(parcel, data, request)
+        assert not self.store.put(parcel, data)
         return chain.keys
 
     def ahead(self) -> list[tuple[list[int], int, int]]:

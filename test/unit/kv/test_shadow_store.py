@@ -9,10 +9,12 @@ from array import array
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from kevlar_testing.fakes.shadow_blocks import BLOCK, ORIGIN, content, names, parcel, put, tokens
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.kv.replication import store as store_module
+from sglang_kevlar.kv.replication.protocol import Run
 from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore, take_large_pages
 
 
@@ -34,7 +36,7 @@ def test_stored_block_is_unaffected_when_the_source_overwrites_its_copy():
     store = ShadowStore(8, BLOCK)
     keys = names("a", 3)
     data = np.stack([content(key) for key in keys])
-    assert store.put(parcel(keys, data), data, None) == []
+    assert store.put(parcel(keys, data), data) == []
     data[:] = 0
     assert put(store, names("a", 5)[2:], parent=keys[1]) == []
     assert put(store, [b"b"], parent=b"a1") == []
@@ -79,7 +81,7 @@ def test_block_damaged_in_transit_is_dropped_with_its_successors(damaged):
     sent = parcel(keys, data)
     data[damaged, 7] ^= 128
     with pytest.raises(DamagedBlockError):
-        store.put(sent, data, b"r")
+        store.put(sent, data)
     assert len(store) == damaged == holds(store, keys)
     assert put(store, keys) == [] and holds(store, keys) == 3
 
@@ -206,3 +208,23 @@ def test_concurrent_put_and_pin_return_correct_bytes():
     check_invariants(store)
     store.clear()
     assert len(store) == 0
+
+
+@pytest.mark.parametrize("write_bytes", [1, 2 * BLOCK, 100 * BLOCK])
+def test_each_run_of_a_parcel_is_stored_or_refused_by_itself(monkeypatch, write_bytes):
+    monkeypatch.setattr(store_module, "WRITE_BYTES", write_bytes)
+    store, (one, other, orphan) = ShadowStore(8, BLOCK), (names(name, 3) for name in "abc")
+    put(store, one[:2])
+    runs = [Run(2, one[0], ORIGIN, b"a"), Run(2, orphan[0], ORIGIN, b"c"), Run(3, None, ORIGIN, b"b")]
+    keys = [*one[1:], *orphan[1:], *other]
+    data = np.stack([content(key) for key in keys])
+    assert store.put(replace(parcel(keys, data), runs=runs), data, b"source ") == orphan
+    assert [holds(store, each) for each in (one, other, orphan)] == [3, 3, 0]
+    assert store.running() == [(b"source a", b"a2", 3), (b"source b", b"b2", 3)]
+
+
+def test_a_block_may_evict_an_earlier_one_of_its_parcel():
+    store, keys = ShadowStore(2, BLOCK), names("a", 3)
+    data = np.stack([content(key) for key in keys])
+    assert store.put(replace(parcel(keys, data), runs=[Run(1, None, ORIGIN)] * 3), data) == []
+    assert [holds(store, [key]) for key in keys] == [0, 1, 1] and store.take_dropped() == keys[:1]

@@ -20,6 +20,7 @@ from sglang_kevlar.kv.replication.protocol import (
     AckMessage,
     EndedMessage,
     ForgetMessage,
+    ParcelMessage,
     RefuseMessage,
     ResyncMessage,
     ShadowCounters,
@@ -55,6 +56,20 @@ def test_blocks_arrive_intact_and_shared_blocks_are_sent_once(world):
     assert [store.live(other[block]) for block in (0, 5, 11)] == [1, 1, 1] and store.live(one[19]) == 0
     source.sender.ended(b"request")
     eventually(lambda: store.live(other[0]) == 0)
+
+
+@pytest.mark.parametrize(("window_blocks", "parcels"), [(1000, 1), (4 * 16, 3)])
+def test_the_new_blocks_of_a_batch_share_parcels(world, monkeypatch, window_blocks, parcels):
+    """A parcel takes a quarter of the window at most."""
+    monkeypatch.setattr(sender_module, "WINDOW_BYTES", window_blocks * LAYOUT.block_bytes)
+    store = world.store()
+    proxy = world.proxy(store)
+    source = world.source().to(proxy).linked()
+    batch = [sequence(number, 1 + number % 3) for number in range(1, 21)]
+    source.queue(source.sender.link, [(keys, 0, len(keys), b"%d" % at) for at, keys in enumerate(batch)])
+    eventually(lambda: source.counters.shadowed_tokens == sum(map(len, batch)) * TOKENS)
+    assert all(store.has(keys) == len(keys) and store.live(keys[-1]) == 1 for keys in batch)
+    assert sum(isinstance(message, ParcelMessage) for message in proxy.seen) == parcels
 
 
 def test_flush_empties_the_store_and_later_blocks_are_stored(world):

@@ -8,7 +8,6 @@ they cost most to recompute.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Callable, Sequence
 
 #: the share of the store that is left for covered requests to grow into
@@ -29,22 +28,23 @@ class StoreBudget:
         #: by request: the keys of its covered blocks
         self._covered: dict[bytes, list[bytes]] = {}
         #: How many covered requests have each block. A block that is here has its parent here.
-        self._users: Counter[bytes] = Counter()
+        self._users: dict[bytes, int] = {}
         #: the running requests that did not fit, or were displaced
         self._left_out: set[bytes] = set()
 
     def cover(self, request: bytes, keys: Sequence[bytes], capacity: int) -> int:
         """A running request now has the blocks ``keys``. Returns how many of them may be sent."""
-        if request not in self._covered:
+        if (covered := self._covered.get(request)) is None:
             if not self._admits(request, keys, capacity):
                 self._left_out.add(request)
                 return 0
             self._left_out.discard(request)
-        covered = self._covered.setdefault(request, [])
-        if new := keys[len(covered) : max(0, capacity - self._reserved) if self._has_rows else None]:
-            covered += new
-            self._users.update(new)
-        while self._blocks(len(self._users), len(self._covered)) > capacity:
+            covered = self._covered[request] = []
+        users = self._users
+        for key in keys[len(covered) : max(0, capacity - self._reserved) if self._has_rows else None]:
+            covered.append(key)
+            users[key] = users.get(key, 0) + 1
+        while self._blocks(len(users), len(self._covered)) > capacity:
             shortest = min(self._covered, key=lambda each: len(self._covered[each]))
             self.release(shortest)
             self._left_out.add(shortest)

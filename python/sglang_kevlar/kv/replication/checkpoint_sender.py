@@ -83,6 +83,11 @@ class CheckpointSender:
         progress.due = position + 1
         return position
 
+    def due_at(self, request: bytes, min_context: int) -> int:
+        """How many tokens the request needs before a checkpoint can begin; 0 while one is being sent."""
+        progress = self._requests.get(request)
+        return 0 if progress is None or progress.sending is not None else max(progress.due, min_context)
+
     def _restart_at(self, with_kv: int) -> int:
         """Where to go on once the target has no checkpoint of a decoding request."""
         # Ranks notice that in different steps. They all have the same last state, but each step has another window.
@@ -122,7 +127,9 @@ class CheckpointSender:
                 break
             if (rows := self._checkpoints.read(segment, slots)) is None:
                 return False
-            self._sender.queue(sending.blocks, sending.blocks.sent + segment.blocks, rows)
+            first = sending.blocks.sent
+            sending.blocks.sent += segment.blocks
+            self._sender.queue([(sending.blocks, first, sending.blocks.sent)], rows)
             sending.segments += 1
             if sending.segments == len(segments):
                 progress.whole.append(sending)

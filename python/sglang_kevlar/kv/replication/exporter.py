@@ -2,6 +2,8 @@
 
 All of this runs on the scheduler's thread between steps, and never blocks. When the sender has no capacity, the KV
 stays in the pool and is copied later; that of a finished request only as long as the radix tree keeps it.
+
+Most steps export nothing. Beyond a comparison for each request, an export works only on those that have a new block.
 """
 
 from __future__ import annotations
@@ -9,8 +11,9 @@ from __future__ import annotations
 import time
 import weakref
 from collections import deque
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from itertools import compress
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -22,7 +25,7 @@ from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, toke
 from sglang_kevlar.kv.replication.budget import StoreBudget
 from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
 from sglang_kevlar.kv.replication.copy_kernel import to_device
-from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink, Span
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
@@ -37,14 +40,7 @@ DECODE_INTERVAL_STEPS = 8
 MAX_FINISHED = 1024
 #: how long exports pause after a copy has run out of memory
 NO_MEMORY_PAUSE_S = 5.0
-
-
-class _Copy(NamedTuple):
-    """The blocks of a sequence from ``first`` up to ``last``."""
-
-    sequence: SentSequence
-    first: int
-    last: int
+_FINISHED_REASON = attrgetter("finished_reason")
 
 
 class Exporter:
@@ -61,11 +57,13 @@ class Exporter:
         is_bigram: bool = False,
         checkpoints: CheckpointSender | None = None,
         sends_rows: bool = True,
+        microbatches: int = 1,
     ) -> None:
         """``block``: tokens per block. ``req_to_token``: slots by request row and position. ``min_context``: requests
         with fewer tokens are not replicated. ``step_tokens``: the most that a request gains in a decode step.
         ``is_bigram``: see `kv_api.has_bigram_keys`. ``checkpoints``: None for a model that needs none.
-        ``sends_rows``: False if another rank has the same rows, and sends them.
+        ``sends_rows``: False if another rank has the same rows, and sends them. ``microbatches``: how many decode
+        batches may take turns in a pipeline.
         """
         self._rows = rows
         self._block = block
@@ -74,6 +72,7 @@ class Exporter:
         self._sender = sender
         self.min_context = max(min_context, block)
         self._interval_steps = max(1, DECODE_INTERVAL_STEPS // step_tokens)
+        self._microbatches = microbatches
         self._is_bigram = is_bigram
         self._checkpoints, self._sends_rows = checkpoints, sends_rows
         self._budget = StoreBudget(self._end, checkpoints.reserved_blocks if checkpoints else 0, sends_rows)
@@ -95,6 +94,8 @@ class Exporter:
         self._finished_tokens = 0
         self._finished_limit = rows.capacity_tokens
         self._link: ShadowLink | None = None
+        #: whether no decode step has looked at the checkpoints of all requests since the link changed
+        self._is_link_new = False
         #: the finished sequences that the target may lack, the most valuable last
         self._behind: deque[SentSequence] = deque()
 
@@ -124,27 +125,31 @@ class Exporter:
         if not batch.reqs:  # only other DP ranks have requests
             self.idle()
             return
+        is_decode = batch.forward_mode.is_decode()
+        self._decode_steps += is_decode
+        # Each microbatch of a pipeline gets its turn.
+        is_due = not is_decode or self._decode_steps % self._interval_steps < self._microbatches
+        if not (is_due or self._has_backlog or self._checkpoints):
+            return
         started = time.thread_time()
         if (link := self._current_link()) is not None:
             # Checkpoints go first, because SGLang soon overwrites them.
             if self._checkpoints is not None:
-                self._export_checkpoints(self._checkpoints, batch, link)
-            if batch.forward_mode.is_decode():
-                self._decode_steps += 1
-                behind = self._has_backlog and self._free_blocks() >= self._sender.min_free_blocks
-                if behind or self._is_due(batch):
-                    self._has_backlog = self._export(batch, link)
+                self._export_checkpoints(self._checkpoints, batch, link, is_decode)
+            if is_decode:
+                if is_due or (self._has_backlog and self._free_blocks() >= self._sender.min_free_blocks):
+                    self._has_backlog = self._export(batch, link, is_decode)
                     self._catch_up(link)
             elif batch.forward_mode.is_extend():
-                self._has_backlog |= self._export(batch, link)
+                self._has_backlog |= self._export(batch, link, is_decode)
         self._counters.scheduler_cpu_s += time.thread_time() - started
 
     def after_result(self, batch: ScheduleBatch) -> None:
         """Finished requests are in the radix tree now. Their unsent KV is copied from there."""
-        if not (finished := [req for req in batch.reqs if req.finished()]):
+        if not any(map(_FINISHED_REASON, batch.reqs)):
             return
         started = time.thread_time()
-        for req in finished:
+        for req in compress(batch.reqs, map(_FINISHED_REASON, batch.reqs)):
             if (sequence := req.__dict__.pop("kevlar_sequence", None)) is not None:
                 self._finish(req, sequence)
         self._counters.scheduler_cpu_s += time.thread_time() - started
@@ -160,79 +165,78 @@ class Exporter:
 
     # -- running requests
 
-    def _is_due(self, batch: ScheduleBatch) -> bool:
-        """Each batch has its own interval, which its oldest request keeps. With one interval for all, a pipeline would
-        export the same microbatch each time."""
-        sequences = (req.kevlar_sequence for req in batch.reqs if "kevlar_sequence" in req.__dict__)
-        if (oldest := next(sequences, None)) is None:
-            return self._decode_steps % self._interval_steps == 0  # finished requests may have unsent KV
-        return self._decode_steps - oldest.exported_at_step >= self._interval_steps
-
-    def _with_kv(self, batch: ScheduleBatch) -> list[tuple[Req, int]]:
+    def _with_kv(self, batch: ScheduleBatch, is_decode: bool) -> list[tuple[Req, int]]:
         """The requests that keep running, each with the number of its tokens that have KV."""
-        if batch.forward_mode.is_decode():
+        if is_decode:
             # All but the one just sampled, which is not appended yet.
             counts = [len(req.origin_input_ids) + len(req.output_ids) for req in batch.reqs]
         else:
             counts = [prefix + extend for prefix, extend in zip(batch.prefix_lens, batch.extend_lens, strict=True)]
         each = zip(batch.reqs, counts, strict=True)
-        return [(req, count) for req, count in each if not (req.finished() or req.is_retracted)]
+        return [(req, count) for req, count in each if not (req.finished_reason or req.is_retracted)]
 
-    def _export(self, batch: ScheduleBatch, link: ShadowLink) -> bool:
+    def _export(self, batch: ScheduleBatch, link: ShadowLink, is_decode: bool) -> bool:
         """Export the batch's new blocks. Returns whether some had to be left for later."""
-        for req in batch.reqs:
-            if (exported := req.__dict__.get("kevlar_sequence")) is not None:
-                exported.exported_at_step = self._decode_steps
-        with_kv, block = self._with_kv(batch), self._block
-        copies: list[_Copy] = []
-        #: where each copy begins in the flattened `_req_to_token`
+        with_kv, waiting_tokens = self._with_kv(batch, is_decode), self._sender.waiting_tokens
+        due, followed = self._with_new_blocks(with_kv, link)
+        lag_tokens = self._export_blocks(due, link) * self._block if due else 0
+        self._counters.lag_tokens = lag_tokens + self._sender.waiting_tokens
+        self._is_decoding |= is_decode
+        if is_decode or not self._is_decoding:
+            covered = self._resumable_tokens([each for each in followed if each.link is link])
+            self._counters.running_tokens = sum(map(itemgetter(1), with_kv))
+            self._counters.covered_tokens = max(0, covered - waiting_tokens)
+        return lag_tokens > 0
+
+    def _export_blocks(self, due: list[tuple[int, Req, SentSequence]], link: ShadowLink) -> int:
+        """``due``: see `_with_new_blocks`. Returns how many blocks had to be left for later."""
+        spans: list[Span] = []
+        #: where each block begins in the flattened `_req_to_token`
         starts: list[int] = []
         #: Blocks that an earlier request of this batch exports already.
         queued: set[bytes] = set()
-        free, wanted, width = self._free_blocks(), 0, self._req_to_token.shape[1]
+        free, wanted, block, width = self._free_blocks(), 0, self._block, self._req_to_token.shape[1]
         # Longest first: they would cost most to recompute.
-        for blocks, req, sequence in sorted(self._with_new_blocks(with_kv, link), key=itemgetter(0), reverse=True):
+        for blocks, req, sequence in sorted(due, key=itemgetter(0), reverse=True):
             sequence.follow(link)
             blocks, keys = self._cover(sequence, req, blocks, link), sequence.chain.keys
             if not blocks or not self._sends_rows:
                 sequence.sent = blocks
             elif sequence.is_whole_at_target():
                 first = link.missing(keys, sequence.sent, queued, blocks)
-                last = min(blocks, first + free)
-                copies.append(_Copy(sequence, first, last))
-                starts.append(req.kv.req_pool_idx * width + first * block)
+                last, row = min(blocks, first + free), req.kv.req_pool_idx * width
+                spans.append((sequence, first, last))
+                starts += range(row + first * block, row + last * block, block)
                 queued.update(keys[first:last])
                 free -= last - first
                 wanted += blocks
-        waiting_tokens = self._sender.waiting_tokens
-        self._copy(copies, self._slots_at(starts, copies) if queued else None)
-        lag = (wanted - sum(copy.sequence.sent for copy in copies)) * block
-        self._counters.lag_tokens = lag + self._sender.waiting_tokens
-        self._is_decoding |= batch.forward_mode.is_decode()
-        if batch.forward_mode.is_decode() or not self._is_decoding:
-            sequences = (req.__dict__.get("kevlar_sequence") for req, _ in with_kv)
-            followed = (each for each in sequences if each and each.link is link and each.content == self.content)
-            self._counters.running_tokens = sum(map(itemgetter(1), with_kv))
-            self._counters.covered_tokens = max(0, sum(map(self._resumable_tokens, followed)) - waiting_tokens)
-        return lag > 0
+        self._copy(spans, self._slots_at(starts) if starts else None)
+        return wanted - sum([sequence.sent for sequence, _, _ in spans])
 
-    def _export_checkpoints(self, checkpoints: CheckpointSender, batch: ScheduleBatch, link: ShadowLink) -> None:
+    def _export_checkpoints(
+        self, checkpoints: CheckpointSender, batch: ScheduleBatch, link: ShadowLink, is_decoding: bool
+    ) -> None:
         if clock.monotonic() < self._not_before:
             return
-        is_decoding = batch.forward_mode.is_decode()
         # While rows lag behind a prefill, its checkpoints would delay them further, and replace those that they reach.
         is_useful = is_decoding or not self._has_backlog
-        for req, with_kv in self._with_kv(batch):
+        are_all_due = self._is_link_new or not is_decoding
+        for req, with_kv in self._with_kv(batch, is_decoding):
             sequence = req.__dict__.get("kevlar_sequence")
-            if sequence is None or sequence.content != self.content or not req.kv.holds_kv:
+            if sequence is None or not (are_all_due or with_kv >= sequence.checkpoint_at):
+                continue
+            if sequence.content != self.content or not req.kv.holds_kv:
                 continue
             position = checkpoints.take_due(req, sequence.request, link, with_kv, is_decoding)
             blocks = -(-position // self._block)
             if is_useful and position >= self.min_context and self._cover(sequence, req, blocks, link) == blocks:
                 checkpoints.begin(req, sequence, position)
             if not checkpoints.advance(req, sequence.request):
-                self._not_before = clock.monotonic() + NO_MEMORY_PAUSE_S
+                sequence.checkpoint_at, self._not_before = 0, clock.monotonic() + NO_MEMORY_PAUSE_S
                 return
+            # Once for each block in any case, because the target may have dropped the last checkpoint.
+            sequence.checkpoint_at = min(checkpoints.due_at(sequence.request, self.min_context), with_kv + self._block)
+        self._is_link_new &= not is_decoding
 
     def _cover(self, sequence: SentSequence, req: Req, blocks: int, link: ShadowLink) -> int:
         """Name the request's first ``blocks`` blocks. Returns how many of them the target can keep."""
@@ -241,9 +245,10 @@ class Exporter:
         sequence.chain.grow_to(sequence.tokens)
         return min(blocks, self._budget.cover(sequence.request, sequence.chain.keys, link.capacity))
 
-    def _resumable_tokens(self, sequence: SentSequence) -> int:
-        tokens = sequence.sent * self._block
-        return tokens if self._checkpoints is None else self._checkpoints.resumable_tokens(sequence.request, tokens)
+    def _resumable_tokens(self, sequences: list[SentSequence]) -> int:
+        if self._checkpoints is None:
+            return sum([each.sent for each in sequences]) * self._block
+        return sum([self._checkpoints.resumable_tokens(each.request, each.sent * self._block) for each in sequences])
 
     def _end(self, request: bytes) -> None:
         """The target need no longer protect the request's blocks from eviction."""
@@ -251,25 +256,26 @@ class Exporter:
         if self._checkpoints is not None:
             self._checkpoints.end(request)
 
-    def _with_new_blocks(self, with_kv: list[tuple[Req, int]], link: ShadowLink) -> list[tuple[int, Req, SentSequence]]:
-        """The requests of which the target lacks a full block, each after its number of blocks."""
-        found = []
+    def _with_new_blocks(
+        self, with_kv: list[tuple[Req, int]], link: ShadowLink
+    ) -> tuple[list[tuple[int, Req, SentSequence]], list[SentSequence]]:
+        """The requests of which the target lacks a full block, each after its number of blocks; and the sequences of
+        all that are replicated."""
+        found, followed, block, known, content = [], [], self._block, link.known, self.content
         for req, tokens in with_kv:
-            if (sequence := req.__dict__.get("kevlar_sequence")) is None:
+            if (sequence := req.__dict__.get("kevlar_sequence")) is None or sequence.content != content:
                 continue
-            blocks = tokens // self._block
-            if sequence.sent == blocks > 0 and sequence.link is link and sequence.chain.keys[blocks - 1] in link.known:
+            followed.append(sequence)
+            blocks = tokens // block
+            if sequence.sent == blocks > 0 and sequence.link is link and sequence.chain.keys[blocks - 1] in known:
                 continue
-            is_long = max(tokens, len(req.origin_input_ids)) >= self.min_context
-            if is_long and req.kv.holds_kv and sequence.content == self.content:
+            if (tokens >= self.min_context or len(req.origin_input_ids) >= self.min_context) and req.kv.holds_kv:
                 found.append((blocks, req, sequence))
-        return found
+        return found, followed
 
-    def _slots_at(self, starts: list[int], copies: list[_Copy]) -> torch.Tensor:
-        """The slots of all copies, in one launch."""
-        counts = np.array([last - first for _, first, last in copies]) * self._block
-        ends = np.cumsum(counts)
-        positions = np.repeat(np.array(starts) - ends + counts, counts) + np.arange(ends[-1])
+    def _slots_at(self, starts: list[int]) -> torch.Tensor:
+        """The slots of the blocks that begin at ``starts``, in one launch."""
+        positions = np.add.outer(starts, np.arange(self._block)).ravel()
         return self._req_to_token.view(-1).index_select(0, to_device(positions, self._req_to_token.device))
 
     def _read_tokens(self, sequence: SentSequence, req: Req, blocks: int) -> None:
@@ -281,20 +287,20 @@ class Exporter:
         """How many blocks may be exported now."""
         return 0 if clock.monotonic() < self._not_before else self._sender.free_blocks()
 
-    def _copy(self, copies: list[_Copy], slots: torch.Tensor | None) -> bool:
-        """Read all ``copies`` from the pool at once and queue them. Returns False if there is no memory for that."""
+    def _copy(self, spans: list[Span], slots: torch.Tensor | None) -> bool:
+        """Read all ``spans`` from the pool at once and queue them. Returns False if there is no memory for that."""
         if slots is None:
             rows = None
         elif (rows := self._rows.read(slots)) is None:
             self._not_before = clock.monotonic() + NO_MEMORY_PAUSE_S
             return False
-        at = 0
-        for sequence, first, last in copies:
-            self._counters.saved_tokens += (first - sequence.sent) * self._block
-            sequence.sent = first
-            if rows is not None and last > first:
-                self._sender.queue(sequence, last, rows, at)
-            at += (last - first) * self._block
+        saved = 0
+        for sequence, first, last in spans:
+            saved += first - sequence.sent
+            sequence.sent = last
+        self._counters.saved_tokens += saved * self._block
+        if rows is not None:
+            self._sender.queue([span for span in spans if span[1] < span[2]], rows)
         return True
 
     # -- finished requests
@@ -327,7 +333,7 @@ class Exporter:
     def _current_link(self) -> ShadowLink | None:
         link = self._sender.link
         if link is not self._link:
-            self._link = link
+            self._link, self._is_link_new = link, True
             # Only a running request has checkpoints that can be read.
             self._behind = deque() if link is None or self._checkpoints else self._finished.copy()
         while self._vanished:
@@ -353,7 +359,7 @@ class Exporter:
                 last = min(end, first + free)
                 sequence.sent = first
                 part = slots[first * self._block : last * self._block]
-                if len(part) and not self._copy([_Copy(sequence, first, last)], part):
+                if len(part) and not self._copy([(sequence, first, last)], part):
                     return
                 if last < end:
                     continue

@@ -175,7 +175,7 @@ class StoreIndex:
         """Remove a damaged block and its descendants, unless one is pinned. Returns the removed keys."""
         subtree = {key}
         # Children are added after their parents, so one pass finds all of them.
-        for other, block in self._blocks.items():
+        for other, block in self._blocks.items() if self._blocks[key].children else ():
             if block.parent in subtree:
                 subtree.add(other)
         if any(self._blocks[other].pins for other in subtree):

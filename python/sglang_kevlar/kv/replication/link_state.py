@@ -11,18 +11,17 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
-from sglang_kevlar.kv.replication.protocol import UNLIMITED
+from sglang_kevlar.kv.replication.protocol import UNLIMITED, Run
 
 #: how often a sequence's KV is resent after the target has dropped some of it; a full store would drop it forever
 MAX_RESENDS = 2
 
 
-@dataclass(frozen=True)
-class Sent:
+class Sent(NamedTuple):
     sequence: int
     #: total window bytes taken up to and including this parcel; its acknowledgement frees them
     taken: int
@@ -120,8 +119,8 @@ class SentSequence:
         self.sent = 0
         #: how often blocks were resent because the target had dropped them
         self.sent_again = 0
-        #: the exporter's count of decode steps when it last exported this request's batch
-        self.exported_at_step = 0
+        #: While the request decodes, its checkpoints need no attention before it has so many tokens.
+        self.checkpoint_at = 0
 
     def follow(self, link: ShadowLink) -> None:
         if self.link is not link:
@@ -137,3 +136,31 @@ class SentSequence:
         self.sent_again += 1
         self.sent = self.link.missing(self.chain.keys, 0)
         return True
+
+
+#: the blocks of a sequence from the first number up to the second
+Span = tuple[SentSequence, int, int]
+
+
+class Contents(NamedTuple):
+    """What a parcel says about its blocks, apart from their checksums."""
+
+    runs: list[Run]
+    keys: list[bytes]
+    tokens: bytes
+    #: the tokens that the blocks stand for; those of a checkpoint do not count
+    counted_tokens: int
+
+
+def contents_of(spans: Iterable[Span], block: int, are_running: bool) -> Contents:
+    """``block``: tokens per block. ``are_running``: whether the requests ran when their KV was copied."""
+    runs: list[Run] = []
+    keys: list[bytes] = []
+    tokens, counted = array("q"), 0
+    for sequence, first, last in spans:
+        chain, request = sequence.chain, sequence.request if are_running else None
+        runs.append(Run(last - first, chain.parent_of(first), sequence.origin, request))
+        keys += chain.keys[first:last]
+        tokens += sequence.tokens[first * block : last * block]
+        counted += 0 if sequence.is_checkpoint else last - first
+    return Contents(runs, keys, tokens.tobytes(), counted * block)

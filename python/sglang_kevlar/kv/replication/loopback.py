@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from sglang_kevlar.kv.replication.blocks import Rows, pack
-from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.link_state import ShadowLink, Span, contents_of
 from sglang_kevlar.kv.replication.protocol import Layout, ParcelMessage
 from sglang_kevlar.kv.replication.store import ShadowStore
-from sglang_kevlar.kv.transport import checksum
+from sglang_kevlar.kv.transport import checksums
 
 
 class LoopbackSender:
@@ -24,23 +26,16 @@ class LoopbackSender:
     def free_blocks(self) -> int:
         return len(self._store.memory)
 
-    def queue(self, sequence: SentSequence, last: int, rows: Rows, first: int = 0) -> None:
-        width, start = self._layout.block_tokens, sequence.sent
-        blocks = np.empty((last - start, self._layout.block_bytes), np.uint8)
-        pack(rows.read(first, len(blocks) * width), width, blocks)
-        parcel = ParcelMessage(
-            session="",
-            sequence=0,
-            offset=0,
-            parent=sequence.chain.parent_of(start),
-            keys=sequence.chain.keys[start:last],
-            checksums=[checksum(block.data) for block in blocks],
-            tokens=sequence.tokens[start * width : last * width].tobytes(),
-            origin=sequence.origin,
+    def queue(self, spans: Sequence[Span], rows: Rows) -> None:
+        width = self._layout.block_tokens
+        runs, keys, tokens, _ = contents_of(spans, width, are_running=False)
+        blocks = np.empty((len(keys), self._layout.block_bytes), np.uint8)
+        pack(rows.read(0, len(blocks) * width), width, blocks)
+        sums = checksums(blocks)
+        self._store.put(
+            ParcelMessage(session="", sequence=0, offset=0, runs=runs, keys=keys, checksums=sums, tokens=tokens), blocks
         )
-        self._store.put(parcel, blocks, None)
-        self.link.known.update(parcel.keys)
-        sequence.sent = last
+        self.link.known.update(keys)
 
     def ended(self, request: bytes, discard: bool = False) -> None:
         pass

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import msgspec
 
-SHADOW_VERSION = 10
+SHADOW_VERSION = 11
 #: the capacity of a store that has not named any, in blocks
 UNLIMITED = 1 << 60
 
@@ -82,23 +82,33 @@ class HelloMessage(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     window_bytes: int
 
 
+class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Consecutive blocks of one sequence."""
+
+    blocks: int
+    #: key of the block before these; None if they begin the sequence
+    parent: bytes | None
+    #: ``extra_key`` (LoRA adapter) and ``cache_salt`` of the sequence
+    origin: tuple[str | None, str | None]
+    #: the running request that the blocks belong to; None if the request has ended
+    request: bytes | None = None
+
+
 class ParcelMessage(msgspec.Struct, frozen=True, kw_only=True, tag="parcel"):
-    """Consecutive blocks of one sequence. Their KV is contiguous in the window, starting at ``offset``."""
+    """The blocks of ``runs``, one after the other. Their KV is contiguous in the window, starting at ``offset``.
+
+    A decode batch has one new block for each of many requests, and a message costs far more than a block.
+    """
 
     session: str
     sequence: int
     offset: int
-    #: key of the block before these; None if they begin the sequence
-    parent: bytes | None
+    runs: list[Run]
     keys: list[bytes]
     #: of each block (`kv.transport.checksum`)
     checksums: list[int]
     #: Tokens of all blocks, as int64. The target needs them to insert the KV into its radix tree.
     tokens: bytes
-    #: ``extra_key`` (LoRA adapter) and ``cache_salt`` of the sequence
-    origin: tuple[str | None, str | None]
-    #: the running request that the blocks belong to; None if the request has ended
-    request: bytes | None = None
     #: cryptographic digest of each block (`kv.transport.digest`); empty if the transport needs none
     digests: list[bytes] = []
 

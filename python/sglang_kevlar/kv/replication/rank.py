@@ -76,6 +76,7 @@ class Place:
     step_tokens: int = 1
     is_bigram: bool = False
     checkpoints: Checkpoints | None = None
+    microbatches: int = 1
 
     @property
     def stage(self) -> int:
@@ -164,6 +165,7 @@ class RankShadow:
             step_tokens=place.step_tokens,
             is_bigram=place.is_bigram,
             sends_rows=has_rows,
+            microbatches=place.microbatches,
         )
         self._checkpoints = checkpoints
         sent = shape = None
@@ -356,7 +358,8 @@ def _make(
         checkpoints = Checkpoints(scheduler, description, stream, rows.bytes_of(block_tokens(scheduler.page_size)))
     speculative = scheduler.step_tokens, kv_api.has_bigram_keys(scheduler.tree_cache)
     layout = _layout(scheduler, rows, checkpoints, plan)
-    place = Place(plan, paths, group, epoch, rank, rows, layout, *speculative, checkpoints)
+    microbatches = plan.pp_size + get_parallel().pp_async_batch_depth if plan.pp_size > 1 else 1
+    place = Place(plan, paths, group, epoch, rank, rows, layout, *speculative, checkpoints, microbatches)
     if place.sharers > 1:
         if plan.node is not None and len(plan.ranks) % place.sharers:
             raise ValueError("tensor-parallel ranks with the same KV (MLA) share one store, and are on several hosts")

@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import NamedTuple, Protocol
@@ -23,7 +23,7 @@ import zmq
 from sglang_kevlar.config.plan import window_name
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication.blocks import Rows, pack
-from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink
+from sglang_kevlar.kv.replication.link_state import ShadowLink, Span, contents_of
 from sglang_kevlar.kv.replication.links import Links
 from sglang_kevlar.kv.replication.protocol import (
     AcceptMessage,
@@ -41,7 +41,7 @@ from sglang_kevlar.kv.replication.protocol import (
     StoreAddress,
 )
 from sglang_kevlar.kv.replication.sockets import SEND_QUEUE_MESSAGES
-from sglang_kevlar.kv.transport import Outgoing, Transport, TransportError, checksum, digest
+from sglang_kevlar.kv.transport import Outgoing, Transport, TransportError, checksums, digest
 
 logger = logging.getLogger(__name__)
 
@@ -66,15 +66,14 @@ _REPLY_DECODER = msgspec.msgpack.Decoder(FromStore)
 
 
 class _Piece(NamedTuple):
-    """Consecutive blocks of one sequence: the content of one parcel."""
+    """The content of one parcel."""
 
-    sequence: SentSequence
-    start: int
-    end: int
+    spans: list[Span]
+    blocks: int
     rows: Rows
     #: index in ``rows`` of the first token
     first: int
-    #: whether the request was running
+    #: whether the requests were running
     runs: bool
     #: when it was copied, monotonic seconds
     at: float
@@ -175,25 +174,25 @@ class ShadowSender:
             return 0
         return max(0, (self.staged_bytes - self._staged) // self._layout.block_bytes)
 
-    def queue(self, sequence: SentSequence, last: int, rows: Rows, first: int = 0) -> None:
-        """Send the next blocks of ``sequence``, up to ``last``, whose KV begins at token ``first`` of ``rows``.
+    def queue(self, spans: Sequence[Span], rows: Rows) -> None:
+        """Send blocks whose KV is in ``rows``, in this order. The sequences have one link, and all run or none does.
 
-        The blocks are dropped if the sequence's session has ended before they are sent.
+        The blocks are dropped if that link's session has ended before they are sent.
         """
-        link, width, now = sequence.link, self._layout.block_tokens, clock.monotonic()
+        link, runs, now = spans[0][0].link, spans[0][0].runs, clock.monotonic()
         assert link is not None
-        link.known.update(sequence.chain.keys[sequence.sent : last])
-        if sequence.runs:
-            link.running.add(sequence.request)
+        for sequence, first, last in spans:
+            link.known.update(sequence.chain.keys[first:last])
+            if runs:
+                link.running.add(sequence.request)
+        items, done = [], 0
+        for part, blocks in _in_parcels(spans, self._parcel_blocks):
+            items.append((link, _Piece(part, blocks, rows, done * self._layout.block_tokens, runs, now)))
+            done += blocks
         with self._staged_lock:
-            self._staged += (last - sequence.sent) * self._layout.block_bytes
-        starts = range(sequence.sent, last, self._parcel_blocks)
-        for start in starts:
-            end = min(last, start + self._parcel_blocks)
-            at = first + (start - sequence.sent) * width
-            self._queue.append((link, _Piece(sequence, start, end, rows, at, sequence.runs, now)))
-        sequence.sent = last
-        if len(self._queue) <= len(starts):  # else the thread gets to these after an earlier item
+            self._staged += done * self._layout.block_bytes
+        self._queue += items
+        if len(self._queue) <= len(items):  # else the thread gets to these after an earlier item
             self._notify()
 
     def ended(self, request: bytes, discard: bool = False) -> None:
@@ -392,7 +391,7 @@ class ShadowSender:
                 if link is self.link and not self._send_piece(item):
                     return
                 with self._staged_lock:
-                    self._staged -= (item.end - item.start) * self._layout.block_bytes
+                    self._staged -= item.blocks * self._layout.block_bytes
             elif link is self.link:
                 self._send(item(session=self._session, sequence=self._next_sequence()))
             self._queue.popleft()
@@ -402,16 +401,13 @@ class ShadowSender:
         assert self.link is not None and self._window is not None and self._target is not None
         if clock.monotonic() < self._not_before:
             return False
-        sequence_state, width = piece.sequence, self._layout.block_tokens
-        keys = sequence_state.chain.keys[piece.start : piece.end]
-        tokens = sequence_state.tokens[piece.start * width : piece.end * width]
-        size = len(keys) * self._layout.block_bytes
-        counted = 0 if sequence_state.is_checkpoint else len(tokens)
+        width, size = self._layout.block_tokens, piece.blocks * self._layout.block_bytes
+        runs, keys, tokens, counted = contents_of(piece.spans, width, piece.runs)
         if (offset := self.link.send(size, counted, self._sent_sequence, piece.at)) is None:
             return False
-        out = self._window.bytes[offset : offset + size].reshape(len(keys), -1)
-        pack(piece.rows.read(piece.first, len(tokens)), width, out)
-        checksums = [checksum(block.data) for block in out]
+        out = self._window.bytes[offset : offset + size].reshape(piece.blocks, -1)
+        pack(piece.rows.read(piece.first, piece.blocks * width), width, out)
+        sums = checksums(out)
         digests = [] if self._transport.authentic else [digest(block.data) for block in out]
         if self._fault_injector is not None:
             self._fault_injector.flip(out)
@@ -421,12 +417,10 @@ class ShadowSender:
                 session=self._session,
                 sequence=self._next_sequence(),
                 offset=offset,
-                parent=sequence_state.chain.parent_of(piece.start),
+                runs=runs,
                 keys=keys,
-                checksums=checksums,
-                tokens=tokens.tobytes(),
-                origin=sequence_state.origin,
-                request=sequence_state.request if piece.runs else None,
+                checksums=sums,
+                tokens=tokens,
                 digests=digests,
             ),
             payload,
@@ -449,3 +443,18 @@ class ShadowSender:
             self._progress_at = self._last_sent_at  # no reply was due until now
         self._sent_sequence += 1
         return self._sent_sequence - 1
+
+
+def _in_parcels(spans: Sequence[Span], limit: int) -> Iterator[tuple[list[Span], int]]:
+    """Cut ``spans`` into parts of at most ``limit`` blocks. Each part comes with its number of blocks."""
+    part: list[Span] = []
+    free = limit
+    for sequence, first, last in spans:
+        while last - first >= free:
+            yield [*part, (sequence, first, first + free)], limit
+            part, first, free = [], first + free, limit
+        if first < last:
+            part.append((sequence, first, last))
+            free -= last - first
+    if part:
+        yield part, limit - free

@@ -11,6 +11,7 @@ import threading
 from array import array
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 
 import msgspec
 import zmq
@@ -260,16 +261,24 @@ class ShadowServer:
         digests = 0 if session.transport.authentic else blocks
         if not blocks or len(parcel.checksums) != blocks or len(parcel.digests) != digests or not inside:
             raise TransportError(f"parcel {parcel.sequence} is inconsistent")
-        token_bytes = blocks * self._layout.block_tokens * array("q").itemsize
-        if len(parcel.tokens) != token_bytes or not belong(parcel.keys, parcel.parent, parcel.tokens):
-            raise TransportError(f"the tokens of parcel {parcel.sequence} do not match its keys")
+        self._check_runs(parcel)
         try:
             data = session.window.read(parcel.offset, size, payload).reshape(blocks, -1)
         except TransportError as reason:
             raise TransportError(f"parcel {parcel.sequence}: {reason}") from None
-        if parcel.request is not None:
-            session.running.add(parcel.request)
-        session.gone += self._store.put(parcel, data, None if parcel.request is None else session.name + parcel.request)
+        session.running.update([run.request for run in parcel.runs if run.request is not None])
+        session.gone += self._store.put(parcel, data, session.name)
+
+    def _check_runs(self, parcel: ParcelMessage) -> None:
+        keys, tokens, width = parcel.keys, parcel.tokens, self._layout.block_tokens * array("q").itemsize
+        counts = [run.blocks for run in parcel.runs]
+        if sum(counts) != len(keys) or min(counts) < 1:
+            raise TransportError(f"parcel {parcel.sequence} is inconsistent")
+        if len(tokens) != len(keys) * width or not all(
+            belong(keys[end - run.blocks : end], run.parent, tokens[(end - run.blocks) * width : end * width])
+            for run, end in zip(parcel.runs, accumulate(counts), strict=True)
+        ):
+            raise TransportError(f"the tokens of parcel {parcel.sequence} do not match its keys")
 
     def _resync(self, sender: _Peer, reason: str) -> None:
         if (session := self._sessions.get(sender)) is None:

@@ -16,8 +16,11 @@ import numpy as np
 
 from sglang_kevlar.kv.replication.index import Origin, StoreIndex
 from sglang_kevlar.kv.replication.keys import CHECKPOINT_SUFFIX, tokens_before
-from sglang_kevlar.kv.replication.protocol import ParcelMessage
+from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
 from sglang_kevlar.kv.transport import TransportError, checksum, digest
+
+#: KV that is written with one hold of the lock, for which a lookup may have to wait; at least one block
+WRITE_BYTES = 2 << 20
 
 
 def take_large_pages(size: int) -> mmap.mmap | None:
@@ -79,38 +82,73 @@ class ShadowStore:
         # Without the lock: one dictionary lookup, which is atomic, and only a hint by the time it is used.
         return key in self._index
 
-    def put(self, parcel: ParcelMessage, data: np.ndarray, request: bytes | None) -> list[bytes]:
+    def put(self, parcel: ParcelMessage, data: np.ndarray, source: bytes = b"") -> list[bytes]:
         """Store the blocks of ``parcel``, whose KV is ``data``: uint8 (blocks, block bytes).
 
-        ``request`` is the running request that the blocks belong to. Returns the keys that were not stored, for lack of
+        ``source`` is put before the ids of running requests. Returns the keys that were not stored, for lack of
         capacity or of a parent block. Raises DamagedBlockError; blocks before the damaged one stay.
         """
-        width = len(parcel.tokens) // len(parcel.keys)
-        parent = parcel.parent
-        for position, (key, sent_checksum) in enumerate(zip(parcel.keys, parcel.checksums, strict=True)):
+        runs = [run for run in parcel.runs for _ in range(run.blocks)]
+        parents: list[bytes | None] = [None, *parcel.keys]
+        first = 0
+        for run in parcel.runs:
+            parents[first], first = run.parent, first + run.blocks
+        refused: list[bytes] = []
+        step = max(1, WRITE_BYTES // data.shape[1])
+        for first in range(0, len(runs), step):
             with self._lock:
-                if key not in self._index:
-                    tokens = parcel.tokens[position * width : (position + 1) * width]
-                    slot, evicted = self._index.add(
-                        key, parent, sent_checksum, tokens, parcel.origin, request is not None
-                    )
-                    self._dropped += evicted
-                    if slot is None:
-                        # The source assumes that the parent block is here.
-                        lost = [parent] if parent is not None and parent not in self._index else []
-                        return [*lost, *parcel.keys[position:]]
-                    self.memory[slot] = data[position]
-                    # Verify the copy rather than the window, which the source could still modify.
-                    block = self.memory[slot].data
-                    if checksum(block) != sent_checksum or (
-                        parcel.digests and digest(block) != parcel.digests[position]
-                    ):
-                        self._index.remove(key)
-                        raise DamagedBlockError(f"a block of parcel {parcel.sequence} has a wrong checksum or digest")
-                if request is not None:
-                    self._index.extend_live(request, key)
-            parent = key
-        return []
+                new = self._add(parcel, range(first, min(len(runs), first + step)), runs, parents, source, refused)
+                if new:
+                    self._write(parcel, data, new)
+        return refused
+
+    def _add(
+        self,
+        parcel: ParcelMessage,
+        positions: range,
+        runs: Sequence[Run],
+        parents: Sequence[bytes | None],
+        source: bytes,
+        refused: list[bytes],
+    ) -> dict[int, int]:
+        """Index some blocks of a parcel. Returns the positions of the new ones by slot, and extends ``refused``.
+
+        ``runs`` and ``parents`` are those of each block of the parcel.
+        """
+        index, width, new = self._index, len(parcel.tokens) // len(parcel.keys), {}
+        for at in positions:
+            key, parent, run = parcel.keys[at], parents[at], runs[at]
+            if key not in index:
+                tokens = parcel.tokens[at * width : (at + 1) * width]
+                slot, evicted = index.add(
+                    key, parent, parcel.checksums[at], tokens, run.origin, run.request is not None
+                )
+                self._dropped += evicted
+                if slot is None:
+                    # The source assumes that the parent of a run is here.
+                    is_lost = parent is not None and parent == run.parent and parent not in index
+                    refused += [parent, key] if parent is not None and is_lost else [key]
+                    continue
+                new[slot] = at  # replaces a block of this parcel that was evicted for it
+            if run.request is not None:
+                index.extend_live(source + run.request, key)
+        return new
+
+    def _write(self, parcel: ParcelMessage, data: np.ndarray, new: dict[int, int]) -> None:
+        """Copy blocks into the slots that `_add` has returned, in one call that releases the GIL."""
+        memory, slots = self.memory, sorted(new, key=new.__getitem__)
+        first, last = new[slots[0]], new[slots[-1]]
+        if last - first + 1 == len(slots):
+            memory[slots] = data[first : last + 1]
+        else:
+            memory[slots] = data[sorted(new.values())]
+        # Verify the copy rather than the window, which the source could still modify.
+        for count, slot in enumerate(slots):
+            block, at = memory[slot].data, new[slot]
+            if checksum(block) != parcel.checksums[at] or (parcel.digests and digest(block) != parcel.digests[at]):
+                for unverified in reversed(slots[count:]):
+                    self._index.remove(parcel.keys[new[unverified]])
+                raise DamagedBlockError(f"a block of parcel {parcel.sequence} has a wrong checksum or digest")
 
     def newest(self, count: int) -> list[bytes]:
         """Keys of the ``count`` most recently added blocks, or of all if there are fewer."""

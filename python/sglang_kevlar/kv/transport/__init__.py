@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
+import numpy as np
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from sglang_kevlar.kv.transport import mooncake
@@ -11,7 +12,17 @@ from sglang_kevlar.kv.transport.base import Incoming, Outgoing, Transport, Trans
 from sglang_kevlar.kv.transport.shared_memory import SharedMemory
 from sglang_kevlar.kv.transport.tcp import Tcp
 
-__all__ = ["Incoming", "Outgoing", "Transport", "TransportError", "checksum", "choose", "digest", "require"]
+__all__ = [
+    "Incoming",
+    "Outgoing",
+    "Transport",
+    "TransportError",
+    "checksum",
+    "checksums",
+    "choose",
+    "digest",
+    "require",
+]
 
 
 _DIGEST_BYTES = 16
@@ -26,6 +37,11 @@ def checksum(block: memoryview) -> int:
         hasher.update(block)  # releases the GIL, which the scheduler's thread needs
         return hasher.intdigest()
     return xxh3_64_intdigest(block)
+
+
+def checksums(blocks: np.ndarray) -> list[int]:
+    """The `checksum` of each row of ``blocks``: uint8 (blocks, block bytes)."""
+    return list(map(checksum if blocks.shape[1] > _HOLDS_GIL_BYTES else xxh3_64_intdigest, blocks))  # type: ignore[arg-type]
 
 
 def digest(block: memoryview) -> bytes:
