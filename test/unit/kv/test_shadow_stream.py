@@ -298,7 +298,7 @@ def test_duplicate_hello_does_not_disturb_the_session(world):
 def test_a_source_with_another_layout_is_refused(world, field):
     store = world.store()
     value = getattr(LAYOUT, field)
-    wrong = value + 1 if isinstance(value, int) else [*reversed(value)] if isinstance(value, list) else value + "x"
+    wrong = value + 1 if isinstance(value, int) else [*value, 1] if isinstance(value, list) else value + "x"
     peer = world.peer(store)
     layout = msgspec.structs.replace(LAYOUT, **{field: wrong})
     answer = peer.ask(msgspec.structs.replace(peer.hello, layout=layout))
