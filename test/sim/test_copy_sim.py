@@ -61,7 +61,7 @@ def test_skipping_the_hash_recheck_is_noticed(monkeypatch):
 
 def test_a_reused_page_with_the_same_hash_is_noticed(monkeypatch):
     monkeypatch.setattr(PageHashTable, "proof", lambda table, pages: table._hashes[pages])
-    assert_bug_is_detected(simulate, "is not the KV", first=73)
+    assert_bug_is_detected(simulate, "is not the KV", first=91)
 
 
 def test_unverified_hashes_are_noticed(monkeypatch):

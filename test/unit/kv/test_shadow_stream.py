@@ -315,10 +315,10 @@ def test_a_source_with_another_layout_is_refused(world, field):
     [
         ("../../etc/passwd", 100, "not a window name"),
         ("/etc/passwd", 100, "not a window name"),
-        ("/proc/0/fd/0/../x kevlar-00000000-g0e1.window0.0", 100, "not a window name"),
-        ("/proc/0/fd/0 kevlar-00000000-g0e1.window0.0\n", 100, "not a window name"),
+        ("/proc/0/fd/0/../x:kevlar-00000000-g0e1.window0.0", 100, "not a window name"),
+        ("/proc/0/fd/0:kevlar-00000000-g0e1.window0.0\n", 100, "not a window name"),
         ("", 100, "not a window name"),
-        ("/proc/0/fd/0 kevlar-00000000-g0e1.window0.0", 100, "cannot be opened"),
+        ("/proc/0/fd/0:kevlar-00000000-g0e1.window0.0", 100, "cannot be opened"),
         (None, 4097, "smaller"),
         (None, 0, "smaller"),
         (None, -1, "smaller"),
@@ -342,7 +342,7 @@ def test_another_file_under_the_number_of_a_window_is_refused(world):
     peer = world.peer(store)
     (world.directory / "secret").write_bytes(b"x" * 4096)
     with open(world.directory / "secret") as file:
-        window = f"/proc/{os.getpid()}/fd/{file.fileno()} {peer.session}"
+        window = f"/proc/{os.getpid()}/fd/{file.fileno()}:{peer.session}"
         answer = peer.ask(msgspec.structs.replace(peer.hello, window=window))
     assert isinstance(answer, RefuseMessage) and "cannot be opened" in answer.reason
 

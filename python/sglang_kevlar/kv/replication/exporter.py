@@ -167,13 +167,14 @@ class Exporter:
 
     def _with_kv(self, batch: ScheduleBatch, is_decode: bool) -> list[tuple[Req, int]]:
         """The requests that keep running, each with the number of its tokens that have KV."""
-        if is_decode:
-            # All but the one just sampled, which is not appended yet.
-            counts = [len(req.origin_input_ids) + len(req.output_ids) for req in batch.reqs]
-        else:
-            counts = [prefix + extend for prefix, extend in zip(batch.prefix_lens, batch.extend_lens, strict=True)]
-        each = zip(batch.reqs, counts, strict=True)
-        return [(req, count) for req, count in each if not (req.finished_reason or req.is_retracted)]
+        if is_decode:  # all but the one just sampled, which is not appended yet
+            return [
+                (req, len(req.origin_input_ids) + len(req.output_ids))
+                for req in batch.reqs
+                if not (req.finished_reason or req.is_retracted)
+            ]
+        each = zip(batch.reqs, batch.prefix_lens, batch.extend_lens, strict=True)
+        return [(req, prefix + extend) for req, prefix, extend in each if not (req.finished_reason or req.is_retracted)]
 
     def _export(self, batch: ScheduleBatch, link: ShadowLink, is_decode: bool) -> bool:
         """Export the batch's new blocks. Returns whether some had to be left for later."""
@@ -241,9 +242,11 @@ class Exporter:
     def _cover(self, sequence: SentSequence, req: Req, blocks: int, link: ShadowLink) -> int:
         """Name the request's first ``blocks`` blocks. Returns how many of them the target can keep."""
         # The whole prompt must fit into the store, even if only its first chunk has KV yet.
-        self._read_tokens(sequence, req, max(blocks, len(req.origin_input_ids) // self._block))
-        sequence.chain.grow_to(sequence.tokens)
-        return min(blocks, self._budget.cover(sequence.request, sequence.chain.keys, link.capacity))
+        chain, end = sequence.chain, max(blocks, len(req.origin_input_ids) // self._block) * self._block
+        if (had := len(sequence.tokens)) < end:
+            sequence.tokens += (new := tokens_of(req, had, end))
+            chain.grow(new)
+        return min(blocks, self._budget.cover(sequence.request, chain.keys, link.capacity))
 
     def _resumable_tokens(self, sequences: list[SentSequence]) -> int:
         if self._checkpoints is None:
@@ -278,11 +281,6 @@ class Exporter:
         positions = np.add.outer(starts, np.arange(self._block)).ravel()
         return self._req_to_token.view(-1).index_select(0, to_device(positions, self._req_to_token.device))
 
-    def _read_tokens(self, sequence: SentSequence, req: Req, blocks: int) -> None:
-        """Extend the sequence's tokens to cover the first ``blocks`` blocks."""
-        had = len(sequence.tokens)
-        sequence.tokens += tokens_of(req, had, max(had, blocks * self._block))
-
     def _free_blocks(self) -> int:
         """How many blocks may be exported now."""
         return 0 if clock.monotonic() < self._not_before else self._sender.free_blocks()
@@ -315,7 +313,8 @@ class Exporter:
         self._budget.release(sequence.request)
         if total < self.min_context or sequence.content != self.content or was_left_out:
             return
-        self._read_tokens(sequence, req, total // self._block)
+        had = len(sequence.tokens)
+        sequence.tokens += tokens_of(req, had, max(had, total - total % self._block))
         sequence.next_token = tokens_of(req, len(sequence.tokens), len(sequence.tokens) + self._is_bigram)
         self._finished.append(sequence)
         self._finished_tokens += len(sequence.tokens)

@@ -89,7 +89,7 @@ class StoreIndex:
             if parent_block is None:
                 return None, []
             parent_block.pins += 1  # the parent must not be evicted for its own child
-        evicted = self._evict_if_full(live)
+        evicted = [] if self._free else self._evict(live)
         if parent_block is not None:
             parent_block.pins -= 1
         if not self._free:
@@ -102,8 +102,9 @@ class StoreIndex:
             depth = parent_block.depth + 1
         else:
             self._roots.setdefault(key[:STEM_BYTES], set()).add(key)
-        self._blocks[key] = Block(slot, parent, depth, checksum, tokens, origin)
-        self._use([key])
+        self._uses += 1
+        self._blocks[key] = Block(slot, parent, depth, checksum, tokens, origin, used=self._uses)
+        self._mark_evictable(key)
         return slot, evicted
 
     def extend_live(self, request: bytes, leaf: bytes) -> None:
@@ -194,9 +195,7 @@ class StoreIndex:
         while (key := self._oldest_idle()) is not None:
             self._drop(key)
 
-    def _evict_if_full(self, live: bool) -> list[bytes]:
-        if self._free:
-            return []
+    def _evict(self, live: bool) -> list[bytes]:
         victim = self._oldest_idle()
         if victim is None and live:
             victim = self._shortest_live()

@@ -107,9 +107,7 @@ class KeyChain:
 
     def grow_to(self, tokens: array[int]) -> None:
         """Append the keys of all blocks that have none. ``tokens`` are those of the whole sequence."""
-        keys, block = self.keys, self._block
-        if new := tokens[len(keys) * block :].tobytes():
-            keys += keys_behind(keys[-1] if keys else self.root, new, block * tokens.itemsize)
+        self.grow(tokens[len(self.keys) * self._block :])
 
     def parent_of(self, block: int) -> bytes | None:
         return self.keys[block - 1] if block else None

@@ -239,16 +239,10 @@ class ShadowSender:
 
     def _wait(self) -> None:
         """Block until there may be work: a reply, queued KV, or a timer."""
-        poller = zmq.Poller()
-        poller.register(self._wake, zmq.POLLIN)
-        if self._socket is not None:
-            poller.register(self._socket, zmq.POLLIN)
-        pause = self._not_before - clock.monotonic()
-        poller.poll(min(IDLE_POLL_MS, int(pause * 1000) + 1) if pause > 0 else IDLE_POLL_MS)
-        try:
+        wake, pause = (self._wake, zmq.POLLIN), self._not_before - clock.monotonic()
+        timeout_ms = min(IDLE_POLL_MS, int(pause * 1000) + 1) if pause > 0 else IDLE_POLL_MS
+        if wake in zmq.zmq_poll([wake] if self._socket is None else [wake, (self._socket, zmq.POLLIN)], timeout_ms):
             os.eventfd_read(self._wake)
-        except BlockingIOError:
-            pass
 
     def _step(self) -> None:
         """Do all work that is possible without blocking."""
@@ -434,7 +428,8 @@ class ShadowSender:
     def _lag_ms(self) -> float:
         """Age of the oldest copy that the target has not acknowledged."""
         pending = [] if self.link is None else [sent.at for sent in islice(self.link.in_flight, 1)]
-        pending += [item.at for link, item in list(self._queue)[:1] if link is self.link and isinstance(item, _Piece)]
+        link, item = self._queue[0] if self._queue else (None, None)
+        pending += [item.at] if link is self.link and isinstance(item, _Piece) else []
         return round((clock.monotonic() - min(pending)) * 1e3, 1) if pending else 0.0
 
     def _next_sequence(self) -> int:

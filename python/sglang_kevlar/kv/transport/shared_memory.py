@@ -15,7 +15,7 @@ import numpy as np
 from sglang_kevlar.kv.transport.base import Incoming, Outgoing, TransportError
 
 #: the source's path of the memfd, and the memfd's name
-_DESCRIPTOR = re.compile(r"(/proc/\d+/fd/\d+) (kevlar-[0-9a-f]{8}-g\d+e\d+\.window\d+\.\d+)")
+_DESCRIPTOR = re.compile(r"(/proc/\d+/fd/\d+):(kevlar-[0-9a-f]{8}-g\d+e\d+\.window\d+\.\d+)")
 
 
 class SharedMemory:
@@ -65,7 +65,7 @@ class OutgoingWindow(Outgoing):
         except OSError as error:
             self._close_file()
             raise TransportError(f"{size} bytes of shared memory: {error}") from None
-        self.descriptor = f"/proc/{os.getpid()}/fd/{self._file} {name}"
+        self.descriptor = f"/proc/{os.getpid()}/fd/{self._file}:{name}"
 
     def close(self) -> None:
         self._close_file()
