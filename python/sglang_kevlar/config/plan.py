@@ -260,6 +260,10 @@ class Paths:
         #: Glob pattern for `trainer_members`.
         self.all_trainer_members = f"{glob.escape(run_dir)}/trainer.*"
 
+    def shutdown_stage(self, stage: str) -> str:
+        """See `runtime.processes.shutdown`."""
+        return f"{self.run_dir}/shutdown.{stage}"
+
     def group_plan(self, group: int) -> str:
         return f"{self.run_dir}/g{group}.plan.json"
 

@@ -28,6 +28,7 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, 
 from sglang_kevlar.runtime import local_address
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
+from sglang_kevlar.runtime.processes.shutdown import outlast_drain
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.orders import Order, OrderReader
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
@@ -51,6 +52,7 @@ class GroupMember:
     def __init__(self, args: argparse.Namespace, role: Role, member: str) -> None:
         self.role = role
         self.paths = Paths(args.run_dir)
+        outlast_drain(self.paths)
         self.group: int = args.group
         self.member = member
         self.status = StatusWriter(args.ready_fd)

@@ -60,16 +60,18 @@ class GracefulShutdown:
         #: ids of the requests that other frontends resume
         self._handed_over: set[str] = set()
 
-    async def end(self) -> None:
-        """Return once all requests have finished. Those that exceed the drain timeout fail with an error that says
-        so."""
+    async def end(self, is_cut: Callable[[], bool] = lambda: False) -> None:
+        """Return once all requests have finished. Those that exceed the drain timeout fail with an error that says so.
+
+        ``is_cut``: whether the operator has ended the drain, which has the same effect.
+        """
         for plugin in self._plugins:
             plugin.begin_drain()
         connections.close_after_next()
         for relayed in self._relayed:
             relayed.refuse(SHUTTING_DOWN)
-        if not await self._ended_within(self._seconds):
-            await self._cut()
+        if not await self._ended_within(self._seconds, is_cut):
+            await self._cut("in time" if is_cut() else f"within {self._seconds:g} s")
             await self._ended_within(FINAL_RESPONSES_TIMEOUT_S / 2)
         self._hand_over()
         for plugin in self._plugins:
@@ -83,7 +85,7 @@ class GracefulShutdown:
         for plugin in self._plugins:
             plugin.on_stopped()
 
-    async def _ended_within(self, seconds: float) -> bool:
+    async def _ended_within(self, seconds: float, is_cut: Callable[[], bool] = lambda: False) -> bool:
         deadline = clock.monotonic() + seconds
         logged, last_seen = 0, -_LINGER_S
         while True:
@@ -94,16 +96,16 @@ class GracefulShutdown:
                 last_seen = now
             elif not connections.are_open() or now - last_seen >= _LINGER_S:
                 return True
-            if now > deadline:
+            if now > deadline or is_cut():
                 return not requests
             if requests not in (0, logged):
                 logger.info("draining: %d requests remain", requests)
             logged = requests
             await asyncio.sleep(0.1)
 
-    async def _cut(self) -> None:
+    async def _cut(self, when: str) -> None:
         self._hand_over()
-        why = f"the server was shut down, and the response did not finish within {self._seconds:g} s: ask again"
+        why = f"the server was shut down, and the response did not finish {when}: ask again"
         failure = Failure(503, why, "shutdown", RETRY_AFTER_S)
         for relayed in self._relayed:
             relayed.cut(failure)

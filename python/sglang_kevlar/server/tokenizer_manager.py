@@ -52,6 +52,7 @@ from sglang_kevlar.observability.history import History
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, forget_dead_processes, shadow_gauges
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
+from sglang_kevlar.runtime.processes.shutdown import Stage
 from sglang_kevlar.server import large_batches, schema_cache
 from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
 from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, RouterAdapterRegistry
@@ -506,7 +507,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         timeout_s = self.plan.kevlar.drain_timeout
         shutdown = GracefulShutdown(self.failover, self.plugins, self._count_generating, timeout_s, relayed)
         self._is_draining = True
-        await shutdown.end()
+        await shutdown.end(lambda: Stage.CUT.has_begun(self.paths))
         self.stop()
         shutdown.notify_clients()
         fail_unstarted_responses(SHUTTING_DOWN)

@@ -141,6 +141,18 @@ def drain_on_sigterm(child: Child) -> None:
     hang(child)
 
 
+def drain_until_cut(child: Child) -> None:
+    from sglang_kevlar.config.plan import Paths
+    from sglang_kevlar.runtime.processes.shutdown import Stage
+
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    child.say(status="ready")
+    child.log("drains")
+    while not Stage.CUT.has_begun(Paths(child.run_dir)):
+        time.sleep(0.01)
+    sys.exit(3)
+
+
 def hang_and_ignore_sigterm(child: Child) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     hang(child)

@@ -19,10 +19,11 @@ from kevlar_testing.fakes.supervised_group import LAUNCH_ID, alive, pid_of, supe
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths
-from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.causes import Symptom, decode_symptoms
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
+from sglang_kevlar.runtime.processes.shutdown import Stage
 
 pytestmark = pytest.mark.gate
 
@@ -297,6 +298,19 @@ def test_second_node_leaves_the_group_on_sigterm(both: Group) -> None:
     assert down.kind == "left" and "this node shuts down" in down.cause
     assert both.nodes[1].wait() == 0
     eventually(lambda: gone(*pids))
+
+
+def test_second_node_asks_for_a_drain_and_leaves_when_its_ranks_are_idle(group: Group) -> None:
+    group.start(0)
+    second = group.start(1, [member_behaviors.compute_until_file_exists, "drained"])
+    group.report("ready")
+    Stage.DRAIN.begin(second.paths)  # as its launcher does
+    second.signal(signal.SIGTERM)
+    while not (report := group.report("")).suspicions_elsewhere:
+        assert report.phase == "ready"
+    assert decode_symptoms(report.suspicions_elsewhere) == {Symptom.EXITING} and second.has("rank1")
+    (second.run_dir / "drained").touch()
+    assert group.report("down").kind == "left" and second.wait() == 0
 
 
 def test_second_node_ends_its_ranks_and_waits_when_the_first_node_gets_sigterm(both: Group) -> None:

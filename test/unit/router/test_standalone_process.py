@@ -12,6 +12,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import httpx
@@ -38,6 +39,7 @@ from sglang_kevlar.router.launch import ALWAYS
 from sglang_kevlar.router.relay.standalone import flags
 from sglang_kevlar.router.relay.standalone.ports import open_ports
 from sglang_kevlar.runtime.launcher import signals
+from sglang_kevlar.runtime.processes.shutdown import REPEATED_INTERRUPT_S
 
 pytestmark = pytest.mark.gate
 
@@ -80,7 +82,7 @@ class PausedStream:
 
 
 @pytest.mark.io
-async def test_sigterm_drains_streams_and_reload_signals_are_ignored(tmp_path: Path) -> None:
+async def test_sigterm_drains_streams_whatever_other_signals_come(tmp_path: Path) -> None:
     stream = PausedStream()
     async with worker(stream.script) as one, router_process([*ROUTER, "--worker-urls", one.url], tmp_path) as router:
         async with client(router.url) as http, client(router.url) as late:
@@ -88,6 +90,9 @@ async def test_sigterm_drains_streams_and_reload_signals_are_ignored(tmp_path: P
             for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM):
                 router.process.send_signal(number)
             await router.until_logged("SIGTERM: draining")
+            for number in (signal.SIGTERM, signal.SIGQUIT, signal.SIGINT):
+                router.process.send_signal(number)
+                await router.until_logged(f"{number.name}: shutting down already")
             assert (await late.get("/readyz")).status_code == 503
             refused = await late.post("/generate", json=count_to(2))
             assert refused.status_code == 503 and "retry-after" in refused.headers
@@ -97,7 +102,7 @@ async def test_sigterm_drains_streams_and_reload_signals_are_ignored(tmp_path: P
         assert await router.exit_status() == 0 and "Traceback" not in router.log
 
 
-@pytest.mark.parametrize("ending", ["second signal", "drain timeout"])
+@pytest.mark.parametrize("ending", ["second Ctrl-C", "drain timeout"])
 @pytest.mark.io
 async def test_a_drain_that_ends_early_leaves_no_stream_looking_complete(tmp_path: Path, ending: str) -> None:
     stream, timeout = PausedStream(), "0" if ending == "drain timeout" else "3600"
@@ -105,10 +110,11 @@ async def test_a_drain_that_ends_early_leaves_no_stream_looking_complete(tmp_pat
         command = [*ROUTER, "--worker-urls", one.url, "--shutdown-grace-period-secs", timeout]
         async with router_process(command, tmp_path) as router, client(router.url) as http:
             response = await stream.begin(http)
-            router.process.terminate()
-            await router.until_logged("SIGTERM: draining")
-            if ending == "second signal":
-                router.process.terminate()
+            router.process.send_signal(signal.SIGINT)
+            await router.until_logged("SIGINT: draining")
+            if ending == "second Ctrl-C":
+                await asyncio.to_thread(time.sleep, REPEATED_INTERRUPT_S)
+                router.process.send_signal(signal.SIGINT)
             text = (await response.aread()).decode()
             assert "shut down" in events_of(text)[-1]["error"]["message"] and "[DONE]" not in text
             assert await router.exit_status() == 0 and "Traceback" not in router.log

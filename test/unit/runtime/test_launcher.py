@@ -24,6 +24,7 @@ from kevlar_testing.small_disk import with_small_disk
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
+from sglang_kevlar.runtime.processes.shutdown import REPEATED_INTERRUPT_S
 
 pytestmark = pytest.mark.gate
 
@@ -125,13 +126,33 @@ def test_groups_serve_while_the_frontend_drains(server: Server) -> None:
     assert (server.scripts / "alive").read_text() == "True"
 
 
-def test_a_second_signal_exits_immediately(server: Server) -> None:
+def test_only_a_second_ctrl_c_ends_a_drain_during_which_a_crashed_group_is_restarted(server: Server) -> None:
+    server.behave("frontend", child_behaviors.drain_until_cut)
+    server.start()
+    server.up()
+    eventually(lambda: server.started("drains"))
+    server.process.terminate()
+    eventually(lambda: "shutting down when" in server.stderr())
+    for number in (signal.SIGTERM, signal.SIGQUIT, signal.SIGINT):
+        server.process.send_signal(number)
+        eventually(lambda number=number: f"{number.name}: shutting down already" in server.stderr())
+    os.kill(server.started("supervisor0")[0], signal.SIGKILL)
+    server.wait_started("supervisor0", 2)
+    time.sleep(REPEATED_INTERRUPT_S)
+    assert alive(server.started("frontend")[0])
+    server.process.send_signal(signal.SIGINT)
+    assert server.wait() == 3  # the frontend has exited by itself
+
+
+def test_a_third_ctrl_c_kills_a_frontend_that_hangs(server: Server) -> None:
     server.behave("frontend", child_behaviors.hang_and_ignore_sigterm)
     server.start()
     server.up()
-    server.process.terminate()
-    eventually(lambda: "shutting down" in server.stderr())
-    server.process.terminate()
+    for logged in ("shutting down when", "ending the remaining requests"):
+        server.process.send_signal(signal.SIGINT)
+        eventually(lambda logged=logged: logged in server.stderr() or server.process.poll() is not None)
+        time.sleep(REPEATED_INTERRUPT_S)
+    server.process.send_signal(signal.SIGINT)
     server.wait()
     assert not any(alive(pid) for pid in server.everyone())
 

@@ -14,8 +14,9 @@ from kevlar_testing.cpu_limiter import little_cpu
 from kevlar_testing.fakes import member_behaviors, supervisor_behaviors
 from kevlar_testing.fakes.supervised_group import LAUNCH_ID, Group, alive, pid_of
 from kevlar_testing.waiting import eventually
-from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, instance_id
+from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, Paths, instance_id
 from sglang_kevlar.runtime.processes.process import identify
+from sglang_kevlar.runtime.processes.shutdown import SIGNAL_GRACE_S, Stage
 
 pytestmark = pytest.mark.gate
 
@@ -214,6 +215,18 @@ def test_sigterm_ends_everything(group: Group) -> None:
     assert not any(alive(member.pid) for member in report.members)
     assert group.leftovers() == []
     assert group.report(lambda r: r.phase == "stopped").members == []
+
+
+def test_sigterm_during_a_drain_waits_until_the_launcher_stops_the_groups(group: Group) -> None:
+    group.start()
+    report, paths = group.ready(), Paths(str(group.run_dir))
+    Stage.DRAIN.begin(paths)
+    group.process.terminate()
+    with pytest.raises(AssertionError, match="no such report"):
+        group.report(lambda r: r.phase != "ready", timeout=1.5 * SIGNAL_GRACE_S)
+    assert all(alive(member.pid) for member in report.members)
+    Stage.STOP.begin(paths)
+    assert group.wait() == 0
 
 
 def test_member_that_ignores_sigterm_is_killed(group: Group) -> None:

@@ -23,6 +23,7 @@ import sys
 from sglang_kevlar.cluster.gateway.spot_notices import Notice
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths, group_plan
+from sglang_kevlar.runtime.processes.shutdown import Stage
 from sglang_kevlar.runtime.processes.status import StatusWriter
 
 #: the time between two calls of `SharedGroup.tick`
@@ -91,7 +92,7 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
         reason = "the group shuts down"
         shared.leave(why)
         deadline = loop.time() + seconds
-        while shared.is_needed and loop.time() < deadline:
+        while shared.is_needed and loop.time() < deadline and not Stage.CUT.has_begun(paths):
             shared.tick()
             shared.group.check()
             await asyncio.sleep(TICK_S)

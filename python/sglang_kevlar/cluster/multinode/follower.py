@@ -21,11 +21,16 @@ from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, N
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.heartbeat import loop_heartbeat
+from sglang_kevlar.runtime.processes.shutdown import Stage
 from sglang_kevlar.runtime.supervisor import group_files
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+
+#: A drain is over when the ranks have run no forward pass for this long.
+DRAINED_AFTER_S = 2.0
 
 
 class Follower(NodeSupervisor):
@@ -39,6 +44,8 @@ class Follower(NodeSupervisor):
         self._shadows = ShadowReader(plan, paths)
         #: whether a rank of another node is held up, for which the ranks here may wait
         self._held_up_elsewhere = False
+        #: whether this node exits once the group has no requests
+        self._is_draining = False
         #: the sockets to the first node that the loop polls
         self._dialled: list[zmq.Socket[bytes]] = []
         #: the newest state of this node, while it is not yet sent to the first node
@@ -146,10 +153,21 @@ class Follower(NodeSupervisor):
             self._report()
 
     def _local_status(self) -> tuple[bool, list[str]]:
-        """Whether a rank here is in a long step, and which ones are held up."""
+        """Whether a rank here is in a long step, and the suspicions about this node."""
         if self._local is None or self._phase != "ready":
             return False, []
-        return self._local.busy, self._local.held_up
+        return self._local.busy, self._local.held_up + [Symptom.EXITING.of("it")] * self._is_draining
+
+    def _serves_drain(self, waited_s: float) -> bool:
+        """This host has no gateway that could say when the group's requests have ended or migrated."""
+        is_in_use = self._local is not None and clock.monotonic() - self._local.computed_at < DRAINED_AFTER_S
+        if not is_in_use or waited_s >= self._plan.kevlar.drain_timeout:
+            Stage.STOP.begin(self._paths)
+            return False
+        if not self._is_draining:
+            self._is_draining = True
+            self._report()
+        return True
 
     def _stop(self) -> None:
         if self._phase not in coordination.RUNNING or self._dialler.end.phase != "joined":

@@ -68,11 +68,8 @@ class LaunchesTogether:
     def _wait(self) -> None:
         left = min(self._due.values(), default=float("inf")) - clock.monotonic()
         ready, _, _ = select.select([self._signals], [], [], None if left == float("inf") else max(0.0, left))
-        if ready and any(map(_terminates, self._signals.recv(64))):
-            if self._ending:  # the second signal: at once
-                for child in self._running.values():
-                    child.signal(signal.SIGTERM)
-            self._end_next()
+        for number in filter(_terminates, self._signals.recv(64) if ready else b""):
+            self._end_next(number)  # the launch knows what a repeated signal means
 
     def _on_exit(self, name: str, status: int) -> None:
         if status < 0 and not self._ending:
@@ -82,13 +79,13 @@ class LaunchesTogether:
         self._exit_status = self._exit_status or max(0, status)
         self._end_next()
 
-    def _end_next(self) -> None:
-        """Send SIGTERM to the first launch that still runs. The next one follows when it has exited."""
+    def _end_next(self, number: int = signal.SIGTERM) -> None:
+        """Send a signal to the first launch that still runs. The next one follows when it has exited."""
         self._ending = True
         self._due.clear()
         for name in self._commands:
             if (child := self._running.get(name)) is not None:
-                child.signal(signal.SIGTERM)
+                child.signal(number if number == signal.SIGINT else signal.SIGTERM)
                 return
 
 

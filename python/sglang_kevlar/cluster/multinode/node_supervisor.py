@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 from abc import abstractmethod
 from collections.abc import Callable, Iterable
@@ -42,6 +43,8 @@ class LocalWatch:
         self.next_poll = 0.0
         #: whether a rank here is in a long phase, for which ranks of other nodes may wait
         self.busy = False
+        #: when a rank here was last seen in a forward pass
+        self.computed_at = -math.inf
 
     @property
     def held_up(self) -> list[str]:
@@ -54,6 +57,8 @@ class LocalWatch:
         # An idle rank waits for the first rank, which runs on another node. That node judges the first rank.
         obs, _ = observe(self._processes, self._args, now, leave_out=Phase.IDLE, compilers=self._compilers)
         self.busy = any(is_in_long_phase(beat, self._args, now) for beat in obs.beats.values())
+        if any(beat.phase is Phase.FORWARD for beat in obs.beats.values()):
+            self.computed_at = now
         self._evidence.on_report(suspicions_elsewhere=[Symptom.HELD_UP.of("another node")] if held_up_elsewhere else [])
         return self._evidence.observe(obs, now)
 

@@ -17,7 +17,7 @@ from sglang_kevlar.runtime.processes.status import start_launcher
 _HEALTH_TIMEOUT_S = 30.0
 #: pause between two health checks
 _POLL_INTERVAL_S = 0.2
-#: how long the launcher has to exit after each SIGTERM, when the calling program has failed
+#: how long the launcher has to exit after SIGTERM, when the calling program has failed
 _STOP_TIMEOUT_S = 10.0
 
 
@@ -42,9 +42,9 @@ def serve(flags: Sequence[str], health_url: str, launch_callback: Callable[[], N
                     cause = str(message.get("cause", ""))
             exit_status = launcher.wait()
     except BaseException:
-        # Usually an exception from the callback. A second signal makes the launcher exit immediately.
-        for _ in range(2):
-            launcher.terminate()
+        # Usually an exception from the callback. The janitor cleans up after a launcher that was killed.
+        for stop in (launcher.terminate, launcher.kill):
+            stop()
             with suppress(subprocess.TimeoutExpired):
                 launcher.wait(_STOP_TIMEOUT_S)
         raise

@@ -55,6 +55,7 @@ from sglang_kevlar.runtime.processes.process import (
     record,
     spawn,
 )
+from sglang_kevlar.runtime.processes.shutdown import HOW_TO_CUT, Interrupts, Stage
 from sglang_kevlar.runtime.processes.status import StatusReader, StatusWriter
 from sglang_kevlar.version import __version__
 
@@ -89,7 +90,7 @@ class _Role:
         self.ready_at: float | None = None
         #: whether any process of this role was ever ready
         self.was_ready = False
-        #: when to start the next process; None while one runs, and during shutdown
+        #: when to start the next process; None while one runs, and if none follows
         self.due: float | None = None
         self.cause = ""
         #: whether the role ends with its current process
@@ -139,6 +140,7 @@ class Launcher:
         #: the stage of the shutdown: "frontend" (which may be a gateway), then "groups"; None while the server runs
         self._ending: str | None = None
         self._deadline = float("inf")
+        self._interrupts = Interrupts()
         self._signals = signal_socket
         self._watch(signal_socket.fileno(), self._on_signal)
         self._watch_owner()
@@ -215,7 +217,7 @@ class Launcher:
         now = clock.monotonic()
         self._helpers.step(now)
         for role in self._roles:
-            if self._ending is None and role.due is not None and now >= role.due:
+            if self._restarts(role) and role.due is not None and now >= role.due:
                 try:
                     self._start(role)
                 except OSError as error:
@@ -227,6 +229,11 @@ class Launcher:
                     log(f"{role.name} cannot be started: {error}; next try in {delay:g} s")
         if now >= self._standby.due:
             self._standby.spawn()
+
+    def _restarts(self, role: _Role) -> bool:
+        """A frontend that drains may hold requests for a group that has crashed. A gateway exits instead."""
+        is_needed = self._ending == "frontend" and self._internal.front == FRONTEND and not self._exit_status
+        return self._ending is None or (is_needed and role.group is not None and self._any_ready())
 
     def _start(self, role: _Role) -> None:
         """Raises OSError if the process cannot be created."""
@@ -357,7 +364,7 @@ class Launcher:
         if role.status is not None:
             self._on_status(role)
             self._drop_status(role)
-        if self._ending is None:
+        if self._restarts(role):
             self._restart_or_fail(role, child.pid, status)
         elif role.group is None:
             self._exit_status = self._exit_status or max(0, status)
@@ -421,11 +428,11 @@ class Launcher:
     def _end_frontend(self) -> None:
         """Send SIGTERM to the frontends, which drain their requests. The groups are stopped afterwards."""
         self._ending = "frontend"
+        Stage.DRAIN.begin(self._paths)
         self._standby.end()
         self._ports.keep([])  # the next server may start while this one drains
         self._deadline = clock.monotonic() + self._kevlar.drain_timeout + FINAL_RESPONSES_TIMEOUT_S
-        for role in self._roles:
-            role.due = None
+        self._cancel_restarts()
         running = self._running(frontend=True)
         for role in running:
             assert role.child is not None
@@ -436,11 +443,30 @@ class Launcher:
 
     def _end_groups(self) -> None:
         self._ending = "groups"
+        self._cancel_restarts()
         self._deadline = clock.monotonic() + STOP_TIMEOUT_S
+        if self._follows:  # the supervisor drains, and begins the last stage itself
+            self._deadline += self._kevlar.drain_timeout
+        else:
+            Stage.STOP.begin(self._paths)
         for role in self._running(frontend=False):
             assert role.child is not None
             role.child.signal(signal.SIGTERM)
             role.child.signal(signal.SIGCONT)
+
+    def _cancel_restarts(self) -> None:
+        for role in self._roles:
+            if not self._restarts(role):
+                role.due = None
+
+    def _cut_drain(self) -> None:
+        """Let the frontends fail their requests now. If that was ordered already, kill all processes."""
+        if self._ending == "groups" or Stage.CUT.has_begun(self._paths):
+            self._kill_all()
+            return
+        log("ending the remaining requests with an error")
+        Stage.CUT.begin(self._paths)
+        self._deadline = min(self._deadline, clock.monotonic() + FINAL_RESPONSES_TIMEOUT_S)
 
     def _on_shutdown_timeout(self) -> None:
         self._deadline = float("inf")
@@ -450,6 +476,8 @@ class Launcher:
             self._kill_all()
 
     def _kill_all(self) -> None:
+        self._ending = "groups"
+        self._cancel_restarts()
         for role in self._roles:
             if role.child is not None:
                 role.child.kill()
@@ -460,11 +488,13 @@ class Launcher:
                 self._reap_adopted()
             elif signals.is_ignored(number):
                 log(f"{signal.Signals(number).name} is ignored: there is nothing to reload or reopen")
+            elif self._interrupts.is_repeated(number, clock.monotonic()):
+                self._cut_drain()
             elif self._ending is None:
-                log("shutting down; signal again to exit immediately")
                 self._end_frontend()
+                log(f"shutting down when the requests in flight have finished; {HOW_TO_CUT}")
             else:
-                self._kill_all()
+                log(f"{signal.Signals(number).name}: shutting down already")
 
     def _reap_adopted(self) -> None:
         own = {role.child.pid for role in self._roles if role.child is not None} | self._standby.pids

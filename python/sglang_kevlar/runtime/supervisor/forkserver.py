@@ -30,6 +30,7 @@ from typing import Literal, NoReturn
 
 from sglang_cpu import cgroups
 from sglang_kevlar.config.plan import Paths, group_plan
+from sglang_kevlar.runtime.processes.shutdown import outlast_drain
 
 #: the size limit of a message in bytes, and how many file descriptors come with a request
 MAX_MESSAGE_BYTES = 1 << 16
@@ -197,6 +198,7 @@ def main() -> None:
 
         import_upstream(plan)
         _import_the_rest()
+    outlast_drain(Paths(args.run_dir))  # a rank may crash during a drain
     serve(channel)
 
 

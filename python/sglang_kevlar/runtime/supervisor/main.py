@@ -50,6 +50,7 @@ from sglang_kevlar.runtime.processes.process import (
     record,
 )
 from sglang_kevlar.runtime.processes.run_dir import end_recorded
+from sglang_kevlar.runtime.processes.shutdown import SIGNAL_GRACE_S, Stage
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor import group_files
 from sglang_kevlar.runtime.supervisor.commands import Commands, engine_commands, meeting_port
@@ -124,6 +125,8 @@ class Supervisor(EpochController[Member]):
         self._progress = StartProgress(os.getppid() if exit_on_failed_start else os.getpid())
         #: when to exit for a new plan even if members are left
         self._new_plan_deadline = float("inf")
+        #: when the first SIGTERM came that `_obey_sigterm` has not acted on
+        self._sigterm_at: float | None = None
         #: the newest report, encoded
         self._last_report = b""
         self._handlers: dict[object, Callable[[], None]] = {}
@@ -181,6 +184,7 @@ class Supervisor(EpochController[Member]):
                 # An earlier handler in this loop iteration may have removed this one.
                 if (handler := self._handlers.get(source)) is not None:
                     handler()
+            self._obey_sigterm()
             self._check_deadlines()
         if not (hands_over := self._can_hand_over()):
             self._forks.end()
@@ -191,6 +195,7 @@ class Supervisor(EpochController[Member]):
             signal.signal(signal.SIGTERM, signal.SIG_DFL)  # until the successor handles it
             signal.set_wakeup_fd(-1)
             self._on_signal()
+            self._obey_sigterm()
             if self._exit_status == EXIT_NEW_PLAN:
                 raise NewPlanError(self._forks)
         return self._exit_status
@@ -512,9 +517,24 @@ class Supervisor(EpochController[Member]):
         self._reap_adopted()
         if signal.SIGQUIT in numbers:
             self._on_quit()
-        if signal.SIGTERM in numbers:
-            self._exit_status = 0 if self._exit_status == EXIT_NEW_PLAN else self._exit_status
-            self._on_shutdown()
+        if signal.SIGTERM in numbers and self._sigterm_at is None:
+            self._sigterm_at = clock.monotonic()
+
+    def _obey_sigterm(self) -> None:
+        """Shut down, unless the signal went to all processes and the launcher drains. Called with each report."""
+        if self._sigterm_at is None:
+            return
+        if not Stage.STOP.has_begun(self._paths):
+            waited_s = clock.monotonic() - self._sigterm_at
+            if self._serves_drain(waited_s) if Stage.DRAIN.has_begun(self._paths) else waited_s < SIGNAL_GRACE_S:
+                return
+        self._sigterm_at = None
+        self._exit_status = 0 if self._exit_status == EXIT_NEW_PLAN else self._exit_status
+        self._on_shutdown()
+
+    def _serves_drain(self, waited_s: float) -> bool:
+        """Whether the group is still needed. Here the launcher decides that, and then begins `Stage.STOP`."""
+        return True
 
     def _stop(self) -> None:
         super()._stop()

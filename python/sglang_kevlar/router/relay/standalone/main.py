@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 
 import uvloop
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics
 from sglang_kevlar.router.relay.standalone.app import application
@@ -23,6 +24,7 @@ from sglang_kevlar.router.workers import tls
 from sglang_kevlar.router.workers.discovery.kubernetes_api import why_not_in_cluster
 from sglang_kevlar.runtime.launcher.output import passing
 from sglang_kevlar.runtime.launcher.signals import is_ignored
+from sglang_kevlar.runtime.processes.shutdown import HOW_TO_CUT, Interrupts
 from sglang_kevlar.server.garbage import CollectAfterFailover
 from sglang_kevlar.server.graceful_shutdown import RETRY_AFTER_S, GracefulShutdown
 
@@ -126,12 +128,18 @@ def _signals() -> Iterator[asyncio.Queue[int]]:
 
 
 async def _drain_on_signal(router: StandaloneRouter, signals: asyncio.Queue[int], timeout_s: float) -> None:
-    """Returns when the requests in flight at the first signal have ended, or at a second signal."""
-    name = signal.Signals(await signals.get()).name
-    logger.info("%s: draining requests for up to %g s; a second signal stops the router at once", name, timeout_s)
+    """Returns when the requests in flight at the first signal have ended, or at a deliberate second Ctrl-C."""
+    number, interrupts = await signals.get(), Interrupts()
+    interrupts.is_repeated(number, clock.monotonic())
+    logger.info("%s: draining requests for up to %g s; %s", signal.Signals(number).name, timeout_s, HOW_TO_CUT)
+
+    async def until_cut() -> None:
+        while not interrupts.is_repeated(number := await signals.get(), clock.monotonic()):
+            logger.info("%s: shutting down already", signal.Signals(number).name)
+
     router.is_draining = True
     shutdown = GracefulShutdown(router.failover, [], lambda: 0, timeout_s, [router.relay.responses])
-    waits = [asyncio.create_task(shutdown.end()), asyncio.create_task(signals.get())]
+    waits = [asyncio.create_task(shutdown.end()), asyncio.create_task(until_cut())]
     _, pending = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
     for task in pending:
         task.cancel()
