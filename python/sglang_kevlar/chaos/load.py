@@ -19,7 +19,7 @@ from sglang_kevlar.config.files import text_of
 #: Delay before a client sends its next request after a rejection or a connection error.
 RETRY_DELAY_S = 0.2
 MAX_ERROR_CHARS = 300
-#: Keep-alive timeout of idle connections. Servers close them after 5 s, and lose a request sent at that moment.
+#: Keep-alive timeout of idle connections. SGLang closes them after 5 s, and loses a request sent at that moment.
 KEEPALIVE_TIMEOUT_S = 2
 MAX_EVENT_BYTES = 64 << 20
 

@@ -483,6 +483,15 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             relay_mode=True,
         ),
     ] = 15.0
+    early_keep_alive: Annotated[
+        bool,
+        Flag(
+            "Start a stream that has sent nothing for --stream-keep-alive, as while its new request is held through an "
+            "outage, and send keep-alives. A later refusal then comes as an error event, which SDKs do not retry, "
+            "instead of 503 with Retry-After. For proxies that cut silent requests. Always on for Codex.",
+            relay_mode=True,
+        ),
+    ] = False
     stream_retention: Annotated[
         float,
         Flag(

@@ -9,7 +9,9 @@ else.
 
 from __future__ import annotations
 
+import contextlib
 import json
+from collections.abc import Mapping
 from enum import Enum
 from http import HTTPStatus
 from typing import Any
@@ -128,6 +130,18 @@ def with_openai_error(body: bytes) -> bytes:
         return body
     error = {name: flat.get(name) for name in ("message", "type", "param")}
     return _json({**flat, "error": {**error, "code": str(flat.get("code"))}})
+
+
+def failure_in(start: Mapping[str, Any], body: bytes) -> Failure:
+    """What an error response says, in any of these formats. ``start``: its first ASGI message."""
+    said: Any = body[:_MAX_TEXT_CHARS].decode(errors="replace")
+    with contextlib.suppress(ValueError, RecursionError):
+        said = json.loads(body)
+    while isinstance(said, dict) and (inner := said.get("error") or said.get("message") or said.get("detail")):
+        said = inner
+    status = start["status"] if start["status"] in {each for each in HTTPStatus if each >= 400} else 502
+    retry_after = next((value for name, value in start.get("headers", ()) if name.lower() == b"retry-after"), b"")
+    return Failure(status, str(said)[:_MAX_TEXT_CHARS], "invalid", int(retry_after) if retry_after.isdigit() else None)
 
 
 def _truncated(value: Any) -> Any:

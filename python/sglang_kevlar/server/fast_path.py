@@ -69,7 +69,8 @@ class ClientConnection:
     @property
     def takes_pieces(self) -> bool:
         """Whether pieces of a response may be written past ``send``: each is a chunk of HTTP/1.1."""
-        return getattr(self.cycle, "chunked_encoding", None) is True and hasattr(self.cycle, "flow")
+        is_chunked = getattr(self.cycle, "chunked_encoding", None) is True and hasattr(self.cycle, "flow")
+        return is_chunked and not getattr(self.cycle, "response_complete", False)
 
 
 class ClientConnections:

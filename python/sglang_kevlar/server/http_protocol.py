@@ -6,12 +6,14 @@
 * A response to an HTTP/1.0 client is not chunked.
 * A disconnect reaches all pipelined requests. Uvicorn tells only the last one.
 * A request's head, and the trailer of a chunked body, are bounded in size. The head is bounded in time, too.
+* A connection that has sent nothing yet is idle like any other. Idle connections give way when descriptors run out.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import os
+from collections import OrderedDict, deque
 from http import HTTPStatus
 
 import httptools
@@ -20,11 +22,27 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResp
 
 #: the request line and all headers together
 MAX_HEAD_BYTES = 64 << 10
-#: for a whole head, from its first byte or from the start of a new connection
+#: SGLang's variable for how long an idle connection stays open
+IDLE_TIMEOUT_VARIABLE = "SGLANG_TIMEOUT_KEEP_ALIVE"
+#: A request is lost if its connection is closed just as it is sent, so the client's pool should close first. Those of
+#: common clients and proxies keep a connection for 60 or 90 s, and Google's load balancers for 600 s. SGLang has 5 s.
+IDLE_TIMEOUT_S = 620
+#: If idle connections take more than this share of the process's file descriptors, SGLang's timeout applies.
+MAX_IDLE_SHARE, MIN_IDLE_TIMEOUT_S = 0.25, 5.0
+#: for a whole head, from its first byte
 HEAD_TIMEOUT_S = 60.0
 #: How long input is discarded after a refusal. Closing on unread input resets the connection, and the client would
 #: lose the response.
 LINGER_S = 2.0
+
+
+#: the connections without a request, and since when; the longest idle first
+_idle: OrderedDict[HttpProtocol, float] = OrderedDict()
+
+
+def lengthen_idle_timeout() -> None:
+    """Replace SGLang's default. Call before an HTTP server is created."""
+    os.environ.setdefault(IDLE_TIMEOUT_VARIABLE, str(IDLE_TIMEOUT_S))
 
 
 class _HeadTooLargeError(Exception):
@@ -49,9 +67,31 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._start_head_timer()
+        timeout_s = max(HEAD_TIMEOUT_S, self.timeout_keep_alive)
+        self.timeout_keep_alive_task = self.loop.call_later(timeout_s, self.timeout_keep_alive_handler)
+        self._note_idle()
+
+    def on_response_complete(self) -> None:
+        super().on_response_complete()
+        if self.timeout_keep_alive_task is not None:
+            self._note_idle()
+
+    def _note_idle(self) -> None:
+        now = _idle[self] = self.loop.time()
+        most = MAX_IDLE_SHARE * os.sysconf("SC_OPEN_MAX")
+        for _ in range(2):  # more than were added, so that their number falls
+            oldest, since = next(iter(_idle.items()))
+            if oldest is self or len(_idle) <= most or now - since < MIN_IDLE_TIMEOUT_S:
+                return
+            oldest._unset_keepalive_if_required()
+            oldest.timeout_keep_alive_handler()
+
+    def _unset_keepalive_if_required(self) -> None:
+        _idle.pop(self, None)
+        super()._unset_keepalive_if_required()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._unset_keepalive_if_required()
         self._stop_timer()
         while self._earlier_cycles:
             cycle = self._earlier_cycles.pop()
@@ -152,10 +192,8 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
         self._timer = None
         if self._is_responding:  # the head is that of a pipelined request
             self._start_head_timer()
-        elif self._pending_bytes:
-            self._refuse(HTTPStatus.REQUEST_TIMEOUT, f"The request's headers took more than {HEAD_TIMEOUT_S:g} s.")
         else:
-            self.transport.close()
+            self._refuse(HTTPStatus.REQUEST_TIMEOUT, f"The request's headers took more than {HEAD_TIMEOUT_S:g} s.")
 
     def _refuse_large_head(self) -> None:
         message = f"The request line and headers are larger than {MAX_HEAD_BYTES >> 10} KiB."

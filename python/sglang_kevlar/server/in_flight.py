@@ -117,6 +117,8 @@ class SglangRequest(InFlight):
         message.rid = attempt.wire_rid
         if message.mm_inputs is not None:
             message.mm_inputs, self._features = media.for_attempt(message.mm_inputs, by_value=other_host)
+        if isinstance(self.outcome, RequestOutcome) and self.outcome.on_dispatch is not None:
+            self.outcome.on_dispatch()
         return message if resume is None else as_resumed(message, resume)
 
     def digest(self) -> bytes:

@@ -30,6 +30,10 @@ def _is_sdk(request_headers: Iterable[tuple[bytes, bytes]]) -> bool:
     )
 
 
+def is_codex(request_headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    return any(name == b"originator" and value.startswith(b"codex") for name, value in request_headers)
+
+
 def filler_for(start: Message, request_headers: Iterable[tuple[bytes, bytes]]) -> tuple[bytes, bytes] | None:
     """The keep-alive of the response that begins with ``start``, and how its events end. None if it is no stream."""
     headers = {name.lower(): value for name, value in start.get("headers", ())}
@@ -40,7 +44,7 @@ def filler_for(start: Message, request_headers: Iterable[tuple[bytes, bytes]]) -
         return b" ", b"\n"  # Ollama's clients parse every line as JSON, also an empty one
     if not content_type.startswith(b"text/event-stream"):
         return None
-    if any(name == b"originator" and value.startswith(b"codex") for name, value in request_headers):
+    if is_codex(request_headers):
         return b'data: {"type":"keepalive"}\n\n', b"\n\n"  # only a parsed event resets Codex's idle timeout
     # Blank lines are the default: SGLang's benchmark client parses a comment as JSON, and a client that splits at blank
     # lines drops the event after a comment. But SDKs take a blank line for an event without data: OpenAI's for Go
@@ -92,7 +96,8 @@ class KeepAlive:
             return
         self._is_between_events = False
         await self._send(message)
-        self._is_between_events, self.written_at = body.endswith(self._event_end), clock.monotonic()
+        self._is_between_events = body.endswith(self._event_end) or body == self._filler
+        self.written_at = clock.monotonic()
 
     def stop(self) -> None:
         """Call when the response has ended, for any reason."""

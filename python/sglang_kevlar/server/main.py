@@ -111,8 +111,10 @@ def serve(
         admin_key,
         admin_port,
         connections,
+        early_keep_alive,
         endpoints,
         event_publishers,
+        http_protocol,
         limits,
         listen_sockets,
         middleware,
@@ -136,6 +138,7 @@ def serve(
     manager, templates, port_args, init_result, watchdog = GroupsEngine.launch(server_args, plan, paths, plugins)
     app = http_server.app
     connections.install()
+    http_protocol.lengthen_idle_timeout()
     ClientConnections.install(app, args.stream_keep_alive)
     if contract.holds_or_warn("stream-fast-path"):
         from sglang_kevlar.server import fast_path_hooks
@@ -156,6 +159,7 @@ def serve(
         plugin.add_routes(app)
     admin_key.install(app, plan, server_args, announce=paths.frontend == 0)
     limits.install(app, args, manager.metrics)
+    early_keep_alive.install(app, args)
     request_ids.install(app, args)
     probe_paths.install(app, args.only_routes)
     event_publishers.install(args.worker_groups * plan.attn_dp_size)

@@ -4,8 +4,9 @@ SGLang's endpoints start a stream before the first token, and end it normally wh
 thus get status 200, or a response that looks complete. This middleware wraps the endpoints, inside all other
 middleware:
 
-* It buffers a stream until ``RequestOutcome.first_token``, up to a limit, so that an earlier failure becomes a real
-  error response. Clients therefore get a stream's headers together with its first token.
+* It buffers a stream, up to a limit, until its request goes to a group, so that an invalid or held request gets a real
+  error response. A resumable stream is buffered until ``RequestOutcome.first_token``, because until then a peer can
+  run it from its start.
 * It turns an error caused by a request value into a 400 (`server.client_errors`).
 * If a stream fails later, it sends one error event in place of the rest, and no normal terminator (``[DONE]``,
   ``message_stop``, ``done``).
@@ -17,6 +18,8 @@ middleware:
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import contextvars
 import logging
 from collections.abc import Sequence
 from typing import Any
@@ -49,6 +52,8 @@ logger = logging.getLogger(__name__)
 #: request's instructions and tools.
 HOLD_BYTES = 1 << 20
 HOLD_MESSAGES = 64
+#: How much longer a stream with a grammar is buffered, so that an invalid grammar gets 400.
+GRAMMAR_WAIT_S = 10.0
 
 #: Retry-After for SGLang's own 503 responses, for example when its queue is full
 BUSY_RETRY_AFTER_S = 5
@@ -86,6 +91,7 @@ class OutcomeMiddleware:
         scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.4"}
         response = _GuardedResponse(scope, outcome, receive, send)
         outcome.end_with_client = response.end_with_client
+        outcome.on_dispatch = response.on_dispatch if outcome.kept is None else None
         client_errors.current.set(outcome)
         limit = asyncio.timeout(None)
         _running[limit] = outcome
@@ -108,7 +114,8 @@ class OutcomeMiddleware:
             del _running[limit]
             outcome.has_ended = True
             response.stop_listening()
-            outcome.end_with_client = outcome.cause = None  # break reference cycles that retain the whole request
+            # Break reference cycles that retain the whole request.
+            outcome.end_with_client = outcome.on_dispatch = outcome.cause = None
         await response.finish()
 
 
@@ -117,6 +124,7 @@ class _GuardedResponse:
 
     __slots__ = (
         "_complete",
+        "_context",
         "_endpoint",
         "_failed",
         "_held",
@@ -125,6 +133,8 @@ class _GuardedResponse:
         "_listener",
         "_outcome",
         "_receive",
+        "_release_timer",
+        "_releasing",
         "_response",
         "_scope",
         "_streams",
@@ -138,6 +148,11 @@ class _GuardedResponse:
         self._endpoint = asyncio.current_task()
         #: cancels the endpoint when the client disconnects
         self._listener: asyncio.Task[None] | None = None
+        #: `on_dispatch` may be called by the task of another request
+        self._context = contextvars.copy_context()
+        self._release_timer: asyncio.TimerHandle | None = None
+        #: sends the buffered messages while the endpoint waits for its first token
+        self._releasing: asyncio.Task[None] | None = None
         self._held: list[Message] = []
         self._held_bytes = 0
         self._streams = False
@@ -147,6 +162,8 @@ class _GuardedResponse:
         self._failed = False
 
     async def send(self, message: Message) -> None:
+        if self._releasing is not None:
+            await self._released()
         outcome = self._outcome
         if message["type"] == "http.response.start" and message["status"] == 500 and outcome.failure is None:
             outcome.failure = client_errors.mistake(outcome.cause, self._scope, outcome)
@@ -188,8 +205,33 @@ class _GuardedResponse:
         for message in held:
             await self._response.send(message)
 
+    def on_dispatch(self) -> None:
+        """From here on SGLang would be serving the request, so the client gets what the endpoint has sent."""
+        self._outcome.on_dispatch = None
+        if self._held and self._streams:
+            wait_s = GRAMMAR_WAIT_S if self._outcome.has_unchecked_grammar else 0.0
+            self._release_timer = asyncio.get_running_loop().call_later(
+                wait_s, self._begin_release, context=self._context
+            )
+
+    def _begin_release(self) -> None:
+        self._release_timer = None
+        if self._held:
+            self._releasing = asyncio.create_task(self._release_unless_failed())
+
+    async def _release_unless_failed(self) -> None:
+        if self._outcome.failure is None and not self._outcome.left:
+            with contextlib.suppress(OSError, RuntimeError):  # the client has disconnected, which the listener notices
+                await self.release()
+
+    async def _released(self) -> None:
+        if self._releasing is not None and not self._releasing.done():
+            await asyncio.wait([self._releasing])
+        self._releasing = None
+
     async def finish(self) -> None:
         """Call when the endpoint has returned."""
+        await self._released()
         if self._can_fail():
             await self._fail()
         elif self._outcome.left and not self._outcome.delivered:
@@ -208,6 +250,9 @@ class _GuardedResponse:
     def stop_listening(self) -> None:
         if self._listener is not None:
             self._listener.cancel()
+        if self._release_timer is not None:
+            self._release_timer.cancel()
+            self._release_timer = None
 
     def ended_endpoint(self) -> bool:
         """For a cancelled endpoint: whether this object alone cancelled it."""

@@ -9,7 +9,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import connections
-from sglang_kevlar.server.error_formats import error_event, framing_of, refusal
+from sglang_kevlar.server.error_formats import Framing, error_event, failure_in, framing_of, refusal
 
 #: content types of streams of events
 STREAM_TYPES = (b"text/event-stream", b"application/x-ndjson")
@@ -24,20 +24,36 @@ def is_stream(start: Message) -> bool:
 
 
 class StartedResponse:
-    """Forwards a response to the client, and records the chunks that an error event needs."""
+    """Forwards a response to the client, and records the chunks that an error event needs.
 
-    def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    A stream may be started before its real response is known. That response's own start is then dropped, and if it is
+    an error, it becomes an error event.
+    """
+
+    def __init__(self, scope: Scope, receive: Receive, send: Send, framing: Framing | None = None) -> None:
+        """``framing``: by default that of the endpoint in ``scope``."""
+        self._framing = framing
         self._scope = scope
         self._receive = receive
         self._send = send
         #: None until the response has started
         self.start: Message | None = None
+        #: the start of an error response that came after the stream had started
+        self._late_error: Message | None = None
         self._first = self._last = b""
         self.complete = False
 
     async def send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
+            if self.start is not None:
+                self._late_error = None if message["status"] == 200 and is_stream(message) else message
+                return
             self.start = message
+        elif self._late_error is not None:
+            if (body := message.get("body", b"")) or not message.get("more_body", False):
+                await self.fail(failure_in(self._late_error, body))
+                self.complete = True
+            return
         else:
             self.note_sent(message.get("body", b""))
             self.complete = not message.get("more_body", False)
@@ -57,7 +73,7 @@ class StartedResponse:
         elif is_stream(self.start):
             if self._last and not self._last.endswith(b"\n"):
                 before = b"\n\n" + before  # the client has received a partial event
-            event = error_event(framing_of(self._scope), failure, self._first, self._last)
+            event = error_event(self._framing or framing_of(self._scope), failure, self._first, self._last)
             await self._send({"type": "http.response.body", "body": before + event, "more_body": False})
         # Otherwise the HTTP server closes the connection, and the client sees a truncated response.
 

@@ -51,6 +51,10 @@ class RequestOutcome:
     first_token: bool = False
     #: cancels the endpoint when its client disconnects; call once the whole request is read
     end_with_client: Callable[[], None] | None = None
+    #: starts a stream's response; call when a sub-request goes to a group. None once it was called.
+    on_dispatch: Callable[[], None] | None = None
+    #: whether a sub-request has a grammar, which only its group can refuse, and which the client should get a 400 for
+    has_unchecked_grammar: bool = False
     #: the headers of the HTTP request
     headers: Sequence[tuple[bytes, bytes]] = ()
     #: whether the endpoint has returned or raised

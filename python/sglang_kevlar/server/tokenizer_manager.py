@@ -390,6 +390,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             state.event = OutputEvent()  # safe to replace: no task waits for output yet
         if (outcome := _current_outcome.get()) is not None:
             outcome.submitted = True
+            outcome.has_unchecked_grammar |= _has_grammar(request) and not self.plan.kevlar.only_routes
         self.failover.submit(request, outcome, pinned_group, call)
         if self.calls.submitted(call, request.rid, state):
             self.failover.abort(AbortReq(rid=request.rid))
@@ -521,6 +522,11 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.long_prompts.threads.close()
         self.failover.close()
         self.groups.close()
+
+
+def _has_grammar(request: Any) -> bool:
+    params = request.sampling_params
+    return any(getattr(params, name, None) for name in ("json_schema", "regex", "ebnf", "structural_tag"))
 
 
 async def _never_disconnected() -> bool:

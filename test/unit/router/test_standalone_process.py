@@ -211,6 +211,8 @@ def test_error_names_the_unusable_port_or_certificate(given: str, message: str, 
 
 @pytest.mark.io
 async def test_sglangs_variable_sets_how_long_idle_connections_stay_open(monkeypatch, capsys) -> None:
+    monkeypatch.delenv("SGLANG_TIMEOUT_KEEP_ALIVE", raising=False)
+    assert flags.parse([*ALWAYS, "--port", "0"]).keep_alive_timeout_s > 600  # Google's load balancers
     monkeypatch.setenv("SGLANG_TIMEOUT_KEEP_ALIVE", "75")
     _, (server,) = open_ports(respond_json, flags.parse([*ALWAYS, "--port", "0"]))
     await server.close()

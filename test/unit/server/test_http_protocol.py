@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import time
+from collections import OrderedDict
 
 import pytest
 import uvloop
@@ -118,8 +121,42 @@ def test_request_head_that_arrives_too_slowly_gets_408(earlier):
 
 
 @pytest.mark.usefixtures("short_head_timeout")
-def test_a_connection_that_never_sends_is_closed():
-    assert exchange() == b""
+def test_a_connection_that_never_sends_is_closed_like_an_idle_one():
+    async def script():
+        async with serving(echo_twice, timeout_keep_alive=1) as port, asyncio.timeout(30):
+            began = time.monotonic()
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            assert await reader.read() == b"" and time.monotonic() - began > 0.9
+            writer.close()
+
+    uvloop.run(script())
+
+
+def test_the_longest_idle_connection_is_closed_when_descriptors_are_scarce_and_a_busy_one_is_not(monkeypatch):
+    monkeypatch.setattr(http_protocol, "MAX_IDLE_SHARE", 2.5 / os.sysconf("SC_OPEN_MAX"))
+    monkeypatch.setattr(http_protocol, "MIN_IDLE_TIMEOUT_S", 0)
+    monkeypatch.setattr(http_protocol, "_idle", OrderedDict())
+
+    async def ask(connection, request):
+        connection[1].write(request)
+        await connection[0].readuntil(b"0\r\n\r\n")
+
+    async def script():
+        async with serving(echo_twice, timeout_keep_alive=600) as port, asyncio.timeout(30):
+            busy = await asyncio.open_connection("127.0.0.1", port)
+            busy[1].write(post(b"expect: 100-continue\r\n")[:-4])
+            await busy[0].readuntil(b"Continue\r\n\r\n")
+            idle = []
+            for _ in range(3):
+                idle.append(await asyncio.open_connection("127.0.0.1", port))
+                await ask(idle[-1], post())
+            assert await idle[0][0].read() == b""
+            await ask(idle[1], post())
+            await ask(busy, b"body")
+            for _, writer in (busy, *idle):
+                writer.close()
+
+    uvloop.run(script())
 
 
 @pytest.mark.usefixtures("short_head_timeout")

@@ -217,6 +217,9 @@ class RelayAttempt(ChannelTask):
                 direct = DirectPath(self._request, attempt, channel, self._context.latency, forward, gate)
                 connection.bypass, self._request.unrecorded_events = direct.copy, direct.count_unrecorded
 
+        # A refusal that the router expects is returned as the worker sends it, without the headers of relay mode.
+        if stream.has_early_headers and not response.is_open and self._request.job.reason != "refused":
+            response.open(self._headers(connection))
         self._worker.event_end = stream.event_end
         consumer = take if prefilled is None else complete_and_take
         try:
@@ -282,12 +285,16 @@ class RelayAttempt(ChannelTask):
             self._note_progress()
 
     def _start(self, status: int, connection: ServerConnection, first_chunk: bytes) -> None:
-        headers = [*response_headers(connection.headers, self._channel.http.url)]
         self._is_refusal = status >= 400 or first_chunk.startswith(ERROR_EVENT)
-        reason = self._request.job.reason
+        self._response.start(status, self._headers(connection))
+
+    def _headers(self, connection: ServerConnection) -> list[tuple[bytes, bytes]]:
+        """Counts the response, unless the client has its headers already."""
+        headers = [*response_headers(connection.headers, self._channel.http.url)]
+        reason = None if self._response.is_open else self._request.job.reason
         if reason is not None and not (reason == "refused" and self._is_refusal):  # then both modes agree
             headers += self._context.modes.relayed(reason, self._why_unprotected())
-        self._response.start(status, headers)
+        return headers
 
     def _why_unprotected(self) -> NoFailover | None:
         if self._entry.non_resumable_reason is not None:

@@ -35,6 +35,7 @@ class ClientResponse:
         "has_ended",
         "has_started",
         "is_congested",
+        "is_open",
         "on_congestion",
     )
 
@@ -49,7 +50,9 @@ class ClientResponse:
         self._backlog: deque[Message | Failure] = deque()
         self._backlog_bytes = 0
         self._has_news = asyncio.Event()
-        #: whether the status is fixed, so that the request cannot simply be sent again
+        #: whether the client has the headers of a stream
+        self.is_open = False
+        #: whether the client has part of one worker's response, so that the request cannot simply be sent again
         self.has_started = False
         self.has_ended = False
         #: whether the client reads too slowly, and who is told when that changes
@@ -57,6 +60,11 @@ class ClientResponse:
         self.on_congestion: Callable[[], None] = lambda: None
 
     # ---- for attempts --------------------------------------------------------------------------------------------
+
+    def open(self, headers: Iterable[tuple[bytes, bytes]]) -> None:
+        """Send the headers of a stream ahead of `start`, which may come from another worker (`StartedResponse`)."""
+        self.is_open = True
+        self._queue({"type": "http.response.start", "status": 200, "headers": [*headers]})
 
     def start(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> None:
         self.has_started = True

@@ -34,6 +34,8 @@ _KNOWN_LISTS = _PROMPT_META | {*_OUTPUT_LOGPROBS, *_FINAL_META, "output_ids", "p
 
 
 class GenerateStream(TokenStream):
+    has_early_headers = True
+
     def __init__(
         self, path: str, body: bytes, request: dict[str, Any], facts: ServerFacts, settings: ResumeSettings
     ) -> None:

@@ -86,6 +86,7 @@ def _assistant_turns(chat: Event) -> list[Event]:
 
 
 class MessagesStream(via_chat.ChatLikeStream):
+    has_early_headers = True
     output_event = re.compile(rb"event: (?:content_block_|message_delta\n)")
     last_event = re.compile(rb"(?m)^event: (?:message_stop|error)$")
     call_start = rb'"content_block": ?\{"type": ?"tool_use"'

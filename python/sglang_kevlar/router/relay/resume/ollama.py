@@ -87,6 +87,7 @@ def _sampling_params(request: Mapping[str, Any], facts: ServerFacts) -> dict[str
 
 
 class OllamaStream(TypedEventStream):
+    has_early_headers = True
     event_end = b"\n"
     output_event = re.compile(rb"\n")
     last_event = re.compile(rb'(?m)"done": ?true|^\{"error"')

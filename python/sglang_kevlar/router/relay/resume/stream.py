@@ -114,6 +114,8 @@ class RelayedStream(ABC):
     event_end = b"\n\n"
     #: whether the worker writes an event that reports a fault together with ``[DONE]``
     sends_faults_with_done = False
+    #: whether the worker sends its headers at once, and its first event only after the queue and the prefill
+    has_early_headers = False
 
     def __init__(
         self, path: str, body: bytes, request: dict[str, Any], facts: ServerFacts, settings: ResumeSettings

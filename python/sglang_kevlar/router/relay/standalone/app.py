@@ -24,6 +24,7 @@ from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.server import admin_routes, probe_paths
 from sglang_kevlar.server.admin_port import AdminGate
+from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
 from sglang_kevlar.server.error_formats import EXPOSED_HEADERS
 from sglang_kevlar.server.fast_path import ClientConnections
 from sglang_kevlar.server.limits import Limits
@@ -41,7 +42,7 @@ def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics
         admin_paths = frozenset({routes.PATH, *filter(sglang_routes.is_admin_path, sglang_routes.BY_PATH)})
         app = Limits(app, args, admin_paths, metrics)
     app = CORSMiddleware(
-        app,
+        EarlyKeepAlive(app, args),
         allow_origins=args.cors_allowed_origins or ["*"],
         allow_credentials=True,
         allow_methods=["*"],

@@ -16,6 +16,7 @@ from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT, port
 from sglang_kevlar.config.installation import INSTALL_COMMAND
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, KevlarArgs
 from sglang_kevlar.router.flags import FLAGS
+from sglang_kevlar.server.http_protocol import IDLE_TIMEOUT_S, IDLE_TIMEOUT_VARIABLE
 
 #: SGLang's flags for parsing, timing and tracing requests, which the workers do. Each has its number of values.
 _WITHOUT_EFFECT: dict[str, str | int] = {
@@ -36,8 +37,6 @@ _WITHOUT_EFFECT: dict[str, str | int] = {
 EFFECTIVE_FLAGS = frozenset(cli.option(name) for name, flag in flag_table.FLAGS.items() if flag.relay_mode)
 #: A shorter word is more likely one of SGLang's flags, such as --tp, than the beginning of one of ours.
 _MIN_PREFIX_CHARS = 6
-#: SGLang's variable for how long an idle connection stays open, and its default
-_KEEP_ALIVE_ENVIRONMENT, _KEEP_ALIVE_TIMEOUT_S = "SGLANG_TIMEOUT_KEEP_ALIVE", 5
 _LOG_LEVELS = ("critical", "error", "warning", "info", "debug")
 
 
@@ -66,7 +65,7 @@ class Settings:
     #: the given flags that have no effect in relay mode
     ignored: Sequence[str] = ()
     #: how long a client's idle connection stays open
-    keep_alive_timeout_s: int = _KEEP_ALIVE_TIMEOUT_S
+    keep_alive_timeout_s: int = IDLE_TIMEOUT_S
 
     @property
     def ignored_note(self) -> str:
@@ -94,9 +93,9 @@ def parse(argv: Sequence[str]) -> Settings:
 
 
 def _keep_alive_timeout_s() -> int:
-    given = os.environ.get(_KEEP_ALIVE_ENVIRONMENT, "").strip() or str(_KEEP_ALIVE_TIMEOUT_S)
+    given = os.environ.get(IDLE_TIMEOUT_VARIABLE, "").strip() or str(IDLE_TIMEOUT_S)
     if not given.isdecimal():
-        cli.refuse(f"{_KEEP_ALIVE_ENVIRONMENT} must be a whole number of seconds, got {given!r}")
+        cli.refuse(f"{IDLE_TIMEOUT_VARIABLE} must be a whole number of seconds, got {given!r}")
     return int(given)
 
 
