@@ -179,14 +179,18 @@ def test_the_group_recovers_after_the_second_host_is_partitioned(world: World, b
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_the_group_recovers_from_a_planned_restart_of_the_second_node(world: World, baseline: list[Any]) -> None:
+def test_the_second_node_finishes_its_requests_before_a_planned_restart(world: World, baseline: list[Any]) -> None:
+    world.wait_up()
+    before = len(world.server.status()["failovers"])
+
     def restart() -> None:
         assert world.nodes[1].stop() == 0
         world.nodes[1] = world.node(1)
 
     assert world.answers_while(restart) == baseline
-    failover = world.server.status()["failovers"][-1]
-    assert "node 1" in failover["cause"], failover
+    assert not any(failover["redirected"] for failover in world.server.status()["failovers"][before:])
+    world.wait_up()
+    assert world.answers() == baseline
 
 
 @pytest.mark.slow
