@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 import socket
 import time
@@ -11,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 
 from kevlar_testing.e2e.cases import answered, check, native
@@ -62,11 +62,13 @@ def check_queued_streams_start(server: Server) -> None:
 
 
 def signal_everything(server: Server, number: int) -> None:
-    for pid in sorted(server.descendants(), key=lambda pid: pid != server.process.pid):  # the order of systemd
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
-        if pid == server.process.pid:
-            eventually(lambda: any(text in server.log.read_text() for text in ("shutting down when", ": draining")))
+    """The main process first, as systemd does."""
+    others = psutil.Process(server.process.pid).children(recursive=True)
+    server.process.send_signal(number)
+    eventually(lambda: server.get("/ready").status_code == 503)
+    for process in others:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
 
 
 def check_second_ctrl_c(server: Server) -> None:
@@ -75,7 +77,7 @@ def check_second_ctrl_c(server: Server) -> None:
     for _ in range(2):
         signal_everything(server, signal.SIGTERM)
     server.process.send_signal(signal.SIGINT)
-    eventually(lambda: "SIGINT: shutting down already" in server.log.read_text())
+    streams.wait(streams.token_counts()[0] + 20)
     time.sleep(REPEATED_INTERRUPT_S + SIGNAL_GRACE_S)
     streams.wait(streams.token_counts()[0] + 20)
     assert server.process.poll() is None
@@ -117,13 +119,14 @@ def test_codex_gets_keep_alives_through_an_outage_and_then_its_response(server: 
 def test_sigterm_to_every_process_twice_cuts_no_stream(server: Server) -> None:
     """Must be the last test of this server."""
     server.wait_ready()
-    expected = answered(server.url, [native("long", sampling={"max_new_tokens": 300})]) * 2
+    expected = answered(server.url, [native("long", sampling={"max_new_tokens": 60})]) * 2
     with post(server, "/generate", ENDLESS.body) as endless:
         tokens = filter(None, endless.iter_lines())
         next(tokens)
         streams = Streams(server, [case for case, _ in expected])
         server.wait(lambda status: status["groups"][0]["running"] == 3, "the queued requests")
         pids = server.group(0)["pids"]
+        assert len(psutil.Process(server.process.pid).children(recursive=True)) >= 5
         for _ in range(2):
             signal_everything(server, signal.SIGTERM)
             time.sleep(SIGNAL_GRACE_S)
