@@ -14,6 +14,7 @@ import asyncio
 import json
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -49,7 +50,7 @@ WRAPPED = {
     *("_check_str_based_finish", "stream_output", "send_output", "_profile_batch_predicate", "calc_priority"),
 }
 HOOK_REGISTRY = "sglang/srt/plugins/hook_registry.py"
-SGLANG, OURS, REPLICATION, THREADS = "SGLang's loop", "ours", "ours: KV", "threads"
+SGLANG, OURS, REPLICATION, THREADS, LOCK = "SGLang's loop", "ours", "ours: KV", "threads", "lock"
 
 
 def owner_of(stack: Sequence[str]) -> tuple[str, str] | None:
@@ -88,6 +89,7 @@ class Cost:
             self.us[owner_of([function + " (launches)"])] += calls * DEVICE_WORK[function] * LAUNCH_US
         for thread, ns in run["threads"].items():
             self.us[THREADS, thread] += ns / 1e3
+        self.us[LOCK, "other threads"] += run["lock"] / 1e3
 
     def per_step(self, *owners: str) -> float:
         return sum(us for (owner, _), us in self.us.items() if owner in owners) / self.steps
@@ -113,6 +115,9 @@ class ProbedServer(Server):
             "STEP_PROBE_OUTPUT": str(folder),
             "STEP_PROBE_COUNTED": " ".join(DEVICE_WORK),
         }
+        if compiler := shutil.which("cc"):
+            variables["LD_PRELOAD"] = library = str(folder / "lock_time.so")
+            subprocess.run([compiler, "-O2", "-shared", "-fPIC", f"{path[0]}/lock_time.c", "-o", library], check=True)
         places = max(args.loads)
         tokens = 2 * places * (args.prompt_tokens + args.steps // 4) + 4 * args.steps
         flags = ["--sleep-on-idle", "--max-running-requests", str(places), "--max-total-tokens", str(tokens)]
@@ -171,6 +176,7 @@ def table(results: dict[int, list[dict[str, Any]]]) -> str:
                 "our KV connectors, µs": f"{ours.per_step(REPLICATION):.0f}",
                 "**our code / SGLang's loop**": share(OURS, REPLICATION),
                 "other Python threads / SGLang's loop": share(THREADS),
+                "**their hold of the interpreter lock / SGLang's loop**": share(LOCK) if ours.per_step(LOCK) else "-",
             }
         )
     rows = [[name, *(column[name] for column in columns)] for name in columns[0]]

@@ -8,6 +8,7 @@ exists until that is written.
 
 from __future__ import annotations
 
+import ctypes
 import dis
 import functools
 import importlib.util
@@ -37,6 +38,14 @@ def _thread_times() -> dict[str, int]:
     return times
 
 
+def _lock_time() -> int:
+    """For how many ns the other threads have held the interpreter lock; 0 unless ``lock_time.c`` is preloaded."""
+    if (held_ns := getattr(ctypes.PyDLL(None), "lock_held_ns", None)) is None:
+        return 0
+    held_ns.restype = ctypes.c_long
+    return int(held_ns())
+
+
 class Probe:
     def __init__(self) -> None:
         #: 0 outside a run
@@ -47,6 +56,7 @@ class Probe:
         self._stacks: Counter[tuple[int, ...]] = Counter()
         self._codes: dict[tuple[int, ...], list[CodeType]] = {}
         self._threads: dict[str, int] = {}
+        self._lock_ns = 0
         #: the thread's CPU time at the end of the last sample; None while no sample may be taken
         self._sampled_at: int | None = None
         self.calls: Counter[str] = Counter()
@@ -66,6 +76,7 @@ class Probe:
         _file("running").touch()
         self._stacks.clear()
         self.calls.clear()
+        self._lock_ns = _lock_time()
         self._threads, self._sampled_at = _thread_times(), time.thread_time_ns()
         signal.signal(signal.SIGALRM, self._sample)
         signal.setitimer(signal.ITIMER_REAL, INTERVAL_S, INTERVAL_S)
@@ -95,6 +106,7 @@ class Probe:
             "batch_size": self._batch_size,
             "steps": self._steps - SETTLING_STEPS,
             "threads": {name: ns - self._threads.get(name, 0) for name, ns in _thread_times().items()},
+            "lock": _lock_time() - self._lock_ns,
             "calls": self.calls,
             "stacks": [([*map(names.get, reversed(key))], ns) for key, ns in self._stacks.items()],
         }
