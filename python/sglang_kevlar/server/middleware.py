@@ -188,12 +188,15 @@ class _GuardedResponse:
                 message[OFFSET_KEY] = outcome.kept.offset
         if outcome.delivered:
             await self._response.send(message)
-            return
+        else:
+            await self._hold(message)
+
+    async def _hold(self, message: Message) -> None:
         self._held.append(message)
         self._held_bytes += len(message.get("body", b""))
         if self._is_error and self._complete:
             self._held = in_openai_form(self._held)
-        may_send = outcome.first_token if self._streams else not self._is_error
+        may_send = self._outcome.first_token if self._streams else not self._is_error
         if may_send or self._complete or self._hold_is_full():
             await self.release()
 
