@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -36,21 +37,32 @@ TIMEOUT_S = 180
 class Stream:
     """An endless stream. It is read until `close`, and then up to its next token."""
 
+    ignores_eos = True
+    last_token_at = 0.0
+
     def __init__(self, server: Server, threads: ThreadPoolExecutor, seed: int) -> None:
         self.prompt, self.token_ids, self._is_closed = tokens(30, seed), [], False
         self.reader: Future = threads.submit(self._read, server.url)
 
     def _read(self, url: str) -> None:
         body = request(self.prompt, ENDLESS).body
+        body["sampling_params"]["ignore_eos"] = self.ignores_eos
         with httpx.stream("POST", f"{url}/generate", json=body, timeout=600) as response:
             for line in filter(lambda line: line.startswith("data: "), response.iter_lines()):
                 self.token_ids = json.loads(line.removeprefix("data: "))["output_ids"]
+                self.last_token_at = time.monotonic()
                 if self._is_closed:
                     return
         raise AssertionError(f"the stream has ended with status {response.status_code}")
 
     def close(self) -> None:
         self._is_closed = True
+
+
+class OpenEnded(Stream):
+    """SGLang reserves KV for only a part of its output. The tiny model generates no end token for these prompts."""
+
+    ignores_eos = False
 
 
 class Chat(Stream):
@@ -112,13 +124,13 @@ class Deployment:
 
 
 @contextlib.contextmanager
-def deployed(mode: str, models: Path, logs: Path, env: dict[str, str]) -> Iterator[Deployment]:
+def deployed(mode: str, models: Path, logs: Path, env: dict[str, str], *more: str) -> Iterator[Deployment]:
     with ThreadPoolExecutor(32) as threads, contextlib.ExitStack() as stack:
         if mode == "server":
-            flags = *FLAGS, "--audit-share", "0"  # a probe would count as waiting
+            flags = *FLAGS, *more, "--audit-share", "0"  # a probe would count as waiting
             pool, server = None, stack.enter_context(Server(models / "llama-f32", logs / "log", *flags, env=env))
         else:
-            pool = stack.enter_context(WorkerPool(models / "llama-f32", logs, *FLAGS, usual=(), env=env))
+            pool = stack.enter_context(WorkerPool(models / "llama-f32", logs, *FLAGS, *more, usual=(), env=env))
             for worker in pool.workers:
                 worker.wait_ready()  # or SGLang's own warm-up request would queue behind the endless streams
             # A forked router has prometheus_client in multiprocess mode, which relay mode does not use.
@@ -166,6 +178,26 @@ def test_streams_that_have_begun_get_the_next_free_place_and_the_restarted_repli
         wait_for_tokens(unstarted, at_least=1)
         assert [each["redirected"] for each in ours.server.status()["failovers"]] == [PLACES + 1], "a move is none"
         ours.assert_exact(min(migrated, key=lambda each: len(each.token_ids)))
+
+
+@pytest.mark.parametrize(
+    "mode", ["server", *(pytest.param(each, marks=pytest.mark.slow) for each in ("relay", "token"))]
+)
+def test_a_stream_that_sglang_retracts_resumes_on_a_replica_that_becomes_available(models, tmp_path, mode) -> None:
+    env = {pacing.VARIABLE: "slowdown=1,load_s=0.1", "SGLANG_CLIP_MAX_NEW_TOKENS_ESTIMATION": "16"}
+    with deployed(mode, models, tmp_path, env, "--max-total-tokens", "1200") as ours:
+        httpx.post(f"{ours.server.url}/kevlar/groups/1/drain", timeout=60).raise_for_status()
+        for _ in range(PLACES):
+            ours.start(OpenEnded)
+        log = ours.server.log if ours.pool is None else ours.pool.workers[0].log
+        eventually(lambda: "Retract requests" in log.read_text(errors="replace"), TIMEOUT_S)
+        wait_for_tokens(ours.streams, at_least=1)
+        retracted = min(ours.streams, key=lambda each: each.last_token_at)
+        httpx.post(f"{ours.server.url}/kevlar/groups/1/undrain", timeout=60).raise_for_status()
+        wait_for_tokens([retracted])
+        assert ours.requests()[1] and sum(ours.requests()) == PLACES
+        assert not ours.server.status()["failovers"], "a move is none"
+        ours.assert_exact(retracted)
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from sglang_kevlar.worker.messages import tag_of
 #: Hosts of different versions send these to each other.
 WIRE_TAGS = {
     *("ResumedGenerateReqInput", "StartedReqOutput", "RefusedReqOutput", "CloseSessionsReq", "SwitchFeaturesReq"),
+    "QueueReportOutput",
     *("CopyKvEarlyReq", "CopiedKvOutput", "TransferKvReq", "ShadowPlanReq"),
     *("ServeWeightsReq", "ServeWeightsReqOutput", "FetchWeightsReq", "FetchWeightsReqOutput"),
 }

@@ -12,6 +12,7 @@ import msgspec
 
 from sglang_kevlar.cluster import protocol, wire
 from sglang_kevlar.core import resume_state
+from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.kv.replication import protocol as shadow
 
 BY_NAME = """
@@ -50,6 +51,8 @@ TransferKvReq extra_key cache_salt tokens source room
 FetchWeightsReq ticket endpoints timeout
 ServeWeightsReq ticket network
 StartedReqOutput recomputed_tokens
+QueueReportOutput dp_rank rank added removed
+RankReport running queued free_tokens new_token_ratio is_prefilling max_reserved_tokens
 CopiedKvOutput missing
 RefusedReqOutput request message success
 ServeWeightsReqOutput ticket success message busy endpoints
@@ -77,13 +80,13 @@ def messages_by_name() -> dict[str, list[str]]:
 def messages_by_position() -> dict[str, list[str]]:
     """Only our messages. SGLang's messages depend on the SGLang version, which is the same on both sides."""
     kinds = [kind for kind in (*wire._TO_GROUP, *wire._FROM_GROUP) if kind.__module__.startswith("sglang_kevlar")]
-    return {kind.__name__: list(getattr(kind, "__annotations__", {})) for kind in kinds} | {
+    return {kind.__name__: list(getattr(kind, "__annotations__", {})) for kind in (*kinds, RankReport)} | {
         kind.__name__: list(kind.__struct_fields__) for kind in (resume_state.ResumeState, shadow.ShadowTarget)
     }
 
 
-def test_wire_messages_are_compatible_with_cluster_version_1() -> None:
-    assert protocol.CLUSTER_VERSION == 1, "write the new messages down here"
+def test_wire_messages_are_compatible_with_cluster_version_2() -> None:
+    assert protocol.CLUSTER_VERSION == 2, "write the new messages down here"
     assert messages_by_name() == listed(BY_NAME)
     now = messages_by_position()
     assert now.keys() == listed(BY_POSITION).keys()

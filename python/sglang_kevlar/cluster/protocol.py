@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 #: A group may run another version of SGLang-Kevlar than its frontends if this number matches. Increase it whenever one
 #: side would misread the other (`test/unit/test_versions.py`).
-CLUSTER_VERSION = 1
+CLUSTER_VERSION = 2
 
 #: ZMQ closes a connection on which a larger frame arrives. So the sender checks each payload first (`payload_problem`).
 MAX_FRAME_BYTES = 64 << 20

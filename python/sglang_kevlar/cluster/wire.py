@@ -26,6 +26,7 @@ from sglang_kevlar.weights.messages import (
     ServeWeightsReqOutput,
 )
 from sglang_kevlar.worker.messages import (
+    QueueReportOutput,
     RefusedReqOutput,
     ResumedGenerateReqInput,
     StartedReqOutput,
@@ -86,6 +87,7 @@ _FROM_GROUP: tuple[type, ...] = (
     io_struct.BatchEmbeddingOutput,
     io_struct.AbortReq,
     StartedReqOutput,
+    QueueReportOutput,
     CopiedKvOutput,
     RefusedReqOutput,
     *READS.values(),

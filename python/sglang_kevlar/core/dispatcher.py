@@ -321,6 +321,9 @@ class Dispatcher(Generic[RequestT]):
         least, preferred = request.context_need(self._groups.limits.full.max_req_input_len)
         return ContextNeed(max(least, request.min_context_tokens), max(preferred, request.min_context_tokens))
 
+    def candidates_in_role(self, entry: Entry) -> dict[int, GroupLoad]:
+        return fit_for(role_for(entry), self.candidates(entry), self._groups.router.roles)
+
     def is_served(self, entry: Entry) -> bool:
         return bool(self.candidates(entry))
 
@@ -383,8 +386,35 @@ class Dispatcher(Generic[RequestT]):
         """The groups whose places are not reserved against this request; None if it may go to any."""
         if not self.reservations or request.delivered_tokens:
             return None
-        loads = fit_for(role_for(request.entry), self.candidates(request.entry), self._groups.router.roles).values()
-        return {load.lifecycle for load in loads if self.reservations.admits(load, request.priority)}
+        reservations, priority = self.reservations, request.priority
+        loads = [
+            each
+            for each in self.candidates_in_role(request.entry).values()
+            if reservations.spares_streams(each, priority)
+        ]
+        if self.yields_to_priority(request) and self._has_hold_capacity():
+            loads = [load for load in loads if reservations.spares_priorities(load, priority)]
+        return {load.lifecycle for load in loads}
+
+    def yields_to_priority(self, request: RequestT) -> bool:
+        """Whether the frontend holds this request while one of higher priority waits."""
+        return not (
+            request.delivered_tokens or request.is_probe or request.is_on_retry or request.entry.rid in self.trials
+        )
+
+    def _has_hold_capacity(self) -> bool:
+        """Priorities may take half of the hold queue, so that no request is refused which SGLang would queue."""
+        return len(self.hold) < self._args.hold_queue // 2
+
+    def must_give_way(self, request: RequestT, load: GroupLoad) -> bool:
+        """Whether a request should leave this group's queue, where it might get a place that is due to another."""
+        if request.delivered_tokens:
+            return False
+        # One place stays free, or `pump` would send the next request.
+        is_outranked = (
+            self.reservations.is_outranked(request.priority) and len(self.hold) + 1 < self._args.hold_queue // 2
+        )
+        return is_outranked or self.reservations.would_delay(load, request.priority)
 
     def _is_held_back(self, request: RequestT) -> bool:
         return (admitting := self._admitting(request)) is not None and not admitting
@@ -443,15 +473,19 @@ class Dispatcher(Generic[RequestT]):
             self.trials.begin(request)
             if redirected and held.rid not in self.trials:
                 settled = False
-            self._release(held.rid)
             budget -= request.entry.context_tokens + REQUEST_COST
-            refusal = self.journal.refusal(request.entry) if redirected else None
-            if refusal is None:
-                self._dispatch(request, self._choose(request, spread=redirected))
-            else:
-                self.refuse(request, Failure(500, refusal.message, refusal.kind))
+            self.dispatch_held(request)
         served.clear()
         return self.hold.first(can_dispatch) is not None
+
+    def dispatch_held(self, request: RequestT, group: int | None = None) -> None:
+        """Send a held request to ``group``, or to the one that the policy chooses."""
+        redirected = request.entry.redirects > 0
+        if (refusal := self.journal.refusal(request.entry) if redirected else None) is not None:
+            return self.refuse(request, Failure(500, refusal.message, refusal.kind))
+        group = self._choose(request, spread=redirected) if group is None else group
+        self._release(request.entry.rid)
+        self._dispatch(request, group)
 
     def _release(self, rid: str) -> None:
         """Take a request out of the hold queue."""
@@ -534,6 +568,13 @@ class Dispatcher(Generic[RequestT]):
             request.call.weights = channel.lifecycle.weights
         self._events.moved(request.entry.rid, from_group=from_group, group=group, epoch=channel.epoch)
         self._send(request, group)
+
+    def move_retracted(self, request: RequestT, group: int) -> None:
+        """As `move`, for a request that has run on its group."""
+        assert request.entry.attempt is not None
+        from_group, epoch = request.entry.attempt.group, self._groups.channels[group].epoch
+        self._events.moved(request.entry.rid, from_group=from_group, group=group, epoch=epoch)
+        self.migrate_to(request, group)
 
     def hold_back(self, request: RequestT) -> None:
         """Take an unstarted request out of its group's queue, and hold it until `reservations` admit it."""
@@ -728,7 +769,7 @@ class Dispatcher(Generic[RequestT]):
             return  # it is closed already, and its id may belong to another request by now
         attempt = entry.attempt
         if attempt is not None:
-            self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
+            self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens, has_ended=True)
             if entry.had_token and not is_refused:
                 self.judge.on_success()
         self.journal.close(entry.rid)

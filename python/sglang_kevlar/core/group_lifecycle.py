@@ -8,7 +8,7 @@ already be in its next epoch.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core.causes import Diagnosis, Symptom
@@ -17,6 +17,7 @@ from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
+from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING
 
@@ -69,8 +70,11 @@ class GroupLifecycle:
         self.foreign_requests = 0
         #: of an external worker: whether it reports that its KV cache is nearly full
         self.is_kv_full = False
-        #: of an external worker: how many requests wait for its KV cache, or for a place in its queue
+        #: how many requests wait in its queue, or for a place in that queue; moves since its last report are deducted
         self.queued_requests = 0
+        #: the last report of each DP rank, and when one came (monotonic time)
+        self.ranks: dict[int, RankReport] = {}
+        self.reported_at = math.inf
         #: equal for groups that should be equally fast; empty while that is unknown
         self.hardware = ""
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
@@ -194,6 +198,10 @@ class GroupLifecycle:
     def mark_out_of_date(self) -> None:
         """The group gets other weights, or has to show that it has all changes."""
         self._transition("joining", "out_of_rotation", "serving")
+
+    def report_queues(self, ranks: Mapping[int, RankReport], now: float) -> None:
+        self.ranks.update(ranks)
+        self.queued_requests, self.reported_at = sum(rank.queued for rank in self.ranks.values()), now
 
     def end(self, cause: str) -> None:
         """The processes have exited, or will be killed. This state is final."""

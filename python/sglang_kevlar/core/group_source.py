@@ -6,7 +6,7 @@ SGLang they are those of ``io_struct`` and `worker.messages`:
 
 * **A request** goes out as a ``TokenizedGenerateReqInput``, or as a ``ResumedGenerateReqInput`` if its client has
   tokens already. Under its id come a ``StartedReqOutput`` and then its tokens and text in ``BatchStrOutput``s, the last
-  one with a finish reason.
+  one with a finish reason. A ``QueueReportOutput`` names the requests that wait.
 * **An abort** goes out as an ``AbortReq`` with that id, or with a prefix of several ids.
 * **An update**, such as new weights, goes out as one of SGLang's control requests, and gets one reply.
   `Channel.refusal` says beforehand which of them the group does not take.
@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -81,6 +81,7 @@ class Channel:
         #: how many messages were handled
         self.received = 0
         self.closed = False
+        self._queued: dict[str, float] = {}
         #: finds the fast path of an attempt by its wire id, if the attempt has one
         self.token_sink: Callable[[str], TokenSink | None] = lambda _: None
         #: decides what follows a fault of the attempt with this wire id, and ends the attempt if that is the decision
@@ -118,6 +119,21 @@ class Channel:
     def load(self) -> Any:
         """The engine's snapshot of how busy the group is; None if it reports none, or the channel is closed."""
         return None
+
+    def on_queue_change(self, added: Iterable[str], removed: Iterable[str]) -> None:
+        """The group has reported which wire ids have entered its queue, and which have left it."""
+        for wire_rid in removed:
+            self._queued.pop(wire_rid, None)
+        self._queued.update(dict.fromkeys(added, clock.monotonic()))
+
+    def queued(self) -> Mapping[str, float]:
+        """The wire ids that are known to be in the group's queue, each with the time since when."""
+        return self._queued
+
+    @property
+    def held_requests(self) -> int:
+        """How many requests the channel has not passed on to the group yet."""
+        return 0
 
     def awaits_output(self, wire_rid: str) -> bool:
         """Whether an attempt may be queued although it has had output: a resume may take several requests."""

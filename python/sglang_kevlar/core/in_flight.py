@@ -101,6 +101,10 @@ class InFlight(ABC):
         self.cached_tokens_on_group = 0
         #: whether that group was full when the attempt began; if not, the request has probably started
         self.found_group_full = False
+        #: The queues that it has left since it last ran, each with the `GroupLoad.ended_requests` of that time.
+        self.left_queues: list[tuple[GroupLifecycle, int]] = []
+        #: whether the output ends only at its limit
+        self.ignores_eos = False
         #: whether the last output has come; from then on the client may reuse the request's id
         self.ended = False
         #: when the client got its last token, or submitted the request (monotonic time); None for a health probe

@@ -14,6 +14,7 @@ Only `Journal` writes to an `Entry`.
 from __future__ import annotations
 
 from array import array
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
@@ -318,12 +319,12 @@ class Journal:
             if entry.attempt is not None and (entry.attempt.group, entry.attempt.epoch) == (group, epoch)
         ]
 
-    def without_output(self) -> dict[int, list[Entry]]:
-        """For each group, the requests that have had no output from it, in the order in which they were sent."""
-        found: dict[int, list[Entry]] = {}
+    def by_group(self) -> defaultdict[int, list[Entry]]:
+        """The requests on each group, in the order in which they were sent."""
+        found: defaultdict[int, list[Entry]] = defaultdict(list)
         for entry in self._by_wire.values():
-            if (not entry.had_token or entry.is_progress_presumed) and entry.attempt is not None:
-                found.setdefault(entry.attempt.group, []).append(entry)
+            if entry.attempt is not None:
+                found[entry.attempt.group].append(entry)
         return found
 
     def end_for_migration(self, entry: Entry) -> None:

@@ -13,6 +13,8 @@ QUEUE_FLAG_NAMES = (
     "schedule_low_priority_values_first",
     "default_priority_value",
     "max_queued_requests",
+    "disable_priority_preemption",
+    "priority_scheduling_preemption_threshold",
 )
 #: the priority of a request that runs no model, and so needs no place in a batch
 NEVER_QUEUED = math.inf
@@ -24,12 +26,15 @@ class QueueRules(NamedTuple):
     default_priority: int | None = None
     #: --max-queued-requests, for all DP ranks of one group together
     max_queued: int | None = None
+    #: a request preempts running ones whose priority is lower by more than this; None without preemption
+    preemption_threshold: int | None = None
 
     @classmethod
     def from_flags(cls, flags: Mapping[str, Any], dp_ranks: int = 1) -> QueueRules:
-        is_enabled, is_low_first, default, limit = map(flags.get, QUEUE_FLAG_NAMES)
+        is_enabled, is_low_first, default, limit, never_preempts, threshold = map(flags.get, QUEUE_FLAG_NAMES)
         sign = (-1 if is_low_first else 1) if is_enabled else 0
-        return cls(sign, default, limit * dp_ranks if isinstance(limit, int) else None)
+        max_queued = limit * dp_ranks if isinstance(limit, int) else None
+        return cls(sign, default, max_queued, threshold if sign and not never_preempts else None)
 
     def priority_of(self, given: Any) -> int:
         """A request's priority, where a higher one always goes first. ``given``: its field, which is not validated."""

@@ -1,43 +1,124 @@
-"""Corrects the placement of queued requests, as after a crash, a restart or a scale-up. It keeps two rules:
+"""Corrects the placement of requests that wait in a group's queue, whatever keeps them there. It keeps three rules:
 
-1. No request waits while a group could run it.
+1. No request waits while a group could run it (`core.capacity`).
 2. A stream that has begun goes before unstarted requests of equal or lower priority (`core.reservations`).
+3. No request starts on a group while one of higher priority waits that this group could run (`core.reservations`).
 
 Placement is an estimate, and only a group's own limits make a request wait. So requests queue in the schedulers, under
-SGLang's rules, and the frontend moves them afterwards. A move is no failover: it counts against no limit of the
-request, and suspects nobody.
+SGLang's rules. The schedulers report which requests wait, and the frontend moves them afterwards. A move is no
+failover: it counts against no limit of the request, and suspects nobody.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.capacity import Capacity
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST_COST, Dispatcher
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.prefill_time import Prefill
 from sglang_kevlar.core.prefix_index import BLOCK
+from sglang_kevlar.core.queue_rules import NEVER_QUEUED
 from sglang_kevlar.core.routing import GroupLoad
 
-#: How long a request waits before it moves to a free place. A stream that certainly has no place waits this long at
-#: most. If the request may be about to start, each move doubles its wait, up to the second limit.
-MIN_WAIT_S, MAX_WAIT_S = 0.5, 8.0
+#: How long a request waits before it moves to a group that can run it. A stream that certainly has no place waits this
+#: long at most. Each further move without a start in between doubles the wait.
+MIN_WAIT_S = 0.5
 #: How long a stream is first in its queue before it tries another full group, since the responses ahead of it may be
 #: endless. Each move doubles this wait.
 STUCK_WAIT_S = 4.0
+#: A group that so many waiting requests do not fit counts as full, which bounds the work of one poll.
+MAX_MISFITS = 32
+#: A cached prefix decides between the targets of a move in steps of so many tokens.
+LONG_PREFIX_TOKENS = 1024
+#: For this long after requests of different priorities have waited, a backlog stays in the frontend. Otherwise each
+#: request of high priority would have all of it withdrawn again.
+SHORT_QUEUES_S = 30.0
+
+#: a request's priority, and whether it goes before unstarted requests of that priority
+Precedence = tuple[float, bool]
 
 
 class Queued(NamedTuple):
     request: InFlight
-    load: GroupLoad
-    #: True if --max-running-requests keeps the request waiting. Otherwise it may start with the next batch.
-    lacks_place: bool
+    #: None if the frontend holds the request back
+    load: GroupLoad | None
+    #: monotonic time
+    since: float
+    #: whether its group has taken it out of the running batch
+    is_retracted: bool = False
+    #: whether --max-running-requests keeps it waiting, so that it certainly does not start with the next batch
+    lacks_place: bool = False
+
+    @property
+    def waited_s(self) -> float:
+        return clock.monotonic() - self.since
+
+
+class Targets:
+    """The groups that may start a waiting request, during one portion of moves."""
+
+    def __init__(self, groups: ConnectedGroups, dispatcher: Dispatcher[Any], queues: dict[int, list[Queued]]) -> None:
+        self._groups, self._dispatcher, self._queues = groups, dispatcher, queues
+        self._loads = groups.router.groups
+        #: what a request has to exceed to be first in each group's queue
+        self._heads = {group: _head_of(load, queues.get(group, [])) for group, load in self._loads.items()}
+        self._capacities: dict[int, Capacity] = {}
+        self._misfits: Counter[int] = Counter()
+        self._open: dict[Precedence, list[GroupLoad]] = {}
+        self._running: dict[int, list[Entry]] | None = None
+
+    def open_to(self, request: InFlight) -> list[GroupLoad]:
+        """The groups in whose queue the request would be first."""
+        if (found := self._open.get(precedence := _precedence(request))) is None:
+            may_preempt = self._groups.queue_rules.preemption_threshold is not None
+            found = self._open[precedence] = [
+                load
+                for group, load in self._loads.items()
+                if self._misfits[group] < MAX_MISFITS
+                and (load.has_place or may_preempt)
+                # An external worker takes a resumed stream for a new request.
+                and (precedence[0], precedence[1] and self._groups.channels[group].reports_progress)
+                > self._heads[group]
+            ]
+        return found
+
+    def fits(self, load: GroupLoad, request: InFlight) -> bool:
+        if not (fits := self.capacity(load).fits(request)):
+            self._misfits[load.lifecycle.group] += 1
+            if self._misfits[load.lifecycle.group] == MAX_MISFITS:
+                self._open.clear()
+        return fits
+
+    def add(self, load: GroupLoad, request: InFlight) -> None:
+        """Call this before the request is sent."""
+        self.capacity(load).add(request)
+        self._open.clear()
+
+    def keep_for(self, load: GroupLoad, priority: float) -> None:
+        """Close the group to lower priorities, which are whole numbers."""
+        self._heads[load.lifecycle.group] = max(self._heads[load.lifecycle.group], (priority - 1, True))
+        self._open.clear()
+
+    def capacity(self, load: GroupLoad) -> Capacity:
+        if (group := load.lifecycle.group) not in self._capacities:
+            self._running = self._running or self._dispatcher.journal.by_group()
+            waiting = {each.request.entry.rid for each in self._queues.get(group, ())}
+            on_group = [
+                entry for entry in self._running[group] if entry.attempt is not None and entry.attempt.group == group
+            ]
+            requests = [self._dispatcher.in_flight[entry.rid] for entry in on_group if entry.rid not in waiting]
+            threshold = self._groups.queue_rules.preemption_threshold
+            self._capacities[group] = Capacity(load, requests, len(on_group) - len(requests), threshold)
+        return self._capacities[group]
 
 
 class Rebalancer:
@@ -48,17 +129,18 @@ class Rebalancer:
         self._reservations = dispatcher.reservations
         self._lock = lock
         self._next_measurement = 0.0
+        self._limit_queues_until = 0.0
 
     async def poll(self) -> None:
         """Move what should move now. Many requests move in portions, as they leave the hold queue."""
         self._measure_prefills()
         self._count_foreign_requests()
-        while self._is_unbalanced():
+        while self._any_waits():
             async with self._lock:
                 if not self._move_some():
                     return
             await asyncio.sleep(0)
-        self._renew_reservations()
+        self._reserve_for_streams()
 
     def _measure_prefills(self) -> None:
         if (now := clock.monotonic()) >= self._next_measurement:
@@ -70,18 +152,20 @@ class Rebalancer:
         """Other frontends may fill a group that we share with them. An external worker's source counts by itself."""
         for group, load in self._groups.router.groups.items():
             channel = self._groups.channels[group]
-            is_shared = channel.remote or self._dispatcher.journal.mark
-            if channel.reports_progress and is_shared and (report := channel.load()) is not None:
+            if channel.reports_progress and (channel.remote or self._dispatcher.journal.mark):
                 load.recent_requests.append(load.requests)
-                total = report.num_running_reqs + report.num_waiting_reqs
+                total = sum(rank.running + rank.queued for rank in load.lifecycle.ranks.values())
                 is_full = 0 < load.places <= total
                 load.lifecycle.foreign_requests = max(0, total - max(load.recent_requests)) if is_full else 0
 
-    def _is_unbalanced(self) -> bool:
+    def _any_waits(self) -> bool:
+        if self._reservations.orders_priorities:
+            return True
         loads = self._groups.router.groups.values()
-        if not any(load.is_overfull for load in loads):
-            return False
-        return (len(loads) > 1 and any(load.has_place for load in loads)) or any(self._waiting_streams())
+        has_queue = any(load.lifecycle.queued_requests or load.requests_without_place for load in loads)
+        return has_queue and (len(loads) > 1 or any(self._waiting_streams()))
+
+    # ---- which requests wait -------------------------------------------------------------------------------------
 
     def _waiting_streams(self) -> Iterator[tuple[InFlight, int]]:
         """The migrated streams that wait for their new group to start them, each with that group."""
@@ -92,106 +176,188 @@ class Rebalancer:
             if not request.entry.had_token or self._groups.channels[attempt.group].awaits_output(attempt.wire_rid):
                 yield request, attempt.group
 
-    def _renew_reservations(self) -> None:
+    def _queues(self) -> dict[int, list[Queued]]:
+        """The requests that wait on each serving group, in the order in which they should start."""
+        queues: dict[int, list[Queued]] = {}
+        silent: dict[int, list[Entry]] | None = None
+        for group, load in self._groups.router.groups.items():
+            queue = [*self._reported_on(load)]
+            is_external = not self._groups.channels[group].reports_progress
+            if is_external and (load.lifecycle.queued_requests or load.requests_without_place):
+                silent = silent or self._without_output()
+                known = {each.request.entry.rid for each in queue}
+                requests = [self._dispatcher.in_flight[each.rid] for each in silent[group] if each.rid not in known]
+                queue += (Queued(each, load, _sent_at(each)) for each in infer_queue(load, requests, len(queue)))
+            queue.sort(key=_start_order)
+            with_place = max(0, len(queue) - load.requests_without_place)
+            queue[with_place:] = (each._replace(lacks_place=True) for each in queue[with_place:])
+            queues[group] = queue
+        return queues
+
+    def _reported_on(self, load: GroupLoad) -> Iterator[Queued]:
+        channel = self._groups.channels[load.lifecycle.group]
+        for wire_rid, since in channel.queued().items():
+            if (request := self._dispatcher.find(wire_rid, channel)) is not None:
+                is_retracted = request.entry.started if channel.reports_progress else request.entry.had_token
+                yield Queued(request, load, since if is_retracted else _sent_at(request), is_retracted)
+
+    def _without_output(self) -> dict[int, list[Entry]]:
+        by_group = self._dispatcher.journal.by_group()
+        silent = {
+            group: [entry for entry in by_group[group] if not entry.had_token or entry.is_progress_presumed]
+            for group in self._groups.channels
+        }
+        for request, group in self._waiting_streams():
+            if request.entry.had_token and not request.entry.is_progress_presumed:
+                silent[group].append(request.entry)
+        return silent
+
+    def _held_back(self) -> list[Queued]:
+        dispatcher = self._dispatcher
+        requests = (dispatcher.in_flight[held.rid] for held in dispatcher.hold if self._reservations.orders_priorities)
+        return [Queued(each, None, each.waits_since or 0.0) for each in requests if dispatcher.yields_to_priority(each)]
+
+    def _may_leave(self, queued: Queued) -> bool:
+        request = queued.request
+        is_suspect = self._dispatcher.judge.standing(request) is not Standing.FREE
+        if request.is_probe or request.is_on_retry or is_suspect or request.priority == NEVER_QUEUED:
+            return False
+        if queued.load is None:
+            return True
+        if queued.load.lifecycle.known.worker_type:  # the requests of a decode worker wait for their prefill worker
+            return False
+        if queued.is_retracted:
+            return self._dispatcher.migrates_safely(request)
+        return not request.is_handed_off and self._dispatcher.may_move(request)
+
+    # ---- reservations --------------------------------------------------------------------------------------------
+
+    def _reserve_for_streams(self) -> None:
         self._reservations.reset(self._groups.router.groups.values())
         for request, group in self._waiting_streams():
             if not (channel := self._groups.channels[group]).reports_progress:
                 self._reservations.stream_waits(channel.lifecycle, request.priority)
 
+    def _reserve_for_priority(self, waiting: list[Queued]) -> None:
+        """``waiting``: all requests that wait, by priority."""
+        loads = self._groups.router.groups
+        highest = -math.inf
+        if self._groups.queue_rules.priority_sign and len(loads) > 1:
+            # The client's wait counts, which a move does not end.
+            since = clock.monotonic() - MIN_WAIT_S
+            due = (each for each in waiting if (each.request.waits_since or 0.0) <= since and self._may_leave(each))
+            first = next((each for each in due if len(self._dispatcher.candidates(each.request.entry)) > 1), None)
+            highest = highest if first is None else first.request.priority
+        self._reservations.priority_waits(highest)
+        if waiting and waiting[-1].request.priority < highest:
+            self._limit_queues_until = clock.monotonic() + SHORT_QUEUES_S
+        elif not len(self._dispatcher.hold):
+            self._limit_queues_until = 0.0
+        if clock.monotonic() < self._limit_queues_until:
+            by_group = self._dispatcher.journal.by_group()
+            for group, load in loads.items():
+                self._reservations.limit_queue(load.lifecycle, sum(entry.started for entry in by_group[group]))
+
+    # ---- moves ---------------------------------------------------------------------------------------------------
+
     def _move_some(self) -> bool:
         """Returns whether more requests may have to move."""
-        self._renew_reservations()
-        loads, budget = self._groups.router.groups, DISPATCH_TOKENS_PER_ITERATION
-        silent = self._dispatcher.journal.without_output()
-        for request, group in self._waiting_streams():
-            if request.entry.had_token and not request.entry.is_progress_presumed:
-                silent.setdefault(group, []).append(request.entry)
-        # Without any free place, there is nothing to do for a queue in which no stream waits.
-        has_place = any(load.has_place for load in loads.values())
-        with_streams = {group for _, group in self._waiting_streams()}
-        overfull = [group for group, load in loads.items() if load.is_overfull and (has_place or group in with_streams)]
-        queued = [each for group in overfull for each in self._queued_on(loads[group], silent.get(group, []))]
-        queued.sort(key=lambda each: _start_order(each.request))
-        sources = {each.load.lifecycle.group for each in queued}
-        free = [load for group, load in loads.items() if load.has_place and group not in sources]
-        streams = Counter(each.load.lifecycle.group for each in queued if each.request.delivered_tokens)
-        for each in filter(self._may_leave, queued):
-            request, source = each.request, each.load.lifecycle
-            if budget <= 0 and request.delivered_tokens:  # held requests must not get there before the next portion
-                for load in free:
-                    self._reservations.expect_stream(load.lifecycle, request.priority)
-            if budget <= 0:
-                return True
-            target = self._free_place_for(each, free)
-            if target is None and request.delivered_tokens:
-                target = self._shorter_queue_for(each, loads.values(), streams)
-            if target is not None:
-                if request.delivered_tokens:
-                    streams[source.group] -= 1
-                    streams[target.lifecycle.group] += target.is_full
-                self._dispatcher.move(request, target.lifecycle.group)
-                free = [load for load in free if load.has_place]
-                budget -= request.entry.context_tokens
-            elif not request.delivered_tokens and self._reservations.would_delay(each.load, request.priority):
-                self._dispatcher.hold_back(request)
-            else:
+        queues = self._queues()
+        waiting = sorted([*self._held_back(), *(each for queue in queues.values() for each in queue)], key=_start_order)
+        self._reserve_for_streams()
+        self._reserve_for_priority(waiting)
+        targets, budget = Targets(self._groups, self._dispatcher, queues), DISPATCH_TOKENS_PER_ITERATION
+        streams = Counter(each.load.lifecycle.group for each in waiting if each.load and _is_resuming(each))
+        for each in waiting:
+            request = each.request
+            has_choice = (
+                targets.open_to(request) or _is_resuming(each) or self._reservations.may_delay(request.priority)
+            )
+            if not (has_choice and self._may_leave(each)):
                 continue
-            source.queued_requests = max(0, source.queued_requests - 1)
-            budget -= REQUEST_COST
+            if budget <= 0:
+                # Held requests must not get there before the next portion.
+                for load in targets.open_to(request) if request.delivered_tokens else ():
+                    self._reservations.expect_stream(load.lifecycle, request.priority)
+                return True
+            budget -= self._place(each, targets, streams)
         return False
 
-    def _queued_on(self, load: GroupLoad, silent: list[Entry]) -> list[Queued]:
-        """Those of a group's requests without output that wait in its queue, in the order in which they will start."""
-        requests = [self._dispatcher.in_flight[entry.rid] for entry in silent]
-        if self._groups.channels[load.lifecycle.group].reports_progress:
-            queue = sorted((request for request in requests if not request.entry.started), key=_start_order)
+    def _place(self, queued: Queued, targets: Targets, streams: Counter[int]) -> int:
+        """Move a request, hold it back, or leave it. Returns the cost. ``streams``: how many wait on each group."""
+        request, source = queued.request, queued.load
+        target = self._capacity_for(queued, targets)
+        if source is not None and _is_resuming(queued):
+            if target is None and (target := self._shorter_queue_for(queued, source, streams)) is not None:
+                streams[target.lifecycle.group] += 1
+            streams[source.lifecycle.group] -= target is not None
+        if target is not None:
+            targets.add(target, request)
+            self._send(queued, target.lifecycle.group)
+        elif source is not None and not queued.is_retracted and self._dispatcher.must_give_way(request, source):
+            self._dispatcher.hold_back(request)
         else:
-            queue = infer_queue(load, requests)
-        with_place = len(queue) - load.requests_without_place
-        return [Queued(request, load, position >= with_place) for position, request in enumerate(queue)]
+            return 0
+        if source is not None:
+            source.lifecycle.queued_requests = max(0, source.lifecycle.queued_requests - 1)
+        return REQUEST_COST + (0 if target is None else request.entry.context_tokens)
 
-    def _may_leave(self, queued: Queued) -> bool:
+    def _send(self, queued: Queued, group: int) -> None:
         request = queued.request
-        is_suspect = self._dispatcher.judge.standing(request) is not Standing.FREE
-        is_placed_on_purpose = request.is_probe or request.is_on_retry or is_suspect or request.is_handed_off
-        # The requests of a decode worker wait for their prefill worker.
-        waits_for_prefill = bool(queued.load.lifecycle.known.worker_type)
-        return not (is_placed_on_purpose or waits_for_prefill) and self._dispatcher.may_move(request)
+        if queued.load is None:
+            return self._dispatcher.dispatch_held(request, group)
+        if queued.is_retracted:
+            request.left_queues.clear()
+        request.left_queues.append((queued.load.lifecycle, queued.load.ended_requests))
+        if queued.is_retracted:
+            self._dispatcher.move_retracted(request, group)
+        else:
+            self._dispatcher.move(request, group)
 
-    def _free_place_for(self, queued: Queued, free: list[GroupLoad]) -> GroupLoad | None:
-        """The one of ``free`` to which a request should move now. A stream that will move shortly reserves it."""
+    def _capacity_for(self, queued: Queued, targets: Targets) -> GroupLoad | None:
+        """The group that should run a request from now on. One that will move shortly may reserve it."""
         request, is_stream = queued.request, bool(queued.request.delivered_tokens)
-        if not free or (not is_stream and _waited_s(request) < MIN_WAIT_S):
+        is_early = queued.load is not None and not is_stream and queued.waited_s < MIN_WAIT_S
+        goes_first = self._reservations.orders_priorities and not self._reservations.is_outranked(request.priority)
+        if (is_early and not goes_first) or not (loads := targets.open_to(request)):
             return None
-        targets = [
-            load
-            for load in self._dispatcher.able_to_take(request, free)
-            if has_room(load, queued.load, request.entry.reserved_tokens)
-            and (is_stream or self._reservations.admits(load, request.priority))
-        ]
-        targets.sort(key=lambda load: (load.lifecycle.slowdown, load.kv_share))
-        for load in targets:
-            # Once the wait has cost as much as the prefill would, waiting on risks more than it can save.
-            prefill_s = _lost_prefill_s(request, queued.load, load)
-            if is_stream and queued.lacks_place:
-                due_s = MIN_WAIT_S if request.entry.moves else min(prefill_s, MIN_WAIT_S)
-            elif queued.lacks_place:
-                due_s = MIN_WAIT_S + prefill_s
-            else:
-                due_s = min(_with_backoff(MIN_WAIT_S, request), MAX_WAIT_S) + prefill_s
-            if _waited_s(request) >= due_s:
-                return load
-        if targets and is_stream and queued.lacks_place:
-            self._reservations.expect_stream(targets[0].lifecycle, request.priority)
+        able = self._able_to_run(queued, loads)
+        able.sort(key=lambda load: _preference(load, request))
+        fitting = (load for load in able if targets.fits(load, request))
+        if (target := next(fitting, None)) is None or queued.waited_s >= _due_s(queued, target):
+            return target
+        if goes_first and queued.waited_s + MIN_WAIT_S >= _due_s(queued, target):
+            targets.keep_for(target, request.priority)
+        if is_stream and queued.lacks_place:
+            self._reservations.expect_stream(target.lifecycle, request.priority)
         return None
 
-    def _shorter_queue_for(self, queued: Queued, loads: Iterable[GroupLoad], streams: Counter[int]) -> GroupLoad | None:
+    def _able_to_run(self, queued: Queued, loads: list[GroupLoad]) -> list[GroupLoad]:
+        request = queued.request
+        if queued.load is None:
+            candidates = self._dispatcher.candidates_in_role(request.entry)
+            able = [load for load in loads if load.lifecycle.group in candidates]
+        else:
+            # What kept a request waiting may be a limit that no report shows. It holds until a request ends there.
+            left = () if queued.is_retracted else request.left_queues
+            untried = [load for load in loads if not load.requests or (load.lifecycle, load.ended_requests) not in left]
+            able = self._dispatcher.able_to_take(request, untried)
+        return [
+            load
+            for load in able
+            if request.delivered_tokens or self._reservations.spares_streams(load, request.priority)
+        ]
+
+    def _shorter_queue_for(self, queued: Queued, source: GroupLoad, streams: Counter[int]) -> GroupLoad | None:
         """A group at which fewer ``streams`` wait, and which would give its next place to an unstarted request."""
-        request, here = queued.request, streams[queued.load.lifecycle.group]
-        if _waited_s(request) < _with_backoff(MIN_WAIT_S if here > 1 else STUCK_WAIT_S, request):
+        request, here = queued.request, streams[source.lifecycle.group]
+        backoff = _backoff(len(request.left_queues))
+        if queued.waited_s < backoff * (MIN_WAIT_S if here > 1 else STUCK_WAIT_S):
             return None
-        full = [load for load in loads if not load.fits(request.entry.reserved_tokens) and not load.lifecycle.is_slow]
-        able = self._dispatcher.able_to_take(request, full)
+        loads: Iterable[GroupLoad] = self._groups.router.groups.values()
+        able = self._dispatcher.able_to_take(
+            request, [each for each in loads if each.is_full and not each.lifecycle.is_slow]
+        )
         if (target := min(able, key=lambda load: streams[load.lifecycle.group], default=None)) is None:
             return None
         if (there := streams[target.lifecycle.group]) + 1 < here:
@@ -200,17 +366,16 @@ class Rebalancer:
             wait_s = STUCK_WAIT_S
         else:
             return None
-        is_due = _waited_s(request) >= _with_backoff(wait_s, request) + _lost_prefill_s(request, queued.load, target)
-        return target if is_due else None
+        return target if queued.waited_s >= backoff * wait_s + _lost_prefill_s(request, source, target) else None
 
 
-def infer_queue(load: GroupLoad, silent: list[InFlight]) -> list[InFlight]:
-    """Which requests wait at an external worker, which only says how many do.
+def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> list[InFlight]:
+    """Which requests without output wait at an external worker, which only says how many requests do.
 
     ``silent``: our requests without output there, in the order of their arrival, which is also the order in which the
-    worker starts those of one priority.
+    worker starts those of one priority. ``retracted``: how many streams are known to wait too.
     """
-    waiting = max(load.requests_without_place, load.lifecycle.queued_requests)
+    waiting = max(0, max(load.requests_without_place, load.lifecycle.queued_requests) - retracted)
     # A request that is not streamed is silent while it runs, and would lose that work. So it counts only if the
     # worker's other clients cannot account for the queue. For some seconds those include the requests that have left.
     uncertain = len(silent) - (waiting - load.lifecycle.foreign_requests)
@@ -220,26 +385,52 @@ def infer_queue(load: GroupLoad, silent: list[InFlight]) -> list[InFlight]:
     return queue[max(0, len(queue) - our_share) :]
 
 
-def has_room(target: GroupLoad, source: GroupLoad, tokens: int) -> bool:
-    """Whether a group with a free place and an empty queue should take a request of ``tokens`` from ``source``.
-
-    A prefix that requests share counts once for each of them, so a group may have free KV although none seems to be.
-    """
-    is_emptier = (target.tokens + tokens) * source.capacity_tokens <= (source.tokens - tokens) * target.capacity_tokens
-    return target.takes(tokens) or is_emptier
+def _head_of(load: GroupLoad, queue: list[Queued]) -> Precedence:
+    """Requests of other frontends and clients are taken to have the highest priority."""
+    if load.lifecycle.queued_requests > len(queue):
+        return math.inf, True
+    return max(((each.request.priority, _is_resuming(each)) for each in queue), default=(-math.inf, False))
 
 
-def _start_order(request: InFlight) -> tuple[float, bool]:
-    return -request.priority, not request.delivered_tokens
+def _preference(load: GroupLoad, request: InFlight) -> tuple[float, int, float]:
+    """The smallest is the best target. The emptiest group is the least likely to have filled since its report."""
+    return load.lifecycle.slowdown, -(BLOCK * load.prompts.matched(request.blocks) // LONG_PREFIX_TOKENS), load.kv_share
 
 
-def _waited_s(request: InFlight) -> float:
+def _precedence(request: InFlight) -> Precedence:
+    return request.priority, bool(request.delivered_tokens)
+
+
+def _start_order(queued: Queued) -> tuple[float, bool, float]:
+    return -queued.request.priority, not queued.request.delivered_tokens, queued.since
+
+
+def _is_resuming(queued: Queued) -> bool:
+    """Whether it is a stream that has not run on its new group yet."""
+    return not queued.is_retracted and bool(queued.request.delivered_tokens)
+
+
+def _sent_at(request: InFlight) -> float:
     assert request.entry.attempt is not None
-    return clock.monotonic() - request.entry.attempt.sent_at
+    return request.entry.attempt.sent_at
 
 
-def _with_backoff(wait_s: float, request: InFlight) -> float:
-    return wait_s * 2.0 ** min(request.entry.moves, 16)
+def _backoff(moves: int) -> float:
+    return 2.0 ** min(moves, 16)
+
+
+def _due_s(queued: Queued, target: GroupLoad) -> float:
+    """How long a request waits before it moves to a group that can run it."""
+    if queued.load is None:
+        return 0.0
+    request = queued.request
+    moves = 0 if queued.is_retracted else len(request.left_queues)
+    # Once the wait has cost as much as the prefill would, waiting on risks more than it can save.
+    prefill_s = _lost_prefill_s(request, queued.load, target)
+    if request.delivered_tokens and queued.lacks_place:
+        return MIN_WAIT_S if moves else min(prefill_s, MIN_WAIT_S)
+    # One move in vain may be due to an old report, so the next one comes sooner.
+    return MIN_WAIT_S * (_backoff(moves - 1) / 2 if moves and not queued.lacks_place else 1) + prefill_s
 
 
 def _lost_prefill_s(request: InFlight, source: GroupLoad, target: GroupLoad) -> float:

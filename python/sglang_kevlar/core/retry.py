@@ -135,7 +135,9 @@ class Retries:
         others = self.other_groups(request, group) if may_migrate else []
         if fault.kind is FaultKind.QUEUE_FULL and not request.delivered_tokens:
             loads = self._groups.router.groups
-            others = [other for other in others if dispatcher.reservations.admits(loads[other], request.priority)]
+            others = [
+                other for other in others if dispatcher.reservations.spares_streams(loads[other], request.priority)
+            ]
         return Situation(
             group,
             others,

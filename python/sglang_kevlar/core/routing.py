@@ -46,6 +46,8 @@ class GroupLoad:
     places: int = 0
     requests: int = 0
     tokens: int = 0
+    #: how many of this frontend's requests have ended on it
+    ended_requests: int = 0
     #: ``requests`` at the last polls, because a group's load report is as old as that
     recent_requests: deque[int] = field(default_factory=lambda: deque(maxlen=4))
 
@@ -65,12 +67,6 @@ class GroupLoad:
     @property
     def requests_without_place(self) -> int:
         return max(0, self.all_requests - self.places) if self.places else 0
-
-    @property
-    def is_overfull(self) -> bool:
-        """Whether one of the group's limits may keep requests waiting."""
-        lacks_kv = self.tokens > self.capacity_tokens > 0
-        return self.requests_without_place > 0 or lacks_kv or self.lifecycle.queued_requests > 0
 
     @property
     def is_full(self) -> bool:
@@ -190,6 +186,9 @@ class RequestRouter:
                 group: load for group, load in groups.items() if load.lifecycle.known.exact and load.takes(tokens)
             }
             groups = better or groups
+        return self._by_policy(groups, blocks, tokens, spread)
+
+    def _by_policy(self, groups: dict[int, GroupLoad], blocks: Sequence[int], tokens: int, spread: bool) -> int | None:
         if len(groups) < 2:
             return next(iter(groups), None)
         groups = without_slow(groups, may_try=not spread)
@@ -259,13 +258,14 @@ class RequestRouter:
         if load.lifecycle.known.worker_type != "decode":
             load.prompts.remember(blocks)
 
-    def finished(self, group: int, epoch: int, tokens: int) -> None:
+    def finished(self, group: int, epoch: int, tokens: int, has_ended: bool = False) -> None:
         """The request has left the group.
         Nothing is counted if the group is gone, or has come back as another epoch."""
         load = self._loads.get(group)
         if load is None or load.lifecycle.epoch != epoch:
             return
         load.requests -= 1
+        load.ended_requests += has_ended
         load.tokens -= tokens
         assert load.requests >= 0 and load.tokens >= 0, f"load of group {group} below zero"
 

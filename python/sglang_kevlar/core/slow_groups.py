@@ -22,7 +22,6 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestEvents
-from sglang_kevlar.core.rebalance import has_room
 from sglang_kevlar.core.routing import VERY_SLOW_FACTOR, GroupLoad
 from sglang_kevlar.core.step_times import ReferenceSteps, Sample, StepCounters
 
@@ -200,7 +199,7 @@ class SlowGroups:
             if not free or not limit or len(dispatcher.hold):
                 return
             able = dispatcher.able_to_take(request, free)
-            if targets := [load for load in able if has_room(load, source, request.entry.reserved_tokens)]:
+            if targets := [load for load in able if _has_capacity(load, source, request.entry.reserved_tokens)]:
                 holder = self._groups.shadow_holder(source.lifecycle.group)
                 target = min(targets, key=lambda load: (load.lifecycle.group != holder, load.kv_share)).lifecycle
                 request.may_carry_slowness |= not has_carriers
@@ -208,3 +207,12 @@ class SlowGroups:
                 dispatcher.migrate_to(request, target.group)
                 self._events.left_slow_group(request.entry.rid, from_group=source.lifecycle.group, group=target.group)
                 limit -= 1
+
+
+def _has_capacity(target: GroupLoad, source: GroupLoad, tokens: int) -> bool:
+    """Whether a group with a free place and an empty queue should take a stream of ``tokens`` from ``source``.
+
+    A prefix that requests share counts once for each of them, so a group may have free KV although none seems to be.
+    """
+    is_emptier = (target.tokens + tokens) * source.capacity_tokens <= (source.tokens - tokens) * target.capacity_tokens
+    return target.takes(tokens) or is_emptier

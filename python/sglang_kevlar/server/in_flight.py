@@ -48,6 +48,7 @@ class SglangRequest(InFlight):
     ) -> None:
         super().__init__(entry, outcome)
         self.max_new_tokens = message.sampling_params.max_new_tokens
+        self.ignores_eos = bool(message.sampling_params.ignore_eos)
         #: the client's stream, if its tokens may bypass SGLang's endpoint
         self.fast_path = None if outcome is None else outcome.fast_path
         #: writes the current attempt's tokens to ``fast_path``; None until the attempt's first output, and during a

@@ -32,7 +32,7 @@ from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.in_flight import SglangRequest, TextMismatchError
 from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
 from sglang_kevlar.upstream.adapter import outputs_api
-from sglang_kevlar.worker.messages import MISSING_ADAPTER, StartedReqOutput
+from sglang_kevlar.worker.messages import MISSING_ADAPTER, QueueReportOutput, StartedReqOutput
 
 logger = logging.getLogger(__name__)
 
@@ -65,6 +65,9 @@ class OutputProcessor:
 
     async def handle(self, channel: Channel, message: Any) -> None:
         """Handle one message of a group."""
+        if isinstance(message, QueueReportOutput):  # it shows no progress of any request
+            channel.lifecycle.report_queues({message.dp_rank: message.rank}, clock.monotonic())
+            return channel.on_queue_change(message.added, message.removed)
         channel.received += 1
         if isinstance(message, BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOutput):
             await self._deliver(channel, message)

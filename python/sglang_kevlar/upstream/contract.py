@@ -51,6 +51,7 @@ OPTIONAL = {
     "adapter-check": "LoRA adapters are not checked against the model when they are loaded",
     "adapter-copies": "A restarted worker group needs the original files of all LoRA adapters, and does not check them",
     "streams-first": "With priorities or a --schedule-policy other than fcfs, resumed streams may wait behind new ones",
+    "capacity-reports": "Free KV is estimated, so a queued request may move later, or to a group that is full",
     "probe-metrics": "SGLang's scheduler metrics include health probes and audits",
     "stream-fast-path": "Text-only streams go through SGLang's endpoints, which takes more CPU time per token",
     "endpoint-threads": "Large chat requests are rendered on the event loop, and stall other streams meanwhile",

@@ -9,6 +9,7 @@ from sglang.srt.managers import io_struct
 from sglang.srt.managers.io_struct import BaseReq, TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
 
 from sglang_kevlar.core.feature_switches import Switch
+from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.resume_state import ResumeState
 
 #: A scheduler queues these requests and runs them in forward passes; it handles all other messages at once. A frontend
@@ -58,6 +59,16 @@ class StartedReqOutput(BaseReq, kw_only=True, tag="StartedReqOutput"):  # type: 
     recomputed_tokens: int
 
 
+class QueueReportOutput(BaseReq, kw_only=True, tag="QueueReportOutput"):  # type: ignore[call-arg, misc]
+    """Scheduler to all frontends: the state of its queue (`worker.queue_reporter`)."""
+
+    dp_rank: int
+    rank: RankReport
+    #: the ids that have entered the queue since the last report, and those that have left it
+    added: list[str]
+    removed: list[str]
+
+
 class RefusedReqOutput(BaseReq, kw_only=True, tag="RefusedReqOutput"):  # type: ignore[call-arg, misc]
     """Scheduler to frontend: a control request raised an exception there."""
 
@@ -80,7 +91,7 @@ class SwitchFeaturesReq(BaseReq, kw_only=True, tag="SwitchFeaturesReq"):  # type
 def register_wire_types(*feature_types: type) -> None:
     """Let SGLang's sockets carry the messages above and ``feature_types``. Both ends call this; calls add up."""
     base = (ResumedGenerateReqInput, StartedReqOutput, RefusedReqOutput, CloseSessionsReq, SwitchFeaturesReq)
-    io_struct.hook_custom_types(*base, *feature_types)
+    io_struct.hook_custom_types(*base, QueueReportOutput, *feature_types)
 
 
 def resume_of(message: object) -> ResumeState | None:

@@ -66,6 +66,7 @@ from sglang_kevlar.worker.messages import (
 )
 from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay, suspects_of
 from sglang_kevlar.worker.probe_metrics import ProbeMetrics
+from sglang_kevlar.worker.queue_reporter import QueueReporter
 from sglang_kevlar.worker.replicas import as_replica
 from sglang_kevlar.worker.sampler_warmup import compile_sampler
 from sglang_kevlar.worker.sampling_checks import check_forced_decode, check_sampling_guard
@@ -124,6 +125,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
     _arriving: Any = None
     #: None if this rank records no metrics
     _probe_metrics: ProbeMetrics | None = None
+    #: None if this rank sends no outputs, and until the group is ready
+    _queue_reporter: QueueReporter | None = None
 
     send_output_work: Any
     pp_outputs: Any
@@ -340,7 +343,12 @@ class KevlarScheduler(scheduler_api.Scheduler):
         """Call ``report`` now, or with a new init info when the self-check has ended."""
         self._report_ready = report
         if self._self_check is None:
-            report(init_info)
+            self._become_ready(init_info)
+
+    def _become_ready(self, init_info: dict[str, Any]) -> None:
+        if self.ipc_channels.send_to_tokenizer.socket is not None:
+            self._queue_reporter = QueueReporter(get_parallel().attn_dp_rank)
+        self._report_ready(init_info)
 
     # --- the loop
 
@@ -448,7 +456,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
             requests = self._self_check.next_step()
             if requests is None:
                 self._self_check = None
-                self._report_ready(self.get_init_info())
+                self._become_ready(self.get_init_info())
             recv_reqs = [*(requests or ()), *(each for each in recv_reqs if not isinstance(each, NextStepReq))]
         in_lockstep = False
         if recv_reqs and not all(isinstance(recv_req, REQUESTS) for recv_req in recv_reqs):
@@ -561,6 +569,18 @@ class KevlarScheduler(scheduler_api.Scheduler):
         super()._add_request_to_queue(req, is_retracted)
         if state is not None and self.waiting_queue and self.waiting_queue[-1] is req:
             resume.move_last_to_front(self.waiting_queue)
+        if self._queue_reporter is not None:
+            self._queue_reporter.on_queued(req)
+        if not is_retracted and resume.was_accepted(req):
+            self._retry_admission()
+
+    def abort_request(self, recv_req: AbortReq) -> Any:
+        self._retry_admission()
+        return super().abort_request(recv_req)
+
+    def _retry_admission(self) -> None:
+        """Once a request has not fit, SGLang tries no other until a running one ends. A move changes which is first."""
+        self.running_batch.batch_is_full = False
 
     def load_kv_for(self, req: Req) -> None:
         for connector in self._connectors:
@@ -629,8 +649,15 @@ class KevlarScheduler(scheduler_api.Scheduler):
     def _run_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> Any:
         # Noted now: if no other requests run, the next decode step reuses this batch object and changes its mode.
         self._last_was_prefill = bool(batch.forward_mode.is_extend())
+        if (reporter := self._queue_reporter) is not None:
+            if self._last_was_prefill:
+                reporter.on_prefill(batch)
+            if (now := clock.monotonic()) >= reporter.due_at:
+                reporter.report(self, now)
         if self._last_was_prefill:
             self._report_started(batch)
+            if self.waiting_queue and resume.is_resuming(self.waiting_queue[0]):
+                self._retry_admission()  # once this batch runs, SGLang reserves less for it
             if self._probe_metrics is not None:
                 self._probe_metrics.before_prefill(batch)
         self._running_batch_tokens.append(self._tokens_of(batch))
@@ -723,6 +750,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._report_idle()
         if self.trial is not None:
             return  # SGLang's leak check would miss the memory of the requests that the trial has dropped
+        if self._queue_reporter is not None:
+            self._queue_reporter.on_idle(self, clock.monotonic())
         has_work = self._self_check is not None or bool(self._deferred)
         has_work = has_work or any(connector.on_idle() for connector in reversed(self._connectors))
         if self._dp_router is not None:

@@ -20,9 +20,10 @@ from sglang_kevlar.core.group_messages import COPIES_KV, REQUEST_PLACES, GroupRe
 from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
+from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.server.outcome import RequestOutcome
-from sglang_kevlar.worker.messages import ResumedGenerateReqInput, StartedReqOutput
+from sglang_kevlar.worker.messages import QueueReportOutput, ResumedGenerateReqInput, StartedReqOutput
 
 if TYPE_CHECKING:
     from kevlar_testing.sim.failover_streams import Stream
@@ -105,6 +106,7 @@ class SimGroup:
         self.runs: dict[str, Run] = {}
         #: requests without a place, with the weights that each expects and the time of its arrival
         self.queue: list[tuple[Any, str, float]] = []
+        self.reported: set[str] = set()
         self.readers: dict[str, Reader] = {}
         self.input: deque[tuple[Any, str]] = deque()
         self.output: deque[tuple[float, Any]] = deque()
@@ -207,6 +209,11 @@ class SimGroup:
         self.queue.sort(key=lambda queued: not isinstance(queued[0], ResumedGenerateReqInput))
         while self.queue and len(self.runs) < self.sim.places:
             self.take(*self.queue.pop(0)[:2])
+        before, self.reported = self.reported, {message.rid for message, *_ in self.queue}
+        if before != self.reported:
+            added, removed = sorted(self.reported - before), sorted(before - self.reported)
+            rank = RankReport(len(self.runs), len(self.queue), None)
+            self.send(QueueReportOutput(dp_rank=0, rank=rank, added=added, removed=removed))
 
     def take(self, message: Any, weights: str) -> None:
         assert str(self.weights) == weights, f"group {self.id} serves {self.weights}, a request expects {weights}"

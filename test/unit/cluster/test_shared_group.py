@@ -28,8 +28,9 @@ from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.membership import GroupChanged, GroupLost, GroupReady, GroupSuspect
+from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
-from sglang_kevlar.worker.messages import StartedReqOutput
+from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput
 
 # isort: split
 from sglang.srt.managers.io_struct import (
@@ -199,6 +200,14 @@ def test_each_frontend_gets_only_the_outputs_of_its_requests(play) -> None:
         w.group.say(1, str_batch(("a~1;", [5], "x", None), ("b~2;", [6], "y", None)))
         await asyncio.sleep(0.2)
         assert w.first.channel.take_all() == w.second.channel.take_all() == [], "both requests have ended"
+
+    play(script)
+
+
+def test_every_frontend_gets_the_queue_reports(play) -> None:
+    async def script(w: World) -> None:
+        w.group.say(1, report := QueueReportOutput(dp_rank=0, rank=RankReport(1, 1, 50), added=["a~1;"], removed=[]))
+        assert await arrived(w.first) == await arrived(w.second) == report
 
     play(script)
 

@@ -13,9 +13,10 @@ import pytest
 from kevlar_testing.fakes.frontend_fakes import AbortReq, BatchStrOutput, str_batch, tokenized, tokens_of
 from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.cluster import batches, wire
+from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.upstream.adapter import outputs_api
-from sglang_kevlar.worker.messages import StartedReqOutput, as_resumed
+from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput, as_resumed
 
 # isort: split
 import torch
@@ -42,6 +43,7 @@ def test_requests_and_outputs_survive_a_round_trip() -> None:
         str_batch(("r", [7], "x", LENGTH)),
         AbortReq(rid="r"),
         StartedReqOutput(rid="r", recomputed_tokens=3),
+        QueueReportOutput(dp_rank=1, rank=RankReport(2, 1, 500, 0.3), added=["r"], removed=[]),
     ):
         assert wire.decode_output(wire.encode(output)) == output
 

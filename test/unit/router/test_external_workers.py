@@ -393,11 +393,11 @@ def test_sampled_response_refreshes_its_presence_penalty_in_segments(tmp_path) -
     play(script, tmp_path)
 
 
-async def test_migrated_prompts_are_prefilled_in_sequence_shortest_first() -> None:
+async def test_migrated_prompts_are_prefilled_in_sequence_by_priority_and_shortest_first() -> None:
     turns, order = PrefillThrottle(), []
 
     async def compute(tokens: int) -> None:
-        await turns.begin(tokens)
+        await turns.begin(tokens, priority=int(tokens == 20_000))
         order.append(tokens)
         await asyncio.sleep(0.01)
         turns.end(tokens, pause=0.01)
@@ -406,11 +406,11 @@ async def test_migrated_prompts_are_prefilled_in_sequence_shortest_first() -> No
     tasks = [asyncio.create_task(compute(tokens)) for tokens in (20_000, 6000, 5000, 3000, 30_000)]
     gone = asyncio.create_task(compute(100))
     await asyncio.sleep(0.01)
-    assert not order
+    assert not order and turns.waiting == 6
     gone.cancel()
     turns.end(MAX_PREFILL_TOKENS)
     await asyncio.gather(*tasks)
-    assert order == [3000, 5000, 6000, 20_000, 30_000]
+    assert order == [20_000, 3000, 5000, 6000, 30_000] and not turns.waiting
 
 
 @pytest.mark.parametrize("sampling", [{}, {"beam_width": 2}])

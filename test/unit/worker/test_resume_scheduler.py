@@ -90,7 +90,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
     made = KevlarScheduler.__new__(KevlarScheduler)
     made.waiting_queue = queue_of()
     made.grammar_manager = SimpleNamespace(grammar_queue=[])
-    made.dllm_config = None
+    made.dllm_config, made.running_batch = None, SimpleNamespace(batch_is_full=True)
     made.model_config = SimpleNamespace(vocab_size=100, dtype=torch.float32)
     made.batch_result_processor = SimpleNamespace(_maybe_update_reasoning_tokens=lambda req, ids: None)
     made._forced = ForcedDecode(idle_worker())

@@ -38,7 +38,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.observability.rare_log import RareLog
-from sglang_kevlar.worker.messages import StartedReqOutput, SwitchFeaturesReq
+from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput, SwitchFeaturesReq
 
 logger = logging.getLogger(__name__)
 
@@ -291,6 +291,9 @@ class SharedGroup:
                 self._owners.pop(rid, None)
             if owner is not None:
                 self._send(owner, epoch, message)
+        elif isinstance(message, QueueReportOutput):
+            for number in list(self._joined):
+                self._send(number, epoch, message)
         elif (read := wire.expected_reply_type(message)) is not None:
             awaiting = self._awaiting_reply[read]
             if awaiting and (number := awaiting.popleft()) >= 0:

@@ -95,7 +95,8 @@ class RelayAttempt(ChannelTask):
             self._response.on_congestion = lambda: worker.set_reading(not self._response.is_congested)
             self._response.on_congestion()
             if self._entry.redirects and request.events:
-                await channel.admit_migrated(self.rid, request.prompt.tokens + request.events)
+                priority = request.job.http.fields.get("priority")
+                await channel.admit_migrated(self.rid, request.prompt.tokens + request.events, priority)
             await self._run_with_resends()
         except (CannotResumeError, TranscriptLostError) as why:
             if isinstance(why, CannotResumeError) and request.origin is not None:

@@ -79,3 +79,8 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
 
 def _max_new_tokens(request: Mapping[str, Any]) -> int:
     return output_limit(request) or RESERVE_NEW_TOKENS
+
+
+def ignores_eos(request: Mapping[str, Any]) -> bool:
+    sampling = request.get("sampling_params")
+    return bool((sampling if isinstance(sampling, dict) else request).get("ignore_eos"))

@@ -18,7 +18,7 @@ from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
-from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
+from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate, ignores_eos
 from sglang_kevlar.router.relay.resume.stream import RelayedStream
 from sglang_kevlar.router.shared.output_limit import output_limit
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -55,6 +55,7 @@ class RelayedRequest(InFlight):
         super().__init__(entry, self)
         self.rids: dict[str, None] = {}
         self.max_new_tokens = output_limit(job.http.fields)
+        self.ignores_eos = ignores_eos(job.http.fields)
         self.job = job
         self.prompt = prompt
         self.response = response

@@ -59,8 +59,8 @@ from sglang_kevlar.router.workers.worker_channel import WorkerChannel, WorkerEpo
 
 logger = logging.getLogger(__name__)
 
-#: Beyond this share of its KV cache in use, a worker's queue is taken to wait for KV. SGLang reserves the rest for the
-#: tokens that running requests will generate.
+#: Beyond this share of its KV cache in use, a worker may keep the next request waiting although its queue is empty.
+#: SGLang reserves the rest for the tokens that running requests will generate.
 FULL_KV_SHARE = 0.6
 
 #: Interval between two polls of a responsive worker.
@@ -386,11 +386,8 @@ class ExternalWorkers(GroupSource):
                 channel.set_loads([])  # older releases lack this route, or ask the scheduler
         requests = sum(load.requests for load in channel.loads)
         g.lifecycle.foreign_requests = max(0, requests - max(mine, channel.running))
-        # Requests also wait for a moment while others are prefilled, which is no reason to move them.
-        full = [load for load in channel.loads if load.token_usage > FULL_KV_SHARE]
-        g.lifecycle.is_kv_full = bool(full)
-        blocked = channel.loads if channel.waiting_for_capacity else full
-        g.lifecycle.queued_requests = sum(load.num_waiting_reqs for load in blocked) + len(channel.waiting_for_capacity)
+        g.lifecycle.is_kv_full = any(load.token_usage > FULL_KV_SHARE for load in channel.loads)
+        channel.report_queues()
         waiting = sum(load.prefill_backlog for load in channel.loads)
         # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
         # clients' prompts are unknown.

@@ -24,11 +24,13 @@ from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Place, QueuedChannel
 from sglang_kevlar.core.interfaces import Abort
+from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.http import WorkerHttp, message_of
 from sglang_kevlar.router.workers.partial_events import PartialEvents
 from sglang_kevlar.router.workers.pd_pairs import PdPairs, PrefillRefusedError, prefill_crash
 from sglang_kevlar.router.workers.prefill_throttle import MAX_PAUSE_S, PrefillThrottle
+from sglang_kevlar.router.workers.queue_signs import QueueSigns, Watch
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import RankLoad, RequestPoll
 
@@ -60,16 +62,6 @@ class WorkerEpoch:
     pairs: PdPairs | None = None
     #: Chooses each request's DP rank; None leaves that to the worker.
     ranks: DpRankChoice | None = None
-
-
-@dataclass(eq=False, slots=True)
-class Watch:
-    """One try of a request that generates. See `silence.RequestPoll` for the fields."""
-
-    rid: str
-    outputs: Callable[[], int]
-    is_streamed: bool
-    rank: int | None
 
 
 class ChannelTask(ABC):
@@ -117,6 +109,7 @@ class WorkerChannel(QueuedChannel):
         #: Migrated requests in prefill on this worker: token count and monotonic start time.
         self._prefilling: dict[str, tuple[int, float]] = {}
         self._watches: set[Watch] = set()
+        self._signs = QueueSigns(self.server.capacity // self.server.ranks)
         #: Requests that wait because the worker's queue is full.
         self.waiting_for_capacity: set[str] = set()
         #: For each request whose output limit this worker has refused: the limit to send instead.
@@ -150,6 +143,20 @@ class WorkerChannel(QueuedChannel):
     def set_loads(self, report: Any) -> None:
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
         self.loads, self.load_report = msgspec.convert(report, list[RankLoad], strict=False), report
+
+    def report_queues(self) -> None:
+        """Call this after each poll of the worker's load."""
+        watches, now = [watch for watch in self._watches if watch.rid not in self.paused], clock.monotonic()
+        self.lifecycle.ranks.clear()  # a poll may fail
+        self.lifecycle.report_queues(self._signs.update(self.loads, watches, now), now)
+        self.lifecycle.queued_requests += len(self.waiting_for_capacity)
+
+    @property
+    def held_requests(self) -> int:
+        return len(self.waiting_for_capacity) + self._throttle.waiting
+
+    def queued(self) -> Mapping[str, float]:
+        return self._signs.retracted()
 
     def awaits_output(self, wire_rid: str) -> bool:
         return wire_rid in self.prompt_tokens
@@ -200,9 +207,9 @@ class WorkerChannel(QueuedChannel):
         self.paused.discard(rid)
         self._end_prefill(rid)
 
-    async def admit_migrated(self, rid: str, tokens: int) -> None:
-        """Wait until the worker may prefill a migrated stream, see `prefill_throttle`."""
-        await self._throttle.begin(tokens)
+    async def admit_migrated(self, rid: str, tokens: int, priority: Any) -> None:
+        """Wait until the worker may prefill a migrated stream (`prefill_throttle`). ``priority``: as it was sent."""
+        await self._throttle.begin(tokens, QueueRules.from_flags(self.server.info).priority_of(priority))
         self._prefilling[rid] = tokens, clock.monotonic()
 
     def accepted(self, rid: str, on_started: Callable[[], object]) -> None:

@@ -22,6 +22,7 @@ _GUARDS = (
     "adapter-copies",
     "probe-metrics",
     "streams-first",
+    "capacity-reports",
 )
 
 

@@ -1,7 +1,7 @@
 """Routes a group's outputs to the frontend that owns each request, when a server has several frontends.
 
-A request's wire id names its frontend (`core.journal`). Messages that belong to no request go to the first frontend,
-which is the only one that sends control requests.
+A request's wire id names its frontend (`core.journal`). Queue reports go to all frontends. Other messages that belong
+to no request go to the first frontend, which is the only one that sends control requests.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from sglang_kevlar.core.journal import frontend_of
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.channels import ToDetokenizer
 from sglang_kevlar.worker.interfaces import RankPlugin
+from sglang_kevlar.worker.messages import QueueReportOutput
 
 
 class FurtherFrontends(NamedTuple):
@@ -73,6 +74,10 @@ class ToOwners(SenderWrapper):  # type: ignore[misc]
             self._sockets.append(socket)
 
     def send_output(self, output: Any, recv_obj: object = None) -> None:
+        if isinstance(output, QueueReportOutput):
+            for socket in self._sockets:
+                sock_send(socket, output)
+            return
         if not isinstance(output, BaseBatchReq):
             sock_send(self._sockets[frontend_of(output.rid)], output)
             return

@@ -191,7 +191,7 @@ class ExternalWorkerChannel(WorkerChannel):
         no_replay_reason = approximate = ""
         try:
             if response.tokens:
-                await self.admit_migrated(rid, len(message.input_ids or ()) + len(response.tokens))
+                await self.admit_migrated(rid, len(message.input_ids or ()) + len(response.tokens), message.priority)
             for number in range(1, 1_000_000):
                 segment = next_segment(
                     message, body, response.tokens, self._shared.model, self.server, no_replay_reason

@@ -1,0 +1,115 @@
+"""Which requests a group would start at once: SGLang's rules of admission, applied to the group's last report."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.prefix_index import BLOCK
+from sglang_kevlar.core.queue_report import RankReport
+from sglang_kevlar.core.routing import GroupLoad
+
+
+class Capacity:
+    """Valid for one step of the frontend. `add` each request that is sent to the group meanwhile."""
+
+    def __init__(self, load: GroupLoad, requests: Sequence[InFlight], waiting: int, threshold: int | None) -> None:
+        """
+        Args:
+            load: the group.
+            requests: this frontend's requests on it, except those that wait.
+            waiting: how many wait. The caller knows whether they go before another request.
+            threshold: `QueueRules.preemption_threshold`.
+        """
+        self._load, self._waiting, self._threshold = load, waiting, threshold
+        lifecycle = load.lifecycle
+        #: those that the report includes, and those that were sent too late for it
+        self._running: list[InFlight] = []
+        self._arriving: list[InFlight] = []
+        late: list[InFlight] = []
+        for each in requests:
+            assert each.entry.attempt is not None
+            is_included = each.entry.started and each.entry.attempt.sent_at <= lifecycle.reported_at
+            (self._running if is_included else late).append(each)
+        ranks = lifecycle.ranks.values() or [RankReport(0, 0, None)]
+        # A request runs on one DP rank, which the group chooses by load.
+        self._rank = max(ranks, key=lambda rank: (not rank.is_prefilling, rank.free_tokens or 0))
+        self._pool_tokens = load.capacity_tokens // len(ranks)
+        if (free_tokens := self._rank.free_tokens) is None:
+            free_tokens = self._pool_tokens - sum(map(_context_tokens, self._running)) // len(ranks)
+        #: less what arriving requests need
+        self._free_tokens = free_tokens
+        #: The requests of that rank, which are taken to be like ours.
+        self._rank_requests = max(self._rank.running, len(self._running) / len(ranks))
+        self._reserved_tokens = sum(map(self._reserved_for, self._running))
+        for each in late:
+            self.add(each)
+
+    def add(self, request: InFlight) -> None:
+        self._free_tokens -= self._needed_by(request)
+        self._arriving.append(request)
+
+    def fits(self, request: InFlight) -> bool:
+        """Whether the group would start the request with its next batch, if it were first in the queue."""
+        load = self._load
+        if load.all_requests <= self._waiting:
+            return True
+        if self._rank.is_prefilling:
+            return False
+        freed_tokens = 0.0
+        if load.places and load.all_requests - self._waiting >= load.places:
+            if not (preempted := self._preempted_by(request)):
+                return False
+            freed_tokens = sum(map(self._reserved_for, preempted))
+        if not self._pool_tokens:  # an external worker that does not report its size
+            return True
+        return self._needed_by(request) + self._reserved_beside(request) < self._free_tokens + freed_tokens
+
+    def _preempted_by(self, request: InFlight) -> list[InFlight]:
+        """SGLang preempts only for a place, and each arriving request takes one first."""
+        if self._threshold is None:
+            return []
+        lower = [each for each in self._running if request.priority - each.priority > self._threshold]
+        return lower[len(self._arriving) :]
+
+    def _needed_by(self, request: InFlight) -> int:
+        return _context_tokens(request) - self._shared_tokens(request) + self._output_tokens(request)
+
+    def _reserved_beside(self, request: InFlight) -> float:
+        if not self._running:
+            return self._rank_requests * self._reserved_for(request)
+        reserved = self._reserved_tokens
+        if request.ignores_eos:
+            # SGLang knows when such requests end, and so counts the KV that they free for each other.
+            exact = sorted([request, *(each for each in self._running if each.ignores_eos)], key=self._output_tokens)
+            peak = freed = 0
+            for at, each in enumerate(exact):
+                peak = max(peak, self._output_tokens(each) * (len(exact) - at) - freed)
+                freed += _context_tokens(each)
+            reserved += peak - sum(map(self._output_tokens, exact))
+        return reserved * self._rank_requests / len(self._running)
+
+    def _reserved_for(self, request: InFlight) -> float:
+        return self._output_tokens(request) * (1.0 if request.ignores_eos else self._rank.new_token_ratio)
+
+    def _output_tokens(self, request: InFlight) -> int:
+        limit = min(self._pool_tokens, self._load.lifecycle.max_context_tokens) - request.entry.prompt_tokens
+        if request.max_new_tokens is not None:
+            limit = min(limit, request.max_new_tokens)
+        return max(0, min(limit - request.delivered_tokens, self._rank.max_reserved_tokens))
+
+    def _shared_tokens(self, request: InFlight) -> int:
+        """A cached prefix saves KV only if a running request holds it. Otherwise it counts as free."""
+        if not self._load.prompts.matched(blocks := request.blocks):
+            return 0
+        shared = 0
+        for other in (each.blocks for each in (*self._running, *self._arriving)):
+            length = min(len(blocks), len(other))
+            if length > shared and blocks[shared] == other[shared]:
+                shared = bisect_left(range(length), True, key=lambda at: blocks[at] != other[at])
+        return BLOCK * shared
+
+
+def _context_tokens(request: InFlight) -> int:
+    return request.entry.prompt_tokens + request.delivered_tokens
