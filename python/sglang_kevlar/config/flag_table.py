@@ -780,7 +780,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     queue_size: Annotated[
         int,
         Flag(
-            "Maximum number of requests queued by --max-concurrent-requests. Further requests get 429.",
+            "Maximum number of requests queued by --max-concurrent-requests. Further requests get 429, or displace "
+            "one of lower priority.",
             at_least(0),
             relay_mode=True,
         ),

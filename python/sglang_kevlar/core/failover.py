@@ -37,6 +37,7 @@ from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.core.outages import Outages
 from sglang_kevlar.core.rebalance import Rebalancer
+from sglang_kevlar.core.request_slots import RequestSlots
 from sglang_kevlar.core.retry import Retries
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.slow_groups import SlowGroups
@@ -97,6 +98,7 @@ class Failover(ABC, Generic[RequestT]):
         self.dispatcher: Dispatcher[RequestT] = Dispatcher(
             settings, journal, self.groups, clients, events, self.hooks, make_abort, self.spawn
         )
+        self.slots = RequestSlots(settings, self.groups, events)
         self.drainer = Drainer(groups, self.groups, self.dispatcher, self.lock, settings.hang_timeout)
         self.rebalancer = Rebalancer(self.groups, self.dispatcher, self.lock)
         self._slow_groups = (
@@ -288,6 +290,11 @@ class Failover(ABC, Generic[RequestT]):
         self.dispatcher.add(request, is_probe=pinned_group is not None)
         if not any(hook.place(request) for hook in self.hooks):
             self.dispatcher.place(request, pinned_group)
+
+    def count_held(self) -> int:
+        """How many requests wait in this frontend, and so are in no group's load report."""
+        at_channels = sum(channel.held_requests for channel in self.groups.channels.values())
+        return len(self.dispatcher.hold) + len(self.slots.queue) + at_channels
 
     def abort(self, abort: Abort) -> None:
         self.dispatcher.abort(abort)

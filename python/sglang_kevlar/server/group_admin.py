@@ -38,7 +38,7 @@ class GroupAdmin:
             "version": __version__,
             "upstream": None,
             "uptime_s": round(clock.monotonic() - self._started_at, 3),
-            "held": len(failover.dispatcher.hold),
+            "held": len(failover.dispatcher.hold) + len(failover.slots.queue),
             "groups": groups,
             "full_disks": [],
             "weights": None,

@@ -7,15 +7,17 @@ middleware wraps both.
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
+import msgspec
 from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.request_slots import RequestSlots
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server import fast_path
 from sglang_kevlar.server.body_limit import BodyLimit
@@ -26,55 +28,80 @@ from sglang_kevlar.server.midstream_errors import StartedResponse
 RETRY_AFTER_S = 1
 #: After its timeout, a client that is behind has this long to read up to the error.
 READ_GRACE_S = 1.0
+#: Of a request that waits for a slot, so much is read to find its priority. A larger one has the default priority.
+PRIORITY_BODY_BYTES = 4 << 20
+#: Without priorities so much is read, to notice a client that leaves. The HTTP server buffers as much anyway.
+WATCHED_BODY_BYTES = 64 << 10
 _DISCONNECT: Message = {"type": "http.disconnect"}
 
 
 class Limits:
     """The ASGI middleware for --max-concurrent-requests and --request-timeout-secs."""
 
-    def __init__(self, app: ASGIApp, args: KevlarArgs, operators: frozenset[str], metrics: NoMetrics) -> None:
+    def __init__(
+        self, app: ASGIApp, args: KevlarArgs, operators: frozenset[str], metrics: NoMetrics, slots: RequestSlots
+    ) -> None:
         """``operators``: admin paths, which are exempt from the limits."""
         self.app = app
         self._args = args
         self._operators = operators
         self._metrics = metrics
-        self._slots = None if args.max_concurrent_requests < 0 else asyncio.Semaphore(args.max_concurrent_requests)
-        self._waiting = 0
+        self._slots = slots
+        #: how many requests are being read for their priority
+        self._reading = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http" or scope["method"] != "POST" or self._is_admin(scope):
-            await self.app(scope, receive, send)
-        elif self._slots is None:
-            await self._run_with_timeout(scope, receive, send)
-        elif (full := await self._acquire_slot(self._slots)) is not None:
-            self._metrics.refused(full.kind)
-            await refusal(scope, full)(scope, receive, send)
+            return await self.app(scope, receive, send)
+        if self._args.max_concurrent_requests < 0:
+            return await self._run_with_timeout(scope, receive, send)
+        if self._slots.free:
+            await self._slots.acquire(0)
         else:
-            try:
-                await self._run_with_timeout(scope, receive, send)
-            finally:
-                self._slots.release()
+            request = _QueuedRequest(receive)
+            if (full := await self._wait_for_slot(request)) is not None:
+                if not request.has_left:
+                    self._metrics.refused(full.kind)
+                    await refusal(scope, full)(scope, receive, send)
+                return None
+            receive = request.receive
+        try:
+            await self._run_with_timeout(scope, receive, send)
+        finally:
+            self._slots.release()
 
     def _is_admin(self, scope: Scope) -> bool:
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         return path in self._operators or path.startswith("/kevlar/")
 
-    async def _acquire_slot(self, slots: asyncio.Semaphore) -> Failure | None:
-        """Wait for a free slot. Returns the failure if the queue is full or the wait times out."""
+    async def _wait_for_slot(self, request: _QueuedRequest) -> Failure | None:
+        """Returns the failure if the queue is full, the wait times out, or the client leaves."""
         args = self._args
-        if slots.locked() and self._waiting >= args.queue_size:
-            text = f"{args.max_concurrent_requests} requests run, and {self._waiting} wait: try again later"
-            return Failure(429, text, "queue_full", RETRY_AFTER_S)
-        self._waiting += 1
         try:
-            async with asyncio.timeout(args.queue_timeout_secs):
-                await slots.acquire()
+            async with asyncio.timeout(args.queue_timeout_secs) as deadline:
+                priority = await self._priority_of(request)
+                watch = asyncio.create_task(request.watch(deadline))
+                try:
+                    if await self._slots.acquire(priority):
+                        return None
+                finally:
+                    watch.cancel()
         except TimeoutError:
             text = f"the request has waited {args.queue_timeout_secs:g} s for others to end: try again later"
             return Failure(408, text, "queue_full", RETRY_AFTER_S)
-        finally:
-            self._waiting -= 1
-        return None
+        text = f"{args.max_concurrent_requests} requests run, and {len(self._slots.queue)} wait: try again later"
+        return Failure(429, text, "queue_full", RETRY_AFTER_S)
+
+    async def _priority_of(self, request: _QueuedRequest) -> int:
+        rules, given = self._slots.rules, None
+        if rules.priority_sign and self._reading < self._args.queue_size:
+            self._reading += 1
+            try:
+                with suppress(msgspec.MsgspecError, RecursionError, UnicodeError):
+                    given = msgspec.json.decode(await request.read(PRIORITY_BODY_BYTES), type=_Priority).priority
+            finally:
+                self._reading -= 1
+        return rules.priority_of(given)
 
     async def _run_with_timeout(self, scope: Scope, receive: Receive, send: Send) -> None:
         if not self._args.request_timeout_secs:
@@ -91,6 +118,45 @@ class Limits:
             if response.is_late and not response.complete:
                 self._metrics.refused("timeout")
                 await response.fail(Failure(504, f"the request has taken longer than {seconds:g} s", "timeout"))
+
+
+class _Priority(msgspec.Struct):
+    priority: float | str | None = None
+
+
+class _QueuedRequest:
+    """What was received of a request while it waited for a slot. The endpoint gets it from `receive`."""
+
+    def __init__(self, receive: Receive) -> None:
+        self._receive = receive
+        #: None while there is nothing to pass on
+        self._body: bytearray | None = None
+        self._is_complete = self.has_left = False
+
+    async def read(self, limit_bytes: int) -> bytes:
+        """The body; empty if it is larger."""
+        while not self._is_complete and len(self._body or b"") <= limit_bytes:
+            await self._take()
+        return bytes(self._body) if self._body and len(self._body) <= limit_bytes else b""
+
+    async def watch(self, wait: asyncio.Timeout) -> None:
+        """End ``wait`` when the client leaves. A disconnect shows only after the whole body."""
+        while not self.has_left and (self._is_complete or len(self._body or b"") <= WATCHED_BODY_BYTES):
+            await self._take()
+        if self.has_left and not wait.expired():
+            wait.reschedule(asyncio.get_running_loop().time())
+
+    async def _take(self) -> None:
+        message = await self._receive()
+        self._body = self._body or bytearray()
+        self._body += message.get("body", b"")
+        self._is_complete, self.has_left = not message.get("more_body"), message["type"] == "http.disconnect"
+
+    async def receive(self) -> Message:
+        body, self._body = self._body, None
+        if body is None or self.has_left:
+            return await self._receive()
+        return {"type": "http.request", "body": bytes(body), "more_body": not self._is_complete}
 
 
 class _StalledClientGuard:
@@ -139,7 +205,7 @@ class _TimedResponse(StartedResponse):
             await super().send(message)
 
 
-def install(app: Any, args: KevlarArgs, metrics: NoMetrics) -> None:
+def install(app: Any, args: KevlarArgs, metrics: NoMetrics, slots: RequestSlots) -> None:
     """Add the middleware to SGLang's application. Call once that has all its routes and other middleware."""
     from sglang.srt.utils.auth import AuthLevel
 
@@ -152,6 +218,6 @@ def install(app: Any, args: KevlarArgs, metrics: NoMetrics) -> None:
         if middleware.cls is CORSMiddleware and args.cors_allowed_origins:
             middleware.kwargs["allow_origins"] = args.cors_allowed_origins
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
-        app.user_middleware.insert(0, Middleware(Limits, args=args, operators=operators, metrics=metrics))
+        app.user_middleware.insert(0, Middleware(Limits, args=args, operators=operators, metrics=metrics, slots=slots))
     # CORS goes outermost, so that rejections and responses of external workers get its headers too.
     app.user_middleware.sort(key=lambda each: each.cls is not CORSMiddleware)

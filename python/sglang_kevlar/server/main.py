@@ -158,7 +158,7 @@ def serve(
     for plugin in plugins:
         plugin.add_routes(app)
     admin_key.install(app, plan, server_args, announce=paths.frontend == 0)
-    limits.install(app, args, manager.metrics)
+    limits.install(app, args, manager.metrics, manager.failover.slots)
     early_keep_alive.install(app, args)
     request_ids.install(app, args)
     probe_paths.install(app, args.only_routes)
@@ -203,9 +203,7 @@ def count_requests(manager: KevlarTokenizerManager) -> None:
     """Update the gauges of how many requests each worker group has, and how many wait in this frontend."""
     router = manager.failover.groups.router
     manager.metrics.requests({group: router.requests_on(group) for group in manager.groups.ids()})
-    manager.metrics.frontend_queue(
-        manager.served_model_name, len(manager.failover.dispatcher.hold), manager.paths.frontend
-    )
+    manager.metrics.frontend_queue(manager.served_model_name, manager.failover.count_held(), manager.paths.frontend)
 
 
 def skip_warmup(server_args: ServerArgs) -> bool:

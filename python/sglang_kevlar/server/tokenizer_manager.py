@@ -197,7 +197,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.saved_drains.restore()
         self.failover.hooks += [self.saved_drains, LengthChecks(self, self.failover.groups.limits)]
         self.history = History(self.failover.outputs.latency, self.groups.states)
-        self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.failover.dispatcher.hold)
+        self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.failover.count_held)
 
     def init_communicators(self) -> None:
         super().init_communicators()

@@ -55,7 +55,7 @@ def test_the_load_is_that_of_the_serving_epoch(group: Any) -> None:
 def test_held_requests_count_as_waiting_with_and_without_a_group(group: Any) -> None:
     group.write(LoadSnapshot(num_waiting_reqs=3))
     for channels, waiting in ((reader()[1], 5), ({}, 2)):
-        assert [load.num_waiting_reqs for load in GroupLoadReader(channels, ["a", "b"]).read_all()] == [waiting]
+        assert [load.num_waiting_reqs for load in GroupLoadReader(channels, lambda: 2).read_all()] == [waiting]
 
 
 def test_a_scheduler_stopped_during_a_write_does_not_block_the_reader(group: Any) -> None:

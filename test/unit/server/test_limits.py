@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +18,9 @@ from starlette.routing import Route
 
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.queue_rules import QueueRules
+from sglang_kevlar.core.request_slots import RequestSlots
+from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.limits import Limits, install
 from sglang_kevlar.server.probe_paths import ProbePaths
@@ -30,10 +34,19 @@ class Counted(NoMetrics):
     def refused(self, kind: str) -> None:
         self.kinds.append(kind)
 
+    def held(self, requests: int) -> None:
+        self.held_requests = requests
 
-def limited(app: Callable[..., Awaitable[None]], **flags: Any) -> tuple[Limits, list[str]]:
-    metrics = Counted()
-    return Limits(app, KevlarArgs(**flags), frozenset({"/flush_cache"}), metrics), metrics.kinds
+
+def slots_for(args: KevlarArgs, metrics: NoMetrics, rules: QueueRules | None = None) -> RequestSlots:
+    return RequestSlots(args, SimpleNamespace(queue_rules=rules or QueueRules()), FailoverEvents(metrics))
+
+
+def limited(
+    app: Callable[..., Awaitable[None]], rules: QueueRules | None = None, **flags: Any
+) -> tuple[Limits, list[str]]:
+    metrics, args = Counted(), KevlarArgs(**flags)
+    return Limits(app, args, frozenset({"/flush_cache"}), metrics, slots_for(args, metrics, rules)), metrics.kinds
 
 
 def answering(stream: bool, begins: bool) -> Callable[..., Awaitable[None]]:
@@ -88,7 +101,7 @@ async def test_slots_are_released_however_requests_end() -> None:
 
     limits, kinds = limited(app, max_concurrent_requests=2, queue_size=1)
     running = [Exchange(limits, "POST", "/generate") for _ in range(3)]
-    while not limits._waiting:
+    while not len(limits._slots.queue):
         await asyncio.sleep(0)
     refused = await Exchange(limits, "POST", "/v1/completions").end()
     assert (refused.status, refused.headers["retry-after"], kinds) == (429, "1", ["queue_full"])
@@ -99,7 +112,86 @@ async def test_slots_are_released_however_requests_end() -> None:
     for exchange in running:
         with pytest.raises(RuntimeError):
             await exchange.end()
-    assert limits._slots is not None and limits._slots._value == 2
+    assert limits._slots.free == 2
+
+
+class Busy:
+    """One slot, which is taken, and an endpoint that records the bodies in the order in which it gets them."""
+
+    def __init__(self, rules: QueueRules, **flags: Any) -> None:
+        self.bodies: list[bytes] = []
+        self.free = asyncio.Event()
+        self.limits, self.refusals = limited(self._serve, rules, max_concurrent_requests=1, **flags)
+        self.first = Exchange(self.limits, "POST", "/generate", b"first")
+
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        self.bodies.append((await receive())["body"])
+        await self.free.wait()
+        await Response()(scope, receive, send)
+
+    async def ask(self, body: bytes) -> Exchange:
+        exchange = Exchange(self.limits, "POST", "/generate", body)
+        await asyncio.sleep(0.01)
+        return exchange
+
+    @property
+    def gauge(self) -> int:
+        return self.limits._metrics.held_requests
+
+
+LOW, HIGH, OTHER_HIGH = b'{"priority": -1}', b'{"text": "a", "priority": 100}', b'{"priority": "100"}'
+
+
+@pytest.mark.parametrize(
+    ("rules", "served", "refused"),
+    [
+        (QueueRules(1, 0), [HIGH, OTHER_HIGH, b"{}"], LOW),
+        (QueueRules(-1, 0), [LOW, b"{}", HIGH], OTHER_HIGH),
+        (QueueRules(), [b"{}", LOW, HIGH], OTHER_HIGH),
+    ],
+    ids=["high first", "low first", "no priorities"],
+)
+async def test_requests_wait_for_a_slot_by_priority_and_show_in_the_gauge(rules, served, refused) -> None:
+    busy = Busy(rules, queue_size=3)
+    asked = {body: await busy.ask(body) for body in (b"{}", LOW, HIGH, OTHER_HIGH)}
+    assert asked[refused].status == 429 and busy.gauge == 3
+    busy.free.set()
+    assert [(await asked[body].end()).status for body in served] == [200] * 3
+    assert busy.bodies[1:] == served and (busy.gauge, busy.limits._slots.free) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"[1]",
+        b"\xff",
+        b'{"priority": {}}',
+        b'{"priority": "\xff"}',
+        b'{"a": ' + b"[" * 10**5,
+        HIGH + b" " * (4 << 20),
+    ],
+    ids=["empty", "list", "no JSON", "object", "no UTF-8", "deep", "large"],
+)
+async def test_a_body_whose_priority_cannot_be_read_has_the_default_and_arrives_unchanged(body: bytes) -> None:
+    busy = Busy(QueueRules(1, 0))
+    asked = [await busy.ask(each) for each in (LOW, b"{}", body)]
+    busy.free.set()
+    await asked[0].end()
+    assert busy.bodies[1:] == [b"{}", body, LOW]
+
+
+async def test_a_request_leaves_the_queue_with_its_client_or_its_timeout() -> None:
+    busy = Busy(QueueRules(), queue_timeout_secs=5)
+    leaves, stays = await busy.ask(b"{}"), await busy.ask(b"{}")
+    leaves.left.set()
+    await asyncio.sleep(0.01)
+    assert leaves.task.done() and busy.gauge == 1 and not busy.refusals
+    await asyncio.sleep(5)
+    assert stays.status == 408 and busy.gauge == 0
+    busy.free.set()
+    await busy.first.end()
+    assert busy.bodies == [b"first"] and busy.limits._slots.free == 1
 
 
 async def test_a_rejection_has_cors_headers() -> None:
@@ -110,7 +202,7 @@ async def test_a_rejection_has_cors_headers() -> None:
 
     others = [Middleware(GZipMiddleware), Middleware(CORSMiddleware, allow_origins=["*"])]
     app = Starlette(routes=[Route("/generate", waits, methods=["POST"])], middleware=others)
-    install(app, KevlarArgs(request_timeout_secs=0.1), NoMetrics())
+    install(app, args := KevlarArgs(request_timeout_secs=0.1), NoMetrics(), slots_for(args, NoMetrics()))
     refused = await Exchange(app, "POST", "/generate", headers={"origin": "http://page"}).end()
     assert (refused.status, refused.headers["access-control-allow-origin"]) == (504, "*")
 

@@ -115,7 +115,7 @@ class Relay(RequestHooks):
     @property
     def held(self) -> int:
         """The number of requests that wait in this router."""
-        return len(self._failover.dispatcher.hold)
+        return self._failover.count_held()
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
         self._expects_workers = True

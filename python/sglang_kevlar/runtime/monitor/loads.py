@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 from sglang.srt.managers.load_snapshot import LoadSnapshot, ShmLoadSnapshotReader, shm_path_for
@@ -18,10 +18,10 @@ from sglang_kevlar.core.group_source import Channel
 class GroupLoadReader:
     """Has the interface of SGLang's reader, with groups in place of DP ranks."""
 
-    def __init__(self, channels: Mapping[int, Channel], held: Sized = ()) -> None:
-        """``held``: the frontend's own queue, which `read_all` adds to that of the first group."""
+    def __init__(self, channels: Mapping[int, Channel], count_held: Callable[[], int] = int) -> None:
+        """``count_held``: the length of the frontend's own queue, which `read_all` adds to that of the first group."""
         self._channels = channels
-        self._held = held
+        self._count_held = count_held
 
     def read(self, group: int) -> LoadSnapshot | None:
         channel = self._channels.get(group)
@@ -29,7 +29,7 @@ class GroupLoadReader:
 
     def read_all(self) -> list[LoadSnapshot]:
         loads = [load for group in sorted(self._channels) if (load := self.read(group)) is not None]
-        if held := len(self._held):
+        if held := self._count_held():
             first = loads[0] if loads else LoadSnapshot(timestamp=time.time())
             loads[:1] = [msgspec.structs.replace(first, num_waiting_reqs=first.num_waiting_reqs + held)]
         return loads

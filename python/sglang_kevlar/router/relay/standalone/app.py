@@ -40,7 +40,7 @@ def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics
         app = KeyCheck(app, http.api_key, http.admin_api_key)
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
         admin_paths = frozenset({routes.PATH, *filter(sglang_routes.is_admin_path, sglang_routes.BY_PATH)})
-        app = Limits(app, args, admin_paths, metrics)
+        app = Limits(app, args, admin_paths, metrics, router.failover.slots)
     app = CORSMiddleware(
         EarlyKeepAlive(app, args),
         allow_origins=args.cors_allowed_origins or ["*"],

@@ -1,0 +1,61 @@
+"""--max-concurrent-requests: the slots, and the queue for them, which has the hold queue's order and gauges."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.admission import HoldQueue
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.interfaces import RequestEvents
+from sglang_kevlar.core.queue_rules import QueueRules
+from sglang_kevlar.core.settings import FailoverSettings
+
+
+class RequestSlots:
+    def __init__(self, settings: FailoverSettings, groups: ConnectedGroups, events: RequestEvents) -> None:
+        self._args, self._groups, self._events = settings, groups, events
+        #: 0 whenever a request waits
+        self.free = settings.max_concurrent_requests
+        self.queue = HoldQueue(settings)
+        #: by name in the queue: True once the request has a slot, False if it is displaced
+        self._results: dict[str, asyncio.Future[bool]] = {}
+        self._numbers = itertools.count()
+
+    @property
+    def rules(self) -> QueueRules:
+        return self._groups.queue_rules
+
+    async def acquire(self, priority: float) -> bool:
+        """Wait for a slot. False: the queue is full, or a request of higher priority has displaced this one."""
+        if self.free:
+            self.free -= 1
+            return True
+        if len(self.queue) >= self._args.queue_size:
+            if (displaced := self.queue.displaced_by(priority)) is None:
+                return False
+            self._settle(displaced.rid, False)
+        name, result = f"\0slot {next(self._numbers)}", asyncio.get_running_loop().create_future()
+        self._results[name] = result
+        self.queue.hold(name, clock.monotonic(), redirected=False, priority=priority)
+        self._events.held(name)
+        try:
+            return bool(await asyncio.shield(result))
+        except asyncio.CancelledError:
+            if not result.done():
+                self._settle(name, False)
+            elif result.result():
+                self.release()
+            raise
+
+    def release(self) -> None:
+        if (first := self.queue.first()) is None:
+            self.free += 1
+        else:
+            self._settle(first.rid, True)
+
+    def _settle(self, name: str, has_slot: bool) -> None:
+        self.queue.remove(name)
+        self._events.gone(name)
+        self._results.pop(name).set_result(has_slot)
