@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
 #: The KV pool depends on the layout, as on GPUs: about 2,000 tokens with two ranks, and 400 with one.
 SMALL_POOLS = {name: f"{value},pool_scale=0.01" for name, value in PACE.items()}
+TP2_AS_M = ("--tp-size", "2", "--served-model-name", "m")
 
 
 class Host(Server):
@@ -135,7 +136,7 @@ def test_a_server_starts_with_a_dead_device_and_its_layouts_serve_together(model
 
 @pytest.mark.slow
 def test_requests_go_only_to_the_replica_whose_pool_they_fit(models: Path, tmp_path: Path):
-    with Host(models / "llama-f32", tmp_path, "--tp-size", "2", groups=2, dead=(0,), pace=SMALL_POOLS) as server:
+    with Host(models / "llama-f32", tmp_path, *TP2_AS_M, groups=2, dead=(0,), pace=SMALL_POOLS) as server:
         wait_for_layouts(server, "TP1", "TP2")
         small = server.group(0)["max_req_len"]
         context_limits.check_long_requests_are_served(server, small)
@@ -143,16 +144,16 @@ def test_requests_go_only_to_the_replica_whose_pool_they_fit(models: Path, tmp_p
         context_limits.check_a_long_request_waits_for_a_drained_replica(server, 1, small)
 
         # Without a limit of its own, this response begins on the small replica, and continues on the large one.
-        case = request(tokens(small - 60, 1), None)
+        case = request(tokens(small - 120, 1), None)
         streams = start_on(server, 0, [case], 1)
-        streams.wait(100)
+        streams.wait(140)
         assert streams.moved() == 1
         context_limits.post(server, "/abort_request", {"abort_all": True})
 
 
 @pytest.mark.slow
 def test_a_replica_that_has_shrunk_publishes_its_limit_and_serves_what_fits(models: Path, tmp_path: Path):
-    with Host(models / "llama-f32", tmp_path, "--tp-size", "2", groups=1, pace=SMALL_POOLS) as server:
+    with Host(models / "llama-f32", tmp_path, *TP2_AS_M, groups=1, pace=SMALL_POOLS) as server:
         server.lose(1)
         wait_for_layouts(server, "TP1")
         context_limits.check_the_smaller_limit_holds(server, server.group(0)["max_req_len"], max_tokens=1000)

@@ -15,7 +15,7 @@ from kevlar_testing.ports import free_port
 
 pytestmark = pytest.mark.gate
 
-LARGE, SMALL = 2000, 300
+LARGE, SMALL = 3000, 1000
 
 
 @pytest.fixture(scope="module")
@@ -40,6 +40,8 @@ def test_requests_go_where_they_fit_and_the_smaller_limit_holds_without_the_larg
         assert [router.get("/server_info").json()["max_total_num_tokens"] for _ in range(2)] == [LARGE] * 2
         checks.check_long_requests_are_served(router, SMALL)
         checks.check_a_drain_ends_no_stream(router, 0, SMALL)
+        # By its estimate, relay mode takes the small worker for large enough. The stream is refused, and returns.
+        assert len(router.status()["failovers"]) == (mode == "relay")
         checks.check_a_long_request_waits_for_a_drained_replica(router, 0, SMALL)
         large, _ = router.get("/workers").json()["workers"]
         httpx.delete(f"{router.url}/workers/{large['id']}").raise_for_status()

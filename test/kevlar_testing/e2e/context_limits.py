@@ -55,13 +55,13 @@ def check_long_requests_are_served(server: Server, small_tokens: int) -> None:
 
 
 def check_a_drain_ends_no_stream(server: Server, large: int, small_tokens: int) -> None:
-    body = {"prompt": text_of(server, small_tokens - 20), "max_tokens": 150, "temperature": 0, "ignore_eos": True}
+    body = {"prompt": text_of(server, small_tokens - 20), "max_tokens": 400, "temperature": 0, "ignore_eos": True}
     case = Case("long", "/v1/completions", body | {"model": "m", "stream": True})
     baseline = case.run(server.url)
     assert baseline.done and not baseline.error
     streams = start_on(server, large, [case], 2)
     assert post(server, f"/kevlar/groups/{large}/drain?grace=0").is_success
-    assert streams.token_counts()[0] < 140, "the drain came too late"
+    assert streams.token_counts()[0] < 390, "the drain came too late"
     assert_same([baseline], streams.answers())
     assert post(server, f"/kevlar/groups/{large}/undrain").is_success
 
