@@ -9,15 +9,17 @@ import functools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import msgspec
 from fastapi import FastAPI
+from fastapi.encoders import jsonable_encoder
+from fastapi.responses import Response
+from fastapi.routing import APIRoute
 
 from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.server import model_cards
 from sglang_kevlar.server.endpoints import remove_routes
-
-#: SGLang's routes that report ``max_model_len``: path -> name of the endpoint function
-_MODEL_ROUTES = {"/v1/models": "available_models", "/v1/models/{model:path}": "retrieve_model"}
 
 
 class LengthChecks(RequestHooks):
@@ -35,20 +37,19 @@ class LengthChecks(RequestHooks):
 
 
 def patch_model_cards(app: FastAPI, limits: ContextLimits) -> None:
-    """SGLang reports the model's context length, whatever the size of the KV pool."""
-    for path, name in _MODEL_ROUTES.items():
-        (route,) = (route for route in app.routes if getattr(route, "path", "") == path)
+    for path, name in model_cards.ROUTES.items():
+        (route,) = (route for route in app.routes if isinstance(route, APIRoute) and route.path == path)
         remove_routes(app, {path: name})
-        app.add_api_route(path, _with_present_limit(route.endpoint, limits), response_class=route.response_class)  # type: ignore[attr-defined]
+        app.add_api_route(path, _with_present_limit(route.endpoint, limits))
 
 
 def _with_present_limit(endpoint: Any, limits: ContextLimits) -> Callable[..., Awaitable[Any]]:
     @functools.wraps(endpoint)
     async def limited(**arguments: Any) -> Any:
         response = await endpoint(**arguments)
-        for card in getattr(response, "data", [response]):
-            if getattr(card, "max_model_len", None):
-                card.max_model_len = limits.max_model_len(card.max_model_len)
-        return response
+        if isinstance(response, Response):  # an error
+            return response
+        body = msgspec.json.encode(jsonable_encoder(response))
+        return Response(model_cards.with_present_limit(body, limits), media_type="application/json")
 
     return limited

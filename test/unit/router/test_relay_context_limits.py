@@ -133,7 +133,7 @@ async def test_a_stream_that_the_target_of_a_move_refuses_continues_where_it_was
     [
         b'data: {"choices":[{"finish_reason":"stop","delta":{"content":"\\"finish_reason\\":\\"length\\""}}]}\n\n',
         b'data: {"finish_reason":"length"\n\n',
-        b'["x",{"finish_reason":"length"}]',
+        b'[[{"finish_reason":"length"}]]',
     ],
 )
 def test_other_output_is_not_marked(output):

@@ -12,12 +12,13 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import RefusedError
 from sglang_kevlar.observability.metrics import RelayReason
-from sglang_kevlar.router.relay import crash_guards, load_report, model_cards, paths, worker_secrets
+from sglang_kevlar.router.relay import crash_guards, load_report, paths, worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.workers.http import parsed
+from sglang_kevlar.server import model_cards
 from sglang_kevlar.server.body_limit import BodyBudget, again, declared_length, memory_for_bodies
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.routing_hints import chosen_group, routing_key, routing_key_in
@@ -91,9 +92,9 @@ class RelayMiddleware:
                     report, media_type = load_report.without_workers(held, request.target)
                     return await Response(report, media_type=media_type)(scope, receive, send)
                 send = _rewriting(send, partial(load_report.with_held, held=held))
-            elif scope["endpoint"].name in model_cards.ENDPOINTS:
+            elif scope["endpoint"].name in model_cards.ROUTES.values():
                 send = _rewriting(send, partial(model_cards.with_present_limit, limits=self._relay.limits))
-            has_limits = scope["endpoint"].name in (*worker_secrets.ENDPOINTS, *model_cards.ENDPOINTS)
+            has_limits = scope["endpoint"].name in (*worker_secrets.ENDPOINTS, *model_cards.ROUTES.values())
             await self._relay.to_one(RelayJob(request, None, wants_largest=has_limits), scope, receive, send)
         elif kind is RouteKind.UNKNOWN:
             job = RelayJob(request, "route", is_idempotent=request.method in (b"GET", b"HEAD"))
