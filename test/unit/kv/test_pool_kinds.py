@@ -6,8 +6,10 @@ The pools are SGLang's, on a CPU and without a model. SGLang's own accessors jud
 from __future__ import annotations
 
 import importlib
+import re
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,6 +34,7 @@ from sglang_kevlar.kv.replication.copy_kernel import CopyKernel  # noqa: E402
 from sglang_kevlar.kv.replication.description import Description, Slots  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
 from sglang_kevlar.kv.replication.pools import describe, describe_pool, draft_pool  # noqa: E402
+from sglang_kevlar.upstream.adapter import kv_api  # noqa: E402
 
 pytestmark = pytest.mark.gate
 
@@ -273,3 +276,9 @@ def test_dfly_and_a_draft_with_a_ring_for_each_request_add_nothing() -> None:
 def test_a_draft_pool_that_cannot_be_copied_is_left_out_with_a_warning(make, reason: str, caplog) -> None:
     assert [part.name for part in describe_pool(kv_pools.mha(), make()).parts] == ["KV"]
     assert "draft model's KV is not replicated" in caplog.text and reason in caplog.text
+
+
+def test_sglang_has_each_attribute_that_is_read_with_a_default() -> None:
+    folders = (Path(memory_pool.__file__).parents[1] / name for name in ("mem_cache", "speculative"))
+    source = "".join(file.read_text() for folder in folders for file in folder.rglob("*.py"))
+    assert [name for name in kv_api.TRAITS if not re.search(rf"{name}\b", source)] == []

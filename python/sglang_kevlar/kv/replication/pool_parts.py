@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from sglang_kevlar.kv.replication.description import Part, Slots
+from sglang_kevlar.upstream.adapter import kv_api
 
 KV, INDEX_KEYS, WINDOW, STATE = "KV", "index keys", "sliding window", "recurrent state"
 #: the attributes with the pools within a pool
@@ -82,7 +83,7 @@ def _qsa(pool: Any) -> Iterator[Part]:
 def _with_window(pool: Any) -> Iterator[Part]:
     yield from parts_of(pool.full_kv_pool)
     # The window of a draft model that has layers of its own may have a row for each slot of the context.
-    slots = Slots.FULL if getattr(pool, "swa_uses_full_indices", False) else Slots.WINDOW
+    slots = Slots.FULL if kv_api.trait(pool, "swa_uses_full_indices") else Slots.WINDOW
     yield from (replace(part, name=WINDOW, slots=slots) for part in parts_of(pool.swa_kv_pool))
 
 

@@ -54,7 +54,7 @@ def draft_pool(scheduler: Scheduler) -> Any:
     """None if the draft model keeps nothing that a prefix hit would find."""
     worker = None if scheduler.spec_algorithm.is_none() else scheduler.draft_worker
     # NGRAM has no draft model, and DFLY reads the KV of the target. A ring begins anew after a prefix hit.
-    if worker is None or scheduler.spec_algorithm.is_ngram() or getattr(worker, "draft_kv_ring", None) is not None:
+    if worker is None or scheduler.spec_algorithm.is_ngram() or kv_api.trait(worker, "draft_kv_ring") is not None:
         return None
     return worker.primary_draft_kv_pool
 
@@ -62,7 +62,7 @@ def draft_pool(scheduler: Scheduler) -> Any:
 def _draft_parts(draft: Any, target: Any) -> list[Part]:
     try:
         parts = parts_of(draft)
-        if getattr(draft, "follows_target_swa_ids", False):
+        if kv_api.trait(draft, "follows_target_swa_ids"):
             parts = [replace(part, slots=Slots.WINDOW) for part in parts]
         _check_parts(draft, target, parts)
     except ValueError as reason:
@@ -113,13 +113,13 @@ def _setup(scheduler: Scheduler) -> support.Setup:
     flags = {**setup.flags, "disable_radix_cache": not kv_api.has_radix_core(scheduler)}
     if not scheduler.spec_algorithm.is_none():
         flags["speculative_algorithm"] = scheduler.spec_algorithm.name  # the draft's checkpoint can change it
-    if not getattr(tree, "enable_mamba_extra_buffer", False):
+    if not kv_api.trait(tree, "enable_mamba_extra_buffer"):
         flags["mamba_radix_cache_strategy"] = "no_buffer"
     built = {
         "attention backend": _backends(scheduler.tp_worker.model_runner.attn_backend, set()),
         "allocator": [allocator],
         "request table": [scheduler.req_to_token_pool],
-        "radix tree component": getattr(tree, "components", {}).values(),
+        "radix tree component": kv_api.trait(tree, "components").values(),
     }
     classes = {kind: tuple(type(each).__name__ for each in objects) for kind, objects in built.items()}
     return replace(setup, flags=flags, classes=classes)
@@ -143,6 +143,6 @@ def _check_tree(tree: Any, allocator: Any, description: Description) -> None:
         raise ValueError(
             f"the radix tree has {', '.join(found)}, but this rank's pool has parts for {', '.join(needed)}"
         )
-    is_gated = all(getattr(each, "gates_prefix_match", True) for each in components)
-    if not is_gated or getattr(allocator, "swa_req_ring", False):
+    is_gated = all(kv_api.trait(each, "gates_prefix_match") for each in components)
+    if not is_gated or kv_api.trait(allocator, "swa_req_ring"):
         raise ValueError("a sliding window that belongs to its request, and not to the radix tree, is not supported")

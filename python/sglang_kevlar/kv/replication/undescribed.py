@@ -7,6 +7,8 @@ from typing import Any
 
 import torch
 
+from sglang_kevlar.upstream.adapter import kv_api
+
 #: Smaller tensors are tables of addresses and the like.
 LARGE_BYTES = 64 << 10
 #: the attributes of pools whose contents no prefix hit needs
@@ -49,7 +51,7 @@ def _tensors(value: Any, name: str, seen: set[int]) -> Iterator[tuple[str, torch
         for item in value.values() if isinstance(value, dict) else value:
             yield from _tensors(item, name, seen)
     # DeepSeek V4 marks the compressor states that begin anew at a page.
-    elif type(value).__module__.startswith("sglang.srt.mem_cache") and not getattr(value, "request_scoped", False):
+    elif type(value).__module__.startswith("sglang.srt.mem_cache") and not kv_api.trait(value, "request_scoped"):
         for attribute, item in getattr(value, "__dict__", {}).items():
             if attribute not in _WORKSPACE and not attribute.startswith(_DRAFT_STATES):
                 yield from _tensors(item, f"{name}.{attribute}", seen)

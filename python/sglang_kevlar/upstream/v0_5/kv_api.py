@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.upstream.v0_5.flags_api import IS_0_5_21
+from sglang_kevlar.upstream.v1_0 import kv_api as newest
 
 if TYPE_CHECKING:
     import torch
@@ -13,6 +14,8 @@ EVICTIONS = ("evict", "evict_for_alloc")
 #: In 0.5.21, a chunked prefill that skips insertion does not advance.
 CAN_SKIP_INSERTION = not IS_0_5_21
 DESCRIBES_POOLS = False
+TRAITS = newest.TRAITS
+trait = newest.trait
 
 
 def cached_prefix(req: Any) -> int:

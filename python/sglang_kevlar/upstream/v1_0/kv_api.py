@@ -13,6 +13,22 @@ EVICTIONS = ("evict", "evict_for_alloc", "evict_pool_shortfalls", "evict_until",
 CAN_SKIP_INSERTION = True
 #: whether pools other than those of plain attention describe their buffers (``get_device_pool_infos``)
 DESCRIBES_POOLS = True
+#: Attributes that only some classes of pools, allocators, radix trees and draft workers have, with what holds for the
+#: others. A test finds each name in SGLang's source, because a renamed one would read as its default.
+TRAITS: dict[str, Any] = {
+    "components": {},
+    "draft_kv_ring": None,
+    "enable_mamba_extra_buffer": False,
+    "follows_target_swa_ids": False,
+    "gates_prefix_match": True,
+    "request_scoped": False,
+    "swa_req_ring": False,
+    "swa_uses_full_indices": False,
+}
+
+
+def trait(owner: Any, name: str) -> Any:
+    return getattr(owner, name, TRAITS[name])
 
 
 def cached_prefix(req: Any) -> int:
