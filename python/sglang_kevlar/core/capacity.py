@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict, deque
 from collections.abc import Sequence
+from functools import partial
 
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.routing import GroupLoad
+
+#: with how many prompts that begin alike a request's prompt is compared
+COMPARED_PROMPTS = 16
 
 
 class Capacity:
@@ -26,7 +31,7 @@ class Capacity:
         lifecycle = load.lifecycle
         #: those that the report includes, and those that were sent too late for it
         self._running: list[InFlight] = []
-        self._arriving: list[InFlight] = []
+        self._arriving = 0
         late: list[InFlight] = []
         for each in requests:
             assert each.entry.attempt is not None
@@ -43,12 +48,21 @@ class Capacity:
         #: The requests of that rank, which are taken to be like ours.
         self._rank_requests = max(self._rank.running, len(self._running) / len(ranks))
         self._reserved_tokens = sum(map(self._reserved_for, self._running))
+        #: the blocks of the latest prompts, by their first block
+        self._prompts: defaultdict[int, deque[Sequence[int]]] = defaultdict(partial(deque, maxlen=COMPARED_PROMPTS))
+        for each in self._running:
+            self._note_prompt(each)
         for each in late:
             self.add(each)
 
     def add(self, request: InFlight) -> None:
         self._free_tokens -= self._needed_by(request)
-        self._arriving.append(request)
+        self._arriving += 1
+        self._note_prompt(request)
+
+    def _note_prompt(self, request: InFlight) -> None:
+        if blocks := request.blocks:
+            self._prompts[blocks[0]].append(blocks)
 
     def fits(self, request: InFlight) -> bool:
         """Whether the group would start the request with its next batch, if it were first in the queue."""
@@ -71,7 +85,7 @@ class Capacity:
         if self._threshold is None:
             return []
         lower = [each for each in self._running if request.priority - each.priority > self._threshold]
-        return lower[len(self._arriving) :]
+        return lower[self._arriving :]
 
     def _needed_by(self, request: InFlight) -> int:
         return _context_tokens(request) - self._shared_tokens(request) + self._output_tokens(request)
@@ -101,10 +115,8 @@ class Capacity:
 
     def _shared_tokens(self, request: InFlight) -> int:
         """A cached prefix saves KV only if a running request holds it. Otherwise it counts as free."""
-        if not self._load.prompts.matched(blocks := request.blocks):
-            return 0
-        shared = 0
-        for other in (each.blocks for each in (*self._running, *self._arriving)):
+        blocks, shared = request.blocks, 0
+        for other in self._prompts.get(blocks[0], ()) if blocks else ():
             length = min(len(blocks), len(other))
             if length > shared and blocks[shared] == other[shared]:
                 shared = bisect_left(range(length), True, key=lambda at: blocks[at] != other[at])

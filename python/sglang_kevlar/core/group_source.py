@@ -27,6 +27,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
+from sglang_kevlar.core.queue_report import ReportedQueue
 from sglang_kevlar.core.step_times import StepCounters
 
 logger = logging.getLogger(__name__)
@@ -81,7 +82,7 @@ class Channel:
         #: how many messages were handled
         self.received = 0
         self.closed = False
-        self._queued: dict[str, float] = {}
+        self.reported_queue = ReportedQueue()
         #: finds the fast path of an attempt by its wire id, if the attempt has one
         self.token_sink: Callable[[str], TokenSink | None] = lambda _: None
         #: decides what follows a fault of the attempt with this wire id, and ends the attempt if that is the decision
@@ -120,15 +121,9 @@ class Channel:
         """The engine's snapshot of how busy the group is; None if it reports none, or the channel is closed."""
         return None
 
-    def on_queue_change(self, added: Iterable[str], removed: Iterable[str]) -> None:
-        """The group has reported which wire ids have entered its queue, and which have left it."""
-        for wire_rid in removed:
-            self._queued.pop(wire_rid, None)
-        self._queued.update(dict.fromkeys(added, clock.monotonic()))
-
-    def queued(self) -> Mapping[str, float]:
-        """The wire ids that are known to be in the group's queue, each with the time since when."""
-        return self._queued
+    def queued(self) -> Iterable[tuple[str, float]]:
+        """The wire ids that are known to wait in the group, the most urgent first, each with the time since when."""
+        return self.reported_queue
 
     @property
     def held_requests(self) -> int:

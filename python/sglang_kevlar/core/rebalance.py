@@ -12,9 +12,11 @@ failover: it counts against no limit of the request, and suspects nobody.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Any, NamedTuple
 
 from sglang_kevlar.core import clock
@@ -26,6 +28,7 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.prefill_time import Prefill
 from sglang_kevlar.core.prefix_index import BLOCK
+from sglang_kevlar.core.queue_report import Precedence
 from sglang_kevlar.core.queue_rules import NEVER_QUEUED
 from sglang_kevlar.core.routing import GroupLoad
 
@@ -37,14 +40,13 @@ MIN_WAIT_S = 0.5
 STUCK_WAIT_S = 4.0
 #: A group that so many waiting requests do not fit counts as full, which bounds the work of one poll.
 MAX_MISFITS = 32
+#: One portion examines the first requests of each queue: so many in all, and at least so many of each.
+EXAMINED_REQUESTS, EXAMINED_PER_QUEUE = 512, 16
 #: A cached prefix decides between the targets of a move in steps of so many tokens.
 LONG_PREFIX_TOKENS = 1024
 #: For this long after requests of different priorities have waited, a backlog stays in the frontend. Otherwise each
 #: request of high priority would have all of it withdrawn again.
 SHORT_QUEUES_S = 30.0
-
-#: a request's priority, and whether it goes before unstarted requests of that priority
-Precedence = tuple[float, bool]
 
 
 class Queued(NamedTuple):
@@ -162,8 +164,14 @@ class Rebalancer:
         if self._reservations.orders_priorities:
             return True
         loads = self._groups.router.groups.values()
-        has_queue = any(load.lifecycle.queued_requests or load.requests_without_place for load in loads)
-        return has_queue and (len(loads) > 1 or any(self._waiting_streams()))
+        if not (with_queue := [load for load in loads if _has_queue(load)]):
+            return False
+        if any(self._waiting_streams()):
+            return True
+        if len(with_queue) < len(loads) or (len(loads) > 1 and self._groups.queue_rules.priority_sign):
+            return True
+        # Every group has a queue, which only a retracted stream may pass.
+        return any(each.is_retracted for load in loads for each in islice(self._reported_on(load), 1))
 
     # ---- which requests wait -------------------------------------------------------------------------------------
 
@@ -177,17 +185,19 @@ class Rebalancer:
                 yield request, attempt.group
 
     def _queues(self) -> dict[int, list[Queued]]:
-        """The requests that wait on each serving group, in the order in which they should start."""
+        """The first requests that wait on each serving group, in the order in which they should start."""
         queues: dict[int, list[Queued]] = {}
         silent: dict[int, list[Entry]] | None = None
-        for group, load in self._groups.router.groups.items():
-            queue = [*self._reported_on(load)]
-            is_external = not self._groups.channels[group].reports_progress
-            if is_external and (load.lifecycle.queued_requests or load.requests_without_place):
+        loads = self._groups.router.groups
+        examined = max(EXAMINED_PER_QUEUE, EXAMINED_REQUESTS // (sum(map(_has_queue, loads.values())) or 1))
+        for group, load in loads.items():
+            queue = [*islice(self._reported_on(load), examined)]
+            if not self._groups.channels[group].reports_progress and _has_queue(load):
                 silent = silent or self._without_output()
                 known = {each.request.entry.rid for each in queue}
                 requests = [self._dispatcher.in_flight[each.rid] for each in silent[group] if each.rid not in known]
-                queue += (Queued(each, load, _sent_at(each)) for each in infer_queue(load, requests, len(queue)))
+                first = heapq.nlargest(examined, infer_queue(load, requests, len(queue)), key=_precedence)
+                queue += (Queued(each, load, _sent_at(each)) for each in first)
             queue.sort(key=_start_order)
             with_place = max(0, len(queue) - load.requests_without_place)
             queue[with_place:] = (each._replace(lacks_place=True) for each in queue[with_place:])
@@ -196,7 +206,7 @@ class Rebalancer:
 
     def _reported_on(self, load: GroupLoad) -> Iterator[Queued]:
         channel = self._groups.channels[load.lifecycle.group]
-        for wire_rid, since in channel.queued().items():
+        for wire_rid, since in channel.queued():
             if (request := self._dispatcher.find(wire_rid, channel)) is not None:
                 is_retracted = request.entry.started if channel.reports_progress else request.entry.had_token
                 yield Queued(request, load, since if is_retracted else _sent_at(request), is_retracted)
@@ -214,7 +224,8 @@ class Rebalancer:
 
     def _held_back(self) -> list[Queued]:
         dispatcher = self._dispatcher
-        requests = (dispatcher.in_flight[held.rid] for held in dispatcher.hold if self._reservations.orders_priorities)
+        first = heapq.nsmallest(EXAMINED_REQUESTS, dispatcher.hold) if self._reservations.orders_priorities else []
+        requests = (dispatcher.in_flight[held.rid] for held in first)
         return [Queued(each, None, each.waits_since or 0.0) for each in requests if dispatcher.yields_to_priority(each)]
 
     def _may_leave(self, queued: Queued) -> bool:
@@ -290,9 +301,9 @@ class Rebalancer:
         if source is not None and _is_resuming(queued):
             if target is None and (target := self._shorter_queue_for(queued, source, streams)) is not None:
                 streams[target.lifecycle.group] += 1
+                targets.keep_for(target, request.priority + 1)
             streams[source.lifecycle.group] -= target is not None
         if target is not None:
-            targets.add(target, request)
             self._send(queued, target.lifecycle.group)
         elif source is not None and not queued.is_retracted and self._dispatcher.must_give_way(request, source):
             self._dispatcher.hold_back(request)
@@ -324,7 +335,10 @@ class Rebalancer:
         able = self._able_to_run(queued, loads)
         able.sort(key=lambda load: _preference(load, request))
         fitting = (load for load in able if targets.fits(load, request))
-        if (target := next(fitting, None)) is None or queued.waited_s >= _due_s(queued, target):
+        if (target := next(fitting, None)) is None:
+            return None
+        if queued.waited_s >= _due_s(queued, target):
+            targets.add(target, request)
             return target
         if goes_first and queued.waited_s + MIN_WAIT_S >= _due_s(queued, target):
             targets.keep_for(target, request.priority)
@@ -385,8 +399,12 @@ def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> 
     return queue[max(0, len(queue) - our_share) :]
 
 
+def _has_queue(load: GroupLoad) -> bool:
+    return bool(load.lifecycle.queued_requests or load.requests_without_place)
+
+
 def _head_of(load: GroupLoad, queue: list[Queued]) -> Precedence:
-    """Requests of other frontends and clients are taken to have the highest priority."""
+    """Requests that were not examined, as those of other frontends, are taken to have the highest priority."""
     if load.lifecycle.queued_requests > len(queue):
         return math.inf, True
     return max(((each.request.priority, _is_resuming(each)) for each in queue), default=(-math.inf, False))

@@ -66,8 +66,7 @@ class OutputProcessor:
     async def handle(self, channel: Channel, message: Any) -> None:
         """Handle one message of a group."""
         if isinstance(message, QueueReportOutput):  # it shows no progress of any request
-            channel.lifecycle.report_queues({message.dp_rank: message.rank}, clock.monotonic())
-            return channel.on_queue_change(message.added, message.removed)
+            return self._on_queue_report(channel, message)
         channel.received += 1
         if isinstance(message, BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOutput):
             await self._deliver(channel, message)
@@ -82,6 +81,16 @@ class OutputProcessor:
                 self._journal.mark_started(request.entry, 0 if request.is_handed_off else message.recomputed_tokens)
         elif not any(hook.on_message(channel, message) for hook in self._hooks):
             self._clients.control_reply(channel.group, channel.epoch, message)
+
+    def _on_queue_report(self, channel: Channel, report: QueueReportOutput) -> None:
+        channel.lifecycle.report_queues({report.dp_rank: report.rank}, now := clock.monotonic())
+        for wire_rid in report.removed:
+            channel.reported_queue.remove(wire_rid)
+        for wire_rid in report.added:
+            if (request := self._dispatcher.find(wire_rid, channel)) is not None:
+                # A retracted request's first tokens may still be on their way.
+                is_stream = request.entry.started or bool(request.delivered_tokens)
+                channel.reported_queue.add(wire_rid, (request.priority, is_stream), now)
 
     async def _deliver(self, channel: Channel, batch: BatchOutput) -> None:
         """Journal a batch, and deliver the rows that count. One request's exception does not affect the others."""

@@ -245,7 +245,7 @@ class Scheduler:
     async def be_polled(self) -> None:
         """What the router's source and channel do for an external worker."""
         signs, lifecycle = QueueSigns(self.engine.pool_tokens), self.channel.lifecycle
-        self.channel.queued = signs.retracted
+        self.channel.queued = lambda: signs.retracted().items()
         while not self.channel.closed:
             await asyncio.sleep(POLL_INTERVAL_S)
             before, now = self._watches, self.world.loop.now

@@ -13,10 +13,11 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq, tokenized
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failover import POLL_INTERVAL_S
 from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.queue_rules import QueueRules
-from sglang_kevlar.core.rebalance import MIN_WAIT_S, SHORT_QUEUES_S, STUCK_WAIT_S
+from sglang_kevlar.core.rebalance import EXAMINED_REQUESTS, MIN_WAIT_S, SHORT_QUEUES_S, STUCK_WAIT_S
 from sglang_kevlar.core.reservations import SHORT_QUEUE_REQUESTS
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput
@@ -32,7 +33,7 @@ async def report(w: World, group: int, queued: Sequence[str] = "", free_tokens: 
     """The group's scheduler has the requests ``queued`` in its queue, and runs the others."""
     channel, added = w.actor.groups.channels[group], [*map(w.wire, queued)]
     rank = RankReport(w.actor.groups.router.requests_on(group) - len(queued), len(queued), free_tokens)
-    channel.put(QueueReportOutput(dp_rank=0, rank=rank, added=added, removed=[*channel.queued().keys() - added]))
+    channel.put(QueueReportOutput(dp_rank=0, rank=rank, added=added, removed=[*dict(channel.queued()).keys() - added]))
     await asyncio.sleep(0.01)
 
 
@@ -378,5 +379,21 @@ def test_thousands_of_requests_move_over_several_loop_iterations():
             assert w.actor.groups.router.requests_on(1) - moved < 100
             moved = w.actor.groups.router.requests_on(1)
         assert moved == 1000
+
+    play(script)
+
+
+def test_a_poll_examines_only_the_head_of_a_long_queue_and_finds_the_retracted_stream_at_its_end(monkeypatch):
+    async def script(w: World) -> None:
+        await w.ready(0, 1, capacity=10**6, places=1)
+        await run_on(w, 0, "a")
+        await w.output(0, (w.wire("a"), [1], "x", None))
+        for rid in (rids := [f"r{number}" for number in range(3000)]):
+            submit_to(w, 0, rid)
+        await report(w, 0, [*rids, "a"])
+        found, find = [], w.actor.dispatcher.find
+        monkeypatch.setattr(w.actor.dispatcher, "find", lambda *args: found.append(args) or find(*args))
+        await asyncio.sleep(POLL_INTERVAL_S)
+        assert on_group(w, 1) == "a" and len(found) <= EXAMINED_REQUESTS
 
     play(script)

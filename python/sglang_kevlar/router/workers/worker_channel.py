@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -155,8 +155,8 @@ class WorkerChannel(QueuedChannel):
     def held_requests(self) -> int:
         return len(self.waiting_for_capacity) + self._throttle.waiting
 
-    def queued(self) -> Mapping[str, float]:
-        return self._signs.retracted()
+    def queued(self) -> Iterable[tuple[str, float]]:
+        return self._signs.retracted().items()
 
     def awaits_output(self, wire_rid: str) -> bool:
         return wire_rid in self.prompt_tokens
