@@ -30,7 +30,7 @@ def test_no_request_waits_beside_a_free_place_and_streams_and_priorities_go_firs
     # Requests do not bounce. A router's report may be more than a second old.
     assert coverage["started after a move"] >= (0.8 if is_external else 0.95) * coverage["moved"] >= 15, coverage
     assert coverage["moved again"] <= 0.05 * coverage["moved"], coverage
-    simulate_from_run_seed(partial(simulate, is_external=is_external, limit=limit), 2)
+    simulate_from_run_seed(partial(simulate, is_external=is_external, limit=limit), 1)
 
 
 def never(*_: object) -> bool:

@@ -185,8 +185,11 @@ async def test_migrated_requests_are_retried_first_on_a_full_worker(fleet) -> No
         new = ours.ask(tokens=5)
         await eventually(lambda: len(ours.failover.dispatcher.hold))
         if isinstance(ours._front, Router):  # a request that runs no model does not wait
-            report = await ours._front.ask("/v1/loads", method="GET")
-            assert json.loads(report.body)["loads"][0]["num_waiting_reqs"] == 1
+            waiting = 1
+            while waiting == 1:  # the stream counts too, except during a retry
+                report = await ours._front.ask("/v1/loads", method="GET")
+                waiting = json.loads(report.body)["loads"][0]["num_waiting_reqs"]
+            assert waiting == 2
         survivor.full = False
         assert [await stream, await new] == [RIGHT, RIGHT]
         assert [len(body["input_ids"]) for body in survivor.asked].index(2) == len(survivor.asked) - 1
