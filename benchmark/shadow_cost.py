@@ -36,7 +36,7 @@ LOADS = (1, 32, 256)
 LAUNCH_US = 10.0
 #: Our functions that do tensor arithmetic, with the launches of one call on a GPU. These replace their CPU time.
 DEVICE_WORK = {
-    "sglang_kevlar/upstream/sampling_guard.py:guard": 14,
+    "sglang_kevlar/upstream/sampling_guard.py:guard": 2,  # with the launch that marks the tokens
     "sglang_kevlar/kv/replication/pool_rows.py:PoolRows._read": 4,
 }
 #: SGLang's tensor arithmetic, which is no part of its loop
@@ -45,9 +45,9 @@ MODEL = ("model_runner.py:ModelRunner.forward", "sampler.py:Sampler.forward")
 WRAPPED = {
     *("run_event_loop", "ingest_requests", "process_input_requests", "_poll_timeout_aborts", "_pull_raw_reqs"),
     *("_broadcast_reqs_across_ranks", "should_process_last_batch_early", "is_disable_overlap_for_batch", "run_batch"),
-    *("_forward_isolation", "forward_batch_generation", "forward", "_build_logit_penalties", "set_launch_state"),
+    *("_forward_isolation", "forward_batch_generation", "forward", "_profile_batch_predicate", "calc_priority"),
     *("_preprocess_logits", "_relay_forward_payload", "process_batch_result", "_check_vocab_boundary_finish"),
-    *("_check_str_based_finish", "stream_output", "send_output", "_profile_batch_predicate", "calc_priority"),
+    *("_check_str_based_finish", "stream_output", "send_output"),
 }
 HOOK_REGISTRY = "sglang/srt/plugins/hook_registry.py"
 SGLANG, OURS, REPLICATION, THREADS, LOCK = "SGLang's loop", "ours", "ours: KV", "threads", "lock"

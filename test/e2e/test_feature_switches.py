@@ -23,8 +23,8 @@ ALL_FEATURES = ("--keep-kv", "on")
 DEVICES = ["cpu", "simulated GPU"]
 SLOW_ON_GPU = ["cpu", pytest.param("simulated GPU", marks=pytest.mark.slow)]
 NEW_TOKENS = 120
-#: The kernel needs a real GPU.
-CHECKED = {*SWITCHABLE} - {"kv-copy-kernel"}
+#: The kernels need a real GPU.
+CHECKED = {*SWITCHABLE} - {"kv-copy-kernel", "sampling-kernel"}
 
 
 @pytest.fixture

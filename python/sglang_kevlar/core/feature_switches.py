@@ -18,7 +18,10 @@ from sglang_kevlar.core.evidence import Incident, Verdict
 #: the features with which a resumed request reuses KV
 KV_REUSE = frozenset({"kv-replication", "kv-promotion", "persistent-kv"})
 #: Those of `upstream.contract.OPTIONAL` that can be switched while the server runs. Safe mode has none of them.
-SWITCHABLE = (*sorted(KV_REUSE), "kv-copy-kernel", "forced-decode", "sampling-guard", "known-answer-audit", "kv-audit")
+SWITCHABLE = (
+    *sorted(KV_REUSE),
+    *("kv-copy-kernel", "forced-decode", "sampling-guard", "sampling-kernel", "known-answer-audit", "kv-audit"),
+)
 #: after so many unexplained crashes in a row, a group is in safe mode
 SAFE_MODE_CRASHES = 3
 #: The failure of an epoch that has served for this long is unrelated to earlier failures.

@@ -48,11 +48,6 @@ class Heartbeat(msgspec.Struct, frozen=True):
         return self.beat_ns if self.phase in (Phase.IDLE, Phase.LISTENING) else self.phase_start_ns
 
 
-def pack(sequence: int, beat: Heartbeat) -> bytes:
-    phase, tokens, *others = msgspec.structs.astuple(beat)
-    return LAYOUT.pack(MAGIC, sequence, phase, min(tokens, 2**32 - 1), *others)
-
-
 def unpack(data: bytes) -> tuple[int, Heartbeat] | None:
     """``(sequence, heartbeat)``, or None when nobody has written the page yet or it is no heartbeat page."""
     magic, sequence, phase, *others = LAYOUT.unpack_from(data)

@@ -7,7 +7,6 @@ long side: a larger batch is taken to be slower in proportion, and a smaller one
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
 
 from sglang_kevlar.core.prefill_time import DEFAULT_PARITY_TOKENS, Prefill, PrefillTime
 
@@ -21,28 +20,23 @@ MAX_SAMPLE_FACTOR = 4.0
 MAX_IN_FLIGHT = 256
 
 
-@dataclass(slots=True)
-class _Pass:
-    kind: str | None
-    size: Prefill
-    launched_at: float
-    #: 0 if unknown
-    estimate_s: float
-    prefill: Prefill | None
-
-
 class PassTimes:
+    """Every decode step calls this three times, so the methods call no further function."""
+
     def __init__(self) -> None:
         self.prefill_time = PrefillTime()
+        self._parity_tokens = DEFAULT_PARITY_TOKENS / ATTENTION_MARGIN
         #: by kind of pass: the averages of duration, tokens, and tokens times context
-        self._averages: dict[str | None, tuple[float, ...]] = {}
-        self._in_flight: deque[_Pass] = deque(maxlen=MAX_IN_FLIGHT)
+        self._averages: dict[str | None, tuple[float, float, float]] = {}
+        #: of each pass in flight: its kind, tokens, tokens times context, launch time and prefill
+        self._in_flight: deque[tuple[str | None, int, int, float, Prefill | None]] = deque(maxlen=MAX_IN_FLIGHT)
+        #: the estimated seconds of the same passes; 0 if unknown
+        self._estimates: deque[float] = deque(maxlen=MAX_IN_FLIGHT)
 
     @property
     def usual_s(self) -> float:
         """For the slowest pass in flight; 0 if that is unknown."""
-        estimates = [each.estimate_s for each in self._in_flight]
-        return max(estimates, default=0.0) if all(estimates) else 0.0
+        return max(self._estimates) if self._estimates and all(self._estimates) else 0.0
 
     def on_launch(
         self, kind: str | None, tokens: int, context_tokens: int, now: float, prefill: Prefill | None = None
@@ -51,21 +45,32 @@ class PassTimes:
 
         ``prefill``: what this rank prefills in the pass, which then is a sample for `prefill_time`.
         """
-        size = Prefill(max(1, tokens), context_tokens)
-        parity = min(self.prefill_time.parity_tokens, DEFAULT_PARITY_TOKENS) / ATTENTION_MARGIN
+        tokens = tokens or 1
+        pairs, parity = tokens * context_tokens, self._parity_tokens
         seconds, usual_tokens, usual_pairs = self._averages.get(kind, (0.0, 1.0, 0.0))
-        estimate_s = seconds * max(1.0, size.cost(parity) / (usual_tokens + usual_pairs / parity))
-        self._in_flight.append(_Pass(kind, size, now, estimate_s, prefill))
+        growth = (tokens + pairs / parity) / (usual_tokens + usual_pairs / parity)
+        self._in_flight.append((kind, tokens, pairs, now, prefill))
+        self._estimates.append(seconds * growth if growth > 1 else seconds)
 
     def on_result(self, now: float) -> None:
-        if not self._in_flight or (done := self._in_flight.popleft()).kind is None:
+        if not self._in_flight:
             return
-        took_s = min(now - done.launched_at, MAX_SAMPLE_FACTOR * done.estimate_s or float("inf"))
-        sample = took_s, done.size.tokens, done.size.tokens * done.size.position
-        averages = zip(self._averages.get(done.kind, sample), sample, strict=True)
-        self._averages[done.kind] = tuple(old + SMOOTHING * (new - old) for old, new in averages)
-        if done.prefill is not None:
-            self.prefill_time.on_prefill(done.prefill, now - done.launched_at)
+        kind, tokens, pairs, launched_at, prefill = self._in_flight.popleft()
+        took_s, limit_s = now - launched_at, MAX_SAMPLE_FACTOR * self._estimates.popleft()
+        if kind is None:
+            return
+        if prefill is not None:
+            self.prefill_time.on_prefill(prefill, took_s)
+            self._parity_tokens = min(self.prefill_time.parity_tokens, DEFAULT_PARITY_TOKENS) / ATTENTION_MARGIN
+        if 0 < limit_s < took_s:
+            took_s = limit_s
+        seconds, usual_tokens, usual_pairs = self._averages.get(kind, (took_s, tokens, pairs))
+        self._averages[kind] = (
+            seconds + SMOOTHING * (took_s - seconds),
+            usual_tokens + SMOOTHING * (tokens - usual_tokens),
+            usual_pairs + SMOOTHING * (pairs - usual_pairs),
+        )
 
     def on_idle(self) -> None:
         self._in_flight.clear()
+        self._estimates.clear()

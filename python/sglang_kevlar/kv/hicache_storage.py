@@ -123,7 +123,7 @@ class HiCacheStorageConnector(KVConnector):
                 )
                 self._adapters = os.urandom(_NAME_BYTES).hex()
         self._storage()
-        return True
+        return bool(scheduler.enable_hierarchical_cache) or scheduler.tree_cache.cache_controller is not None
 
     def _storage(self) -> NamedStorage | None:
         controller = self._scheduler.tree_cache.cache_controller
@@ -149,6 +149,9 @@ class HiCacheStorageConnector(KVConnector):
     def after_messages(self) -> None:
         if self._may_rename and self._storage() is not None and not self._is_named and not self._weights_are_changing():
             self._name_storage()
+
+    def has_pending_work(self) -> bool:
+        return False
 
     def _forget_name(self, messages: Sequence[Any]) -> None:
         for message in messages:

@@ -45,6 +45,7 @@ OPTIONAL = {
     "kv-transfer": "SGLang's KV transfer is not used between prefill and decode groups",
     "exact-speculation": "With speculative decoding, a seeded request may get other tokens after a failover",
     "sampling-guard": "A request without any possible token crashes its worker group",
+    "sampling-kernel": "The sampling guard launches a dozen operations in each step instead of two kernels",
     "logit-processor-guard": "An exception in a custom logit processor crashes its worker group",
     "slow-grammar-guard": "A request with a very slow grammar is not aborted",
     "profiler-guard": "A profile that fails crashes its worker group",
@@ -71,6 +72,7 @@ OPTIONAL = {
 _PART_OF = {
     **dict.fromkeys(("kv-replication", "kv-promotion", "persistent-kv", "forced-decode"), "kv-reuse"),
     **dict.fromkeys(("known-answer-audit", "kv-audit"), "audits"),
+    "sampling-kernel": "sampling-guard",
 }
 _switched_off: set[str] = set()
 

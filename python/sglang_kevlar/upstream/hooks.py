@@ -1,4 +1,7 @@
-"""The hooks that are the same in every release line. Each line's ``hooks_api`` adds its own."""
+"""The hooks that are the same in every release line. Each line's ``hooks_api`` adds its own.
+
+Hooks that only some requests need are in `request_hooks`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from typing import Any, NamedTuple
 
 from sglang.srt.plugins.hook_registry import HookType
 
-from sglang_kevlar.upstream import sampling_guard, slow_requests, stop_prefix
+from sglang_kevlar.upstream import sampling_guard, slow_requests
 
 AFTER, AROUND = HookType.AFTER, HookType.AROUND
 RESULTS = "sglang.srt.managers.scheduler_components.batch_result_processor.SchedulerBatchResultProcessor"
@@ -27,18 +30,12 @@ class Hook(NamedTuple):
     stays: bool = False
 
 
-def common_hooks(req: str) -> list[Hook]:
-    """``req``: the dotted path of SGLang's class ``Req``."""
+def common_hooks() -> list[Hook]:
     scheduler = "sglang.srt.managers.scheduler.Scheduler"
     grammar = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammar"
     return [
         Hook(f"{scheduler}._relay_forward_payload", sampling_guard.relay, AROUND, "sampling-guard", stays=True),
-        Hook(
-            f"{req}._check_vocab_boundary_finish", sampling_guard.end_impossible, AROUND, "sampling-guard", stays=True
-        ),
         Hook(f"{RESULTS}._accept_grammar_tokens", slow_requests.end_slow_grammar, AFTER, "slow-grammar-guard"),
         Hook(f"{grammar}.accept_token", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
         Hook(f"{grammar}.fill_vocab_mask", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),
-        Hook(f"{req}._check_str_based_finish", slow_requests.check_stop_regex, AROUND),
-        Hook(f"{req}.check_match_stop_str_prefix", stop_prefix.should_hold_back_text, AROUND),
     ]

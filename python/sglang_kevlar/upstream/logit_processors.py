@@ -50,6 +50,10 @@ class GuardedProcessor:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._processor, name)  # SGLang asks a processor what it supports
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._processor)  # and of which class it is
+
     def __call__(self, logits: torch.Tensor, params: list[Any]) -> torch.Tensor:
         if len(params) > 1:
             try:

@@ -7,14 +7,16 @@ and the scheduler crashes with all its requests.
 Here such a row samples an arbitrary token, which is replaced by a marker in the result. The marker travels with the
 tokens, so all ranks and pipeline stages see it at the same position, and abort the request there.
 
-Nothing here synchronizes with a GPU. Each step launches a few more operations, the largest of which reads the logits
+Nothing here synchronizes with a GPU. Each step launches two kernels (`sampling_kernel`), one of which reads the logits
 once. The hooks that differ between release lines are in each line's ``hooks_api``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from http import HTTPStatus
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -23,23 +25,17 @@ from sglang.srt.managers.schedule_batch import FINISH_ABORT
 from sglang_kevlar.core.resume_state import NON_FINITE_LOGITS
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.logit_processors import error_of, refuse_unreadable
+from sglang_kevlar.upstream.request_hooks import add_hook
+from sglang_kevlar.upstream.sampling_markers import IMPOSSIBLE, MAX_ABS_LOGIT, NON_FINITE
 from sglang_kevlar.upstream.slow_requests import grammar_of
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
     from sglang.srt.sampling.sampling_params import SamplingParams
 
-#: the marker that replaces the token of a request whose tokens were all masked
-IMPOSSIBLE = -1
-#: The marker for a NaN or infinite logit. Masks and biases preserve such a value in every token that they allow, so the
-#: cause lies in the model's raw logits: in the request's embeddings or adapter, or in corrupt KV.
-NON_FINITE = -2
 #: Logits that suppress or force a token, whatever the model predicts. They are finite, so that a suppressed token can
 #: still be sampled if all others are at minus infinity.
 UNLIKELY, CERTAIN = -1e29, 1e29
-#: A row is invalid unless its largest logit is below this in absolute value. SGLANG_SANITIZE_NAN_LOGITS=1 replaces
-#: non-finite logits with 1e30.
-_MAX_ABS_LOGIT = 5e29
 #: At this temperature all unmasked tokens are equally likely, as at any higher one.
 _MAX_TEMPERATURE = 1e20
 #: With this repetition penalty, a likely token that has already appeared is certain, as with any smaller one.
@@ -71,17 +67,31 @@ def guard(logits: torch.Tensor) -> torch.Tensor | None:
 
     The result has the shape (rows, 1). On a CPU it is None if all rows are valid; on a GPU that test would need a sync.
     """
+    if has_kernels(logits.device.type) and logits.dim() == 2 and logits.stride(1) == 1 and logits.numel():
+        markers: torch.Tensor = kernels().guard(logits)
+        return markers
+    return guard_with_torch(logits)
+
+
+def guard_with_torch(logits: torch.Tensor) -> torch.Tensor | None:
     peak = logits.amax(dim=-1, keepdim=True)
-    possible = peak.abs() < _MAX_ABS_LOGIT  # also false for NaN
+    possible = peak.abs() < MAX_ABS_LOGIT  # also false for NaN
     if logits.device.type == "cpu" and possible.all():
         return None
-    if logits.is_cuda and torch.version.cuda and logits.dim() == 2 and logits.stride(1) == 1 and len(logits):
-        from sglang_kevlar.upstream.sampling_kernel import zero_invalid_rows
-
-        zero_invalid_rows(logits, possible)
-    else:
-        logits.masked_fill_(~possible, 0.0)
+    logits.masked_fill_(~possible, 0.0)
     return torch.where(peak < 0, IMPOSSIBLE, NON_FINITE).masked_fill_(possible, 0)
+
+
+def has_kernels(device: str) -> bool:
+    return device == "cuda" and bool(torch.version.cuda) and contract.holds("sampling-kernel")
+
+
+@cache
+def kernels() -> ModuleType:
+    """This imports Triton."""
+    from sglang_kevlar.upstream import sampling_kernel
+
+    return sampling_kernel
 
 
 # --- in the result
@@ -96,8 +106,7 @@ def mark_results(model_worker: Any, when_sampled: Callable[[Any, Callable[[Any],
 
     def forward_and_mark(*args: Any, **options: Any) -> Any:
         result = forward(*args, **options)
-        if contract.holds("sampling-guard"):
-            when_sampled(result, _mark)
+        when_sampled(result, _mark)
         return result
 
     model_worker.forward_batch_generation = forward_and_mark
@@ -108,11 +117,25 @@ def _mark(result: Any) -> None:
     if markers is None or result.next_token_ids is None:
         return
     result.logits_output.kevlar_impossible = None  # SGLang may reuse the object for another step
-    # Clone, because the next forward pass may already hold this tensor.
-    tokens = result.next_token_ids.clone().view(len(markers), -1)
-    sampled = tokens[:, : markers.shape[1]]
+    # The markers go into a copy, because the next forward pass may already hold this tensor.
+    tokens = result.kevlar_unmarked = result.next_token_ids
+    if has_kernels(tokens.device.type) and tokens.is_contiguous() and markers.is_contiguous() and markers.numel():
+        result.next_token_ids = kernels().mark(tokens, markers)
+    else:
+        result.next_token_ids = mark_with_torch(tokens, markers)
+
+
+def mark_with_torch(tokens: torch.Tensor, markers: torch.Tensor) -> torch.Tensor:
+    """A copy of ``tokens``, which has the same number for each row of ``markers``, and at least as many."""
+    marked = tokens.clone().view(len(markers), -1)
+    sampled = marked[:, : markers.shape[1]]
     sampled.copy_(torch.where(markers < 0, markers, sampled))
-    result.next_token_ids = tokens.view(-1)
+    return marked.view(-1)
+
+
+def unmarked_tokens(result: Any) -> torch.Tensor | None:
+    """What the next forward pass gets in place of the result's tokens; None if it gets those."""
+    return getattr(result, "kevlar_unmarked", None)
 
 
 def relay(original: Callable[..., None], scheduler: Any, batch: Any, future_indices: Any, result: Any) -> None:
@@ -121,13 +144,20 @@ def relay(original: Callable[..., None], scheduler: Any, batch: Any, future_indi
     That pass can embed only tokens of the vocabulary, so the markers are hidden from it.
     """
     marked = result.next_token_ids
-    if isinstance(marked, torch.Tensor):
-        result.next_token_ids = marked.clamp(min=0)
+    result.next_token_ids = getattr(result, "kevlar_unmarked", marked)
     original(scheduler, batch, future_indices, result)
     result.next_token_ids = marked
 
 
 # --- in the request
+
+
+def watch_for_markers(reqs: Sequence[Req], tokens: list[int]) -> None:
+    """If a batch's new ``tokens`` have a marker, let it abort its request. Call this before SGLang processes them."""
+    # Not `contract.holds`: a pass in flight may have a marker after the guard was switched off.
+    if (IMPOSSIBLE in tokens or NON_FINITE in tokens) and not contract.moved("sampling-guard"):
+        for req in reqs:
+            add_hook(req, "_check_vocab_boundary_finish", end_impossible)
 
 
 def end_impossible(original: Callable[..., bool], req: Req, new_tokens: Sequence[int]) -> bool:

@@ -111,8 +111,6 @@ STOP_REGEX_LIMIT = Limit(per_token_s=0.05, total_s=0.5)
 
 def check_stop_regex(original: Callable[[Req, int], bool], req: Req, new_accepted_len: int = 1) -> bool:
     """The hook around ``Req._check_str_based_finish``. Returns whether the request has finished."""
-    if not req.sampling_params.stop_regex_strs:
-        return original(req, new_accepted_len)
     found = None
     for _ in range(2):  # retry once: something else, such as garbage collection, may have used the time
         began = time.thread_time()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import weakref
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,7 @@ import torch
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
+from sglang_kevlar.upstream.sampling_guard import unmarked_tokens
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
@@ -62,30 +63,46 @@ class ForcedDecode:
     tokens."""
 
     def __init__(self, model_worker: Any) -> None:
+        self._worker = model_worker
         self._forced: weakref.WeakSet[Req] = weakref.WeakSet()
-        #: The rows of the current batch to force, and their tokens: a host tensor of shape (2, n). The CUDA stream that
-        #: uses the tensor copies it to the device. None outside `in_step`.
-        self._pending: torch.Tensor | None = None
-        self._forward: Callable[..., Any] = model_worker.forward_batch_generation
-        model_worker.forward_batch_generation = self._forward_and_force
-        scheduler_api.before_tokens_are_counted(model_worker, self._force_pending)
+        #: False if no request has tokens to force. A step then needs neither `in_step` nor `check`.
+        self.is_active = False
 
     def begin(self, req: Req, keep: int) -> None:
         """Truncate the output of ``req`` to ``keep`` tokens, and force the others. Call this before it is queued."""
         req.kevlar_delivered = req.output_ids
         req.output_ids = req.output_ids[:keep]
         self._forced.add(req)
+        self.is_active = True
 
     @contextmanager
     def in_step(self, batch: ScheduleBatch) -> Iterator[None]:
         """Wraps a forward pass of ``batch``, in which delivered tokens replace the sampled ones."""
-        self._pending = self._known_tokens(batch) if self._forced else None
-        try:
+        if (known := self._known_tokens(batch)) is None:
             yield
+            return
+        forward = self._worker.forward_batch_generation
+
+        def force(result: Any) -> None:
+            _force_tokens(result.next_token_ids, known)
+            if (unmarked := unmarked_tokens(result)) is not None:
+                _force_tokens(unmarked, known)
+
+        def forward_and_force(*args: Any, **kwargs: Any) -> Any:
+            result = forward(*args, **kwargs)
+            scheduler_api.when_sampled(result, force)
+            return result
+
+        self._worker.forward_batch_generation = forward_and_force
+        try:
+            with scheduler_api.before_tokens_are_counted(self._worker, lambda tokens: _force_tokens(tokens, known)):
+                yield
         finally:
-            self._pending = None
+            self._worker.forward_batch_generation = forward
 
     def _known_tokens(self, batch: ScheduleBatch) -> torch.Tensor | None:
+        """The rows to force, and their tokens: a host tensor of shape (2, n). The CUDA stream that uses the tensor
+        copies it to the device."""
         rows, tokens = [], []
         for row, req in enumerate(batch.reqs):
             delivered = req.__dict__.get("kevlar_delivered")
@@ -99,20 +116,8 @@ class ForcedDecode:
             return None
         return torch.tensor([rows, tokens], pin_memory=torch.device(batch.device).type == "cuda")
 
-    def _force_pending(self, sampled: torch.Tensor) -> None:
-        if self._pending is not None:
-            _force_tokens(sampled, self._pending)
-
-    def _forward_and_force(self, *args: Any, **kwargs: Any) -> Any:
-        result = self._forward(*args, **kwargs)
-        if (known := self._pending) is not None:
-            scheduler_api.when_sampled(result, lambda sampled: _force_tokens(sampled.next_token_ids, known))
-        return result
-
     def check(self, batch: ScheduleBatch) -> None:
         """Call this after the result of ``batch`` is processed. Raises AssertionError if a token was not forced."""
-        if not self._forced:
-            return
         for req in batch.reqs:
             delivered = req.__dict__.get("kevlar_delivered")
             if delivered is None:
@@ -124,6 +129,7 @@ class ForcedDecode:
                 self._end(req)
             if req.finished():
                 self._end(req)
+        self.is_active = bool(self._forced)
 
     def _end(self, req: Req) -> None:
         req.__dict__.pop("kevlar_delivered", None)
@@ -141,10 +147,14 @@ def _force_tokens(sampled: torch.Tensor | None, known: torch.Tensor) -> None:
 class ForcedOutputStreamer(scheduler_api.OutputStreamer):  # type: ignore[misc]
     """SGLang's output streamer, which sends nothing for a request while its delivered tokens are decoded again."""
 
+    forced: ForcedDecode | None = None
+
     def stream_output(self, reqs: list[Req], return_logprob: bool, skip_req: Req | None = None) -> None:
-        shown = [req for req in reqs if not _suppress_forced_output(req)]
-        if shown or not reqs:
-            super().stream_output(shown, return_logprob, skip_req)
+        if reqs and self.forced is not None and self.forced.is_active:
+            reqs = [req for req in reqs if not _suppress_forced_output(req)]
+            if not reqs:
+                return
+        super().stream_output(reqs, return_logprob, skip_req)
 
 
 def _suppress_forced_output(req: Req) -> bool:

@@ -110,6 +110,8 @@ class GuardedIntake:
         self._rejected_in_a_row = 0
 
     def __call__(self, message: Any) -> Any:
+        # SGLang may dispatch a message in a later step than it arrived in, and its handler may leave work pending.
+        self._scheduler.is_quiet = False
         reply = self._handle(message)
         if isinstance(message, WEIGHT_UPDATES) and not messages_api.succeeded(reply):
             self._scheduler.on_weights_update_failed()
@@ -193,6 +195,7 @@ def guard_profiler(scheduler: Scheduler, make_profiler: Callable[[], None]) -> N
     def checked(request: ProfileReq) -> Any:
         if request.profile_by_stage and not request.num_steps:
             raise ValueError("profile_by_stage needs num_steps")
+        scheduler.profiler_manager._profile_batch_predicate = guarded  # until now it had nothing to do
         return dispatch(request)
 
     def guarded(batch: Any) -> None:
@@ -204,4 +207,3 @@ def guard_profiler(scheduler: Scheduler, make_profiler: Callable[[], None]) -> N
             guard_profiler(scheduler, make_profiler)
 
     scheduler.profiler_manager._profile = checked
-    scheduler.profiler_manager._profile_batch_predicate = guarded

@@ -3,11 +3,13 @@
 `features.rank` builds the features of an epoch and passes them to `worker.scheduler.KevlarScheduler` as two lists. All
 hooks run in the rank's process, on the scheduler's thread, and in list order with connectors first. All ranks of a
 worker group have the same lists and call the same hooks in the same step, unless a hook says otherwise.
+
+A hook of the loop costs each step a call, but only in a feature that overrides it (`StepHooks`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
@@ -58,13 +60,20 @@ class SchedulerHooks:
     def add_init_info(self, info: dict[str, Any]) -> None:
         """Add to what the rank reports when it is ready (keys in `core.group_messages`)."""
 
-    # --- in each iteration of the scheduler's loop
+    # --- intake: in an iteration of the scheduler's loop that has a message, follows an idle one, or has pending work
 
     def before_messages(self, messages: list[Any]) -> None:
-        """The scheduler is about to dispatch this step's messages. The list is usually empty."""
+        """The scheduler is about to dispatch this step's messages. The list may be empty."""
 
     def after_messages(self) -> None:
         """This step's messages are dispatched. Poll background work here, and send the replies that are due."""
+
+    def has_pending_work(self) -> bool:
+        """Whether the next iteration needs an intake even without a message. Ranks may differ in this.
+
+        Asked after each intake, of the features that override `after_messages` or `KVConnector.rewrite_messages`.
+        """
+        return True
 
     # --- at the end
 
@@ -93,7 +102,7 @@ class KVConnector(SchedulerHooks):
         return 0
 
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
-        """First rank only: insert, remove or defer messages before they are broadcast to the other ranks.
+        """First rank only, in an intake: insert, remove or defer messages before they are broadcast to all ranks.
 
         This is where a connector looks up a request's KV, and puts an order to load it before the request. With DP
         attention, the first rank of each DP rank calls this.
@@ -184,3 +193,27 @@ class RankPlugin(SchedulerHooks):
 
     def on_weights_update_failed(self) -> None:
         """A weight update has failed or was refused, so this rank's weights may differ from those of other groups."""
+
+
+class StepHooks:
+    """For each hook of the scheduler's loop, the methods of the features that override it."""
+
+    def __init__(self, connectors: Sequence[KVConnector] = (), plugins: Sequence[RankPlugin] = ()) -> None:
+        def bound(hook: Callable[..., Any], features: Sequence[SchedulerHooks]) -> list[Any]:
+            return [getattr(each, hook.__name__) for each in features if _overrides(each, hook)]
+
+        self.before_step = bound(RankPlugin.before_step, plugins)
+        self.before_schedule = bound(KVConnector.before_schedule, connectors)
+        self.before_forward = bound(KVConnector.before_forward, connectors)
+        self.after_forward = bound(KVConnector.after_forward, connectors)
+        self.before_result = bound(KVConnector.before_result, connectors)
+        self.after_result = bound(KVConnector.after_result, connectors)
+        self.has_pending_work = [
+            each.has_pending_work
+            for each in (*connectors, *plugins)
+            if _overrides(each, SchedulerHooks.after_messages) or _overrides(each, KVConnector.rewrite_messages)
+        ]
+
+
+def _overrides(feature: SchedulerHooks, hook: Callable[..., Any]) -> bool:
+    return hasattr(feature, hook.__name__) and getattr(type(feature), hook.__name__) is not hook

@@ -1,4 +1,4 @@
-"""The self-checks of the sampling guard and of forced decode."""
+"""The self-checks of the sampling guard, of its kernels, and of forced decode."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from array import array
 from statistics import fmean
 from typing import TYPE_CHECKING
 
+import torch
+
 from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.upstream import sampling_guard
 from sglang_kevlar.worker.interfaces import CheckSteps
 from sglang_kevlar.worker.messages import as_resumed
 from sglang_kevlar.worker.self_check import (
@@ -33,6 +36,24 @@ _DELIVERED_TOKENS = 4
 _ROUNDING_MULTIPLE = 2.0
 #: In nats. One prefill may miss a rare rounding event, such as another choice of expert.
 _MIN_TOLERANCE = 0.25
+
+
+def check_sampling_kernel(device: str, vocabulary: int) -> CheckSteps:
+    """The kernels must give what torch's operations give, for valid rows and each kind of invalid row."""
+    yield from ()
+    logits = torch.linspace(-20, 20, vocabulary, device=device).repeat(6, 1)
+    logits[1:3] = -math.inf
+    logits[2, -1], logits[3, -1], logits[4, 0], logits[5, vocabulary // 2] = 1.0, math.nan, math.inf, 1e30
+    expected_logits = logits.clone()
+    markers, expected = sampling_guard.kernels().guard(logits), sampling_guard.guard_with_torch(expected_logits)
+    assert expected is not None
+    if not (torch.equal(markers, expected) and torch.equal(logits, expected_logits)):
+        raise WrongResultError("the guarded logits differ from those of torch's operations")
+    for dtype in (torch.int32, torch.int64):  # samplers return either
+        tokens = torch.arange(len(markers), dtype=dtype, device=device)
+        marked = sampling_guard.kernels().mark(tokens, markers)
+        if not torch.equal(marked, sampling_guard.mark_with_torch(tokens, markers)):
+            raise WrongResultError("the marked tokens differ from those of torch's operations")
 
 
 def check_sampling_guard(scheduler: Scheduler) -> CheckSteps:

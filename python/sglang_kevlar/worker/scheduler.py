@@ -27,6 +27,7 @@ from sglang.srt.managers.io_struct import (
 from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.managers.scheduler_pp_mixin import _pp_can_skip_output_comm
+from sglang.srt.managers.utils import GenerationBatchResult
 from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule
 from sglang.srt.server_args import PortArgs, ServerArgs
 
@@ -43,15 +44,16 @@ from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
-from sglang_kevlar.upstream.sampling_guard import check_parameters, mark_results
+from sglang_kevlar.upstream.request_hooks import add_stop_hooks
+from sglang_kevlar.upstream.sampling_guard import check_parameters, has_kernels, mark_results, watch_for_markers
 from sglang_kevlar.worker import forced_decode, resume
 from sglang_kevlar.worker.blame import feature_of
-from sglang_kevlar.worker.channels import RewritingReceiver, ToDetokenizer
+from sglang_kevlar.worker.channels import DpAttentionReceiver, RewritingReceiver
 from sglang_kevlar.worker.dp_attention import DpAttentionRouter
 from sglang_kevlar.worker.forced_decode import ForcedDecode, ForcedOutputStreamer, tokens_to_keep
 from sglang_kevlar.worker.guarded_requests import place_embeddings
 from sglang_kevlar.worker.intake import GuardedIntake, guard_payloads, guard_profiler
-from sglang_kevlar.worker.interfaces import Check, Handler, KVConnector, RankPlugin, SchedulerHooks
+from sglang_kevlar.worker.interfaces import Check, Handler, KVConnector, RankPlugin, SchedulerHooks, StepHooks
 from sglang_kevlar.worker.messages import (
     MISSING_ADAPTER,
     REQUESTS,
@@ -69,7 +71,7 @@ from sglang_kevlar.worker.probe_metrics import ProbeMetrics
 from sglang_kevlar.worker.queue_reporter import QueueReporter
 from sglang_kevlar.worker.replicas import as_replica
 from sglang_kevlar.worker.sampler_warmup import compile_sampler
-from sglang_kevlar.worker.sampling_checks import check_forced_decode, check_sampling_guard
+from sglang_kevlar.worker.sampling_checks import check_forced_decode, check_sampling_guard, check_sampling_kernel
 from sglang_kevlar.worker.self_check import NextStepReq, SelfCheck, can_check
 from sglang_kevlar.worker.switches import RankSwitches
 from sglang_kevlar.worker.warmup import warm_up
@@ -110,6 +112,9 @@ class KevlarScheduler(scheduler_api.Scheduler):
     _connectors: Sequence[KVConnector] = ()
     _plugins: Sequence[RankPlugin] = ()
     _features: Sequence[SchedulerHooks] = ()
+    _hooks = StepHooks()
+    #: True while an iteration without a message needs no intake: the scheduler is busy, and no work is pending
+    is_quiet = False
     #: whether an active connector has `KVConnector.exposes_kv`
     _exposes_kv = False
     _followed_by_requests: tuple[type, ...] = ()
@@ -119,8 +124,6 @@ class KevlarScheduler(scheduler_api.Scheduler):
     #: the number of DP attention ranks, each of which has its own requests
     _dp_size = 1
     _dp_router: DpAttentionRouter | None = None
-    #: whether the last forward pass was a prefill
-    _last_was_prefill = False
     #: the message that SGLang is turning into a `Req` right now
     _arriving: Any = None
     #: None if this rank records no metrics
@@ -169,21 +172,27 @@ class KevlarScheduler(scheduler_api.Scheduler):
             self.set_features([each for each in connectors if not each.exposes_kv and each.start(self)])
             self._init_failover()
             if wait_for_promotion is not None:
-                self.warm_up()
-                wait_for_promotion()
-                if switches is not None:
-                    switches.load()  # a feature may have ended the previous epoch
-                for plugin in plugins:
-                    plugin.on_promoted()
+                self._stand_by(wait_for_promotion)
             # From here on, the rank may use memory and addresses that the previous epoch has used.
             started = [each for each in connectors if each.exposes_kv and self._start_connector(each)]
             self.set_features([*self._connectors, *started], [each for each in plugins if each.start(self)])
         for plugin in self._plugins:
-            self._run_batch = plugin.wrap_forward(self._run_batch)  # type: ignore[method-assign]
-        may_check = wait_for_promotion is None and contract.holds("self-check") and can_check(self)
-        if switches is not None and may_check and self._due_checks():
+            self.run_batch = plugin.wrap_forward(self.run_batch)  # type: ignore[method-assign]
+        if switches is not None:
+            self._begin_self_check(switches, was_standby=wait_for_promotion is not None)
+
+    def _stand_by(self, wait_for_promotion: Callable[[], None]) -> None:
+        self.warm_up()
+        wait_for_promotion()
+        if self._switches is not None:
+            self._switches.load()  # a feature may have ended the previous epoch
+        for plugin in self._all_plugins:
+            plugin.on_promoted()
+
+    def _begin_self_check(self, switches: RankSwitches, was_standby: bool) -> None:
+        if not was_standby and contract.holds("self-check") and can_check(self) and self._due_checks():
             self._self_check = SelfCheck(self, switches, self._due_checks)
-        elif switches is not None:
+        else:
             self.switch_off_unproven()
 
     def _start_connector(self, connector: KVConnector) -> bool:
@@ -198,7 +207,10 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def _due_checks(self) -> dict[str, Check]:
         assert self._switches is not None
-        checks: dict[str, Check] = {"sampling-guard": partial(check_sampling_guard, self)}
+        checks: dict[str, Check] = {}
+        if has_kernels(self.device):  # first, so that the guard is checked without them if they fail
+            checks["sampling-kernel"] = partial(check_sampling_kernel, self.device, self.model_config.vocab_size)
+        checks["sampling-guard"] = partial(check_sampling_guard, self)
         if contract.holds("forced-decode") and forced_decode.is_useful(self):
             checks["forced-decode"] = partial(check_forced_decode, self)
         for feature in self._features:
@@ -220,7 +232,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         self._queue_rules = QueueRules.from_flags(flags, self._dp_size)
         if contract.holds("streams-first"):
             scheduler_api.after_queue_is_sorted(self, partial(resume.resumed_first, rules=self._queue_rules))
-        self._forced = ForcedDecode(self.model_worker)
+        self._forced = self.output_streamer.forced = ForcedDecode(self.model_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
         compile_sampler(self.device, get_exec().kernel.sampling_backend)
         if contract.holds("probe-metrics") and self.metrics_reporter.enable_metrics:
@@ -229,6 +241,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
     def set_features(self, connectors: Sequence[KVConnector], plugins: Sequence[RankPlugin] = ()) -> None:
         """Call the hooks of these started features from now on, and of no others."""
         self._connectors, self._plugins, self._features = connectors, plugins, (*connectors, *plugins)
+        self._hooks, self.is_quiet = StepHooks(connectors, plugins), False
         self._exposes_kv = any(connector.exposes_kv for connector in connectors)
 
     def set_switches(self, switches: Mapping[str, Switch]) -> None:
@@ -263,7 +276,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         inputs = {field: getattr(port_args, field) + suffix for field in flags_api.SCHEDULER_INPUTS}
         super().init_ipc_channels(dataclasses.replace(port_args, **inputs))
         channels: Any = self.ipc_channels  # type: ignore[has-type]
-        to_detokenizer = ToDetokenizer(channels.send_to_detokenizer.socket)
+        to_detokenizer = scheduler_api.ToDetokenizer(channels.send_to_detokenizer.socket)
         channels = dataclasses.replace(channels, send_to_detokenizer=to_detokenizer)
         for plugin in self._all_plugins:
             channels = plugin.wrap_channels(channels)
@@ -313,13 +326,13 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def init_request_receiver(self) -> None:
         super().init_request_receiver()
-        if get_parallel().attn_dp_size > 1:
-            self._dp_router = DpAttentionRouter(self._port_args.instance_id, self._stored_tokens)
         original: Any = self.request_receiver  # type: ignore[has-type]
         fields = {field.name: getattr(original, field.name) for field in dataclasses.fields(original)}
-        self.request_receiver = RewritingReceiver(
-            **fields, rewrite=self.rewrite_messages, own_messages=self._own_messages, dp_router=self._dp_router
-        )
+        if get_parallel().attn_dp_size > 1:
+            self._dp_router = DpAttentionRouter(self._port_args.instance_id, self._stored_tokens)
+            self.request_receiver: Any = DpAttentionReceiver(**fields, intake=self, router=self._dp_router)
+        else:
+            self.request_receiver = RewritingReceiver(**fields, intake=self)
 
     def get_output_streamer_class(self) -> type[SchedulerOutputStreamer]:
         return ForcedOutputStreamer
@@ -415,8 +428,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
     # deadline covers all stages.
 
     def ingest_requests(self, *args: Any, **kwargs: Any) -> list[Any]:
-        for plugin in self._plugins:
-            plugin.before_step()
+        for hook in self._hooks.before_step:
+            hook()
         if self.trial is not None:
             messages = self.trial.step()
             self.process_input_requests(messages)
@@ -428,8 +441,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
         if more_follow and self._dp_size == 1 and get_parallel().pp_size == 1:
             received += super().ingest_requests(*args, **kwargs)
         else:
-            for connector in self._connectors:
-                connector.before_schedule()
+            for hook in self._hooks.before_schedule:
+                hook()
         return received
 
     def _pp_recv_proxy_tensors(self) -> Any:
@@ -440,10 +453,11 @@ class KevlarScheduler(scheduler_api.Scheduler):
     def _stored_tokens(self, request: Any) -> int:
         return max((connector.stored_tokens(request) for connector in self._connectors), default=0)
 
-    def _own_messages(self) -> list[Any]:
+    def own_messages(self) -> list[Any]:
         return [NextStepReq()] if self._self_check is not None and self.is_fully_idle() else []
 
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
+        self.is_quiet = False  # a connector may keep a message for a later step
         if self._deferred:
             messages, self._deferred = [*self._deferred, *messages], ()
         for connector in self._connectors:
@@ -451,6 +465,18 @@ class KevlarScheduler(scheduler_api.Scheduler):
         return messages
 
     def process_input_requests(self, recv_reqs: list[Any]) -> None:
+        if self.is_quiet and not recv_reqs:
+            super().process_input_requests(recv_reqs)
+        else:
+            recv_reqs = self._with_self_check(recv_reqs)
+            with self._intake(recv_reqs):
+                super().process_input_requests(recv_reqs)
+        # Scheduling the new requests has a deadline, too. If they yield no batch, the loop reports that it is idle.
+        if recv_reqs or (self._later_stage and self._running_batch_tokens):
+            self.heartbeat.forward(sum(self._running_batch_tokens), 0.0 if recv_reqs else self._pass_times.usual_s)
+
+    def _with_self_check(self, recv_reqs: list[Any]) -> list[Any]:
+        """Replace a `NextStepReq` by the requests of the self-check's next step."""
         if self._self_check is not None and _has_any(recv_reqs, (NextStepReq,)):
             self._release_next_stage(recv_reqs)
             requests = self._self_check.next_step()
@@ -458,6 +484,10 @@ class KevlarScheduler(scheduler_api.Scheduler):
                 self._self_check = None
                 self._become_ready(self.get_init_info())
             recv_reqs = [*(requests or ()), *(each for each in recv_reqs if not isinstance(each, NextStepReq))]
+        return recv_reqs
+
+    @contextmanager
+    def _intake(self, recv_reqs: list[Any]) -> Iterator[None]:
         in_lockstep = False
         if recv_reqs and not all(isinstance(recv_req, REQUESTS) for recv_req in recv_reqs):
             self.heartbeat.control()
@@ -466,12 +496,11 @@ class KevlarScheduler(scheduler_api.Scheduler):
             feature.before_messages(recv_reqs)
         if in_lockstep:
             self._release_next_stage(recv_reqs)
-        super().process_input_requests(recv_reqs)
+        yield
         for feature in self._features:
             feature.after_messages()
-        # Scheduling the new requests has a deadline, too. If they yield no batch, the loop reports that it is idle.
-        if recv_reqs or (self._later_stage and self._running_batch_tokens):
-            self.heartbeat.forward(sum(self._running_batch_tokens), 0.0 if recv_reqs else self._pass_times.usual_s)
+        has_work = self._self_check is not None or self._deferred or any(ask() for ask in self._hooks.has_pending_work)
+        self.is_quiet = not has_work
 
     def _release_next_stage(self, messages: list[Any]) -> None:
         """Send the next pipeline stage all that it needs to reach this step's ``messages``.
@@ -553,6 +582,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def _add_request_to_queue(self, req: Req, is_retracted: bool = False) -> None:
         check_parameters(req)
+        add_stop_hooks(req)
         state = req.__dict__.pop("kevlar_resume", None)
         if self._arriving is not None:
             req.kevlar_message, state = for_replay(self._arriving), resume_of(self._arriving)
@@ -639,47 +669,56 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     # --- forward passes
 
-    def wants_result_early(self) -> bool:
-        # On a CPU nothing overlaps with a forward pass, so the next pass would only delay the prefill's first tokens.
-        return bool(self.device == "cpu" and self._dp_size == 1 and self._last_was_prefill)
-
     def run_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> Any:
-        return self._run_batch(batch, *args, **kwargs)
-
-    def _run_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> Any:
         # Noted now: if no other requests run, the next decode step reuses this batch object and changes its mode.
-        self._last_was_prefill = bool(batch.forward_mode.is_extend())
+        is_prefill = batch.forward_mode.is_extend()
+        # On a CPU nothing overlaps with a forward pass, so the next pass would only delay the prefill's first tokens.
+        self.wants_result_early = is_prefill and self.device == "cpu" and self._dp_size == 1
+        now = clock.monotonic()
         if (reporter := self._queue_reporter) is not None:
-            if self._last_was_prefill:
+            if is_prefill:
                 reporter.on_prefill(batch)
-            if (now := clock.monotonic()) >= reporter.due_at:
+            if now >= reporter.due_at:
                 reporter.report(self, now)
-        if self._last_was_prefill:
-            self._report_started(batch)
-            if self.waiting_queue and resume.is_resuming(self.waiting_queue[0]):
-                self._retry_admission()  # once this batch runs, SGLang reserves less for it
-            if self._probe_metrics is not None:
-                self._probe_metrics.before_prefill(batch)
-        self._running_batch_tokens.append(self._tokens_of(batch))
-        self._time_pass(batch)
+        prefill = self._begin_prefill(batch) if is_prefill else None
+        if is_prefill or self._dp_size > 1 or not batch.reqs:
+            kind, tokens, context = self._describe_pass(batch, is_prefill)
+        else:
+            # The oldest request stands for all, so that a decode step needs no loop.
+            kind, tokens, oldest = "decode", self.step_tokens * len(batch.reqs), batch.reqs[0]
+            context = len(oldest.origin_input_ids) + len(oldest.output_ids)
+        self._running_batch_tokens.append(tokens)
+        self._pass_times.on_launch(kind, tokens, context, now, prefill)
         self.heartbeat.forward(sum(self._running_batch_tokens), self._pass_times.usual_s)
-        for connector in self._connectors:
-            connector.before_forward(batch)
-        with self._forced.in_step(batch):
+        for hook in self._hooks.before_forward:
+            hook(batch)
+        if self._forced.is_active:
+            with self._forced.in_step(batch):
+                result = super().run_batch(batch, *args, **kwargs)
+        else:
             result = super().run_batch(batch, *args, **kwargs)
-        for connector in self._connectors:
-            connector.after_forward(batch, result)
+        for hook in self._hooks.after_forward:
+            hook(batch, result)
         return result
 
-    def _time_pass(self, batch: ScheduleBatch) -> None:
-        is_prefill = self._last_was_prefill or (self._dp_size > 1 and batch.is_extend_in_batch)
-        has_media = self._last_was_prefill and any(req.multimodal_inputs is not None for req in batch.reqs)
-        # The oldest request stands for all, so that a decode step needs no loop.
+    def _begin_prefill(self, batch: ScheduleBatch) -> Prefill:
+        self._report_started(batch)
+        if self.waiting_queue and resume.is_resuming(self.waiting_queue[0]):
+            self._retry_admission()  # once this batch runs, SGLang reserves less for it
+        if self._probe_metrics is not None:
+            self._probe_metrics.before_prefill(batch)
+        return Prefill.of(batch.prefix_lens, batch.extend_lens)
+
+    def _describe_pass(self, batch: ScheduleBatch, is_prefill: bool) -> tuple[str | None, int, int]:
+        """The kind of a forward pass (`PassTimes.on_launch`), the tokens that it computes, and its longest context."""
+        tokens = (is_prefill and batch.extend_num_tokens) or self.step_tokens * len(batch.reqs)
+        has_media = is_prefill and any(req.multimodal_inputs is not None for req in batch.reqs)
+        if self._dp_size > 1:  # each DP rank waits for all others
+            tokens = sum(batch.global_num_tokens) if batch.global_num_tokens else tokens
+            is_prefill = is_prefill or batch.is_extend_in_batch
         reqs = batch.reqs if is_prefill else batch.reqs[:1]
         context = max((len(req.origin_input_ids) + len(req.output_ids) for req in reqs), default=0)
-        kind = None if has_media else "prefill" if is_prefill else "decode"
-        prefill = Prefill.of(batch.prefix_lens, batch.extend_lens) if self._last_was_prefill else None
-        self._pass_times.on_launch(kind, self._running_batch_tokens[-1], context, clock.monotonic(), prefill)
+        return None if has_media else "prefill" if is_prefill else "decode", int(tokens), context
 
     @property
     def prefill_time(self) -> PrefillTime:
@@ -701,27 +740,22 @@ class KevlarScheduler(scheduler_api.Scheduler):
                 for connector in self._connectors:
                     connector.on_request_started(req)
 
-    def _tokens_of(self, batch: ScheduleBatch) -> int:
-        """How many tokens a forward pass computes. With DP attention, each DP rank waits for all others."""
-        if self._dp_size > 1 and batch.global_num_tokens:
-            return int(sum(batch.global_num_tokens))
-        extend = batch.forward_mode.is_extend() and batch.extend_num_tokens
-        return int(extend or self.step_tokens * len(batch.reqs))
-
     def process_batch_result(self, batch: ScheduleBatch, result: Any) -> None:
-        if self._exposes_kv or self.device == "cuda":
-            self._wait_for_forward(result)
+        self._wait_for_forward(result)
         self._pass_times.on_result(clock.monotonic())
-        for connector in self._connectors:
-            connector.before_result(batch, result)
+        if isinstance(result, GenerationBatchResult) and isinstance(result.next_token_ids, torch.Tensor):
+            watch_for_markers(batch.reqs, result.next_token_ids.tolist())
+        for hook in self._hooks.before_result:
+            hook(batch, result)
         if self._probe_metrics is not None and self._probe_metrics.running:
             with self._probe_metrics.around_result(batch, result):
                 super().process_batch_result(batch, result)
         else:
             super().process_batch_result(batch, result)
-        self._forced.check(batch)
-        for connector in self._connectors:
-            connector.after_result(batch)
+        if self._forced.is_active:
+            self._forced.check(batch)
+        for hook in self._hooks.after_result:
+            hook(batch)
 
     def _wait_for_forward(self, result: Any) -> None:
         """Wait until the forward pass has completed, as SGLang does right after this.
@@ -765,6 +799,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         super()._record_scheduler_state_for_paused_engine()
 
     def _report_idle(self) -> None:
+        self.is_quiet = False
         self._running_batch_tokens.clear()
         self._pass_times.on_idle()
         self.heartbeat.idle()

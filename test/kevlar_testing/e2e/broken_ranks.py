@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from kevlar_testing.e2e import hybrid_drafts, planted_faults, planted_models
+from kevlar_testing.e2e import hybrid_drafts, planted_faults, planted_models, step_calls
 from sglang_cpu import pacing
 from sglang_kevlar.core import prefill_time
 from sglang_kevlar.kv.replication import (
@@ -159,6 +159,11 @@ def on_simulated_gpu() -> None:
 
 def with_planted_faults() -> None:
     planted_faults.install()
+
+
+def recording_step_calls() -> None:
+    """Not broken."""
+    step_calls.install()
 
 
 def with_planted_models() -> None:

@@ -46,9 +46,12 @@ def set_metrics_directory() -> None:
 
 
 def remove_hook_target() -> None:
-    from sglang.srt.managers.schedule_batch import Req
+    from sglang.srt.managers.scheduler import Scheduler
 
-    del Req.check_match_stop_str_prefix
+    from sglang_kevlar.upstream import contract
+
+    assert contract.holds("sampling-guard")  # the result is cached, so the guard's hooks stay due
+    del Scheduler._relay_forward_payload
 
 
 def verify() -> None:

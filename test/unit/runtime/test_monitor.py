@@ -25,7 +25,7 @@ from kevlar_testing.debugger import stopped_by_a_debugger
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import failure_detection, membership
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
-from sglang_kevlar.core.heartbeat import PAGE_SIZE, Heartbeat, Phase, pack
+from sglang_kevlar.core.heartbeat import LAYOUT, MAGIC, PAGE_SIZE, Phase
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.runtime.monitor.group_monitor import GroupMonitor
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch
@@ -79,7 +79,7 @@ class FakeGroup:
         with open(self.paths.heartbeat(self.group, self.epoch, name), "a+b") as f:
             f.truncate(PAGE_SIZE)
             with mmap.mmap(f.fileno(), PAGE_SIZE) as page:
-                data = pack(2, Heartbeat(phase, tokens, start, start, 1))
+                data = LAYOUT.pack(MAGIC, 2, phase, tokens, start, start, 1, 0.0, False)
                 page[: len(data)] = data
 
     def close(self) -> None:

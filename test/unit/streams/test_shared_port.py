@@ -37,10 +37,10 @@ from sglang_kevlar.streams.shared_port import forwarding
 from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
 from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.forwarding import Forwarding, RouteTable
-from sglang_kevlar.streams.shared_port.output_demux import ToDetokenizer, parts_of
+from sglang_kevlar.streams.shared_port.output_demux import parts_of
 from sglang_kevlar.streams.shared_port.poison import FileTrialLock
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
-from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.upstream.adapter import outputs_api, scheduler_api
 from sglang_kevlar.weights.update_log import UpdateLog
 
 
@@ -110,7 +110,7 @@ def test_each_frontend_gets_its_rows(whole: bool) -> None:
 @only_on("v0_5", "later releases send timings only with the last output")
 def test_empty_time_stats_are_not_sent() -> None:
     sent: list[Any] = []
-    sender = ToDetokenizer(SimpleNamespace(send_pyobj=lambda batch, **_: sent.append(batch)))
+    sender = scheduler_api.ToDetokenizer(SimpleNamespace(send_pyobj=lambda batch, **_: sent.append(batch)))
     empty, measured = (SimpleNamespace(enable_metrics=on, has_timing_data=False) for on in (False, True))
     for times, expected in (([empty, empty], None), ([empty, measured], [empty, measured])):
         batch = str_batch(("a", [1], "t", None), ("b", [1], "t", None))

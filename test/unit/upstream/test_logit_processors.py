@@ -50,3 +50,12 @@ def test_an_unreadable_processor_aborts_the_request_before_it_is_batched() -> No
         assert req.custom_logit_processor is None
     assert len(ended) == 2 and all("custom_logit_processor" in message for message in ended)
     logit_processors.refuse_unreadable(SimpleNamespace(custom_logit_processor=NAME))  # type: ignore[arg-type]
+
+
+def test_sglang_still_recognizes_the_class_of_a_guarded_processor() -> None:
+    """It allows a sampling mask only with one class of processor."""
+
+    class Known:
+        pass
+
+    assert isinstance(logit_processors.GuardedProcessor(hash(NAME), Known()), Known)  # type: ignore[arg-type]

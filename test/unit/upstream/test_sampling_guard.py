@@ -108,7 +108,9 @@ def test_only_rows_without_a_valid_token_are_marked(hooked: upstream.Sampler, ho
 
 
 def test_the_next_pass_gets_no_markers() -> None:
-    result = SimpleNamespace(next_token_ids=torch.tensor([3, sampling_guard.IMPOSSIBLE]))
+    output = SimpleNamespace(kevlar_impossible=torch.tensor([[0], [sampling_guard.IMPOSSIBLE]]))
+    result = SimpleNamespace(logits_output=output, next_token_ids=torch.tensor([3, 0]))
+    sampling_guard._mark(result)
     given: list[int] = []
     sampling_guard.relay(lambda _, __, ___, each: given.extend(each.next_token_ids.tolist()), None, None, None, result)
     assert given == [3, 0] and result.next_token_ids.tolist() == [3, sampling_guard.IMPOSSIBLE]

@@ -19,6 +19,8 @@ pytest.importorskip("sglang")
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer  # noqa: E402
 from sglang.srt.sampling.sampling_mask import SamplingMaskRows  # noqa: E402
 
+from sglang_kevlar.upstream import sampling_guard  # noqa: E402
+from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 from sglang_kevlar.worker.forced_decode import (  # noqa: E402
     MAX_FORCED_TOKENS,
     ForcedDecode,
@@ -106,12 +108,13 @@ def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
         other.output_ids.append(sampled[0])
         req.output_ids.append(sampled[1])
         req.sampling_mask_rows.append(np.zeros(5, np.int32), np.zeros(1, np.float32))
-        stream(batch.reqs)
+        stream(forced, batch.reqs)
         forced.check(batch)
     assert list(other.output_ids) == [100, 101, 7, 7, 7, 7, 7]
     assert list(req.output_ids) == [100, 101, 102, 103, 104, 105, 7, 7]
     assert sent == [(3,), (4,), (5,), (6, 7), (7, 8)]
     assert len(req.sampling_mask_rows.view().lengths) == 2, "the masks are not those of the tokens that are sent"
+    assert not forced.is_active and "forward" not in vars(worker.model_runner.sampler)
 
 
 def test_a_token_that_was_not_forced_fails_the_check() -> None:
@@ -128,16 +131,35 @@ def test_a_request_aborted_during_forced_decode_finishes_with_all_delivered_toke
     req = FakeReq(prompt=10, delivered=6)
     forced.begin(req, keep=3)  # type: ignore[arg-type]
     req.end = "abort"
-    stream([req])
+    stream(forced, [req])
     forced.check(SimpleNamespace(reqs=[req]))  # type: ignore[arg-type]
     assert sent == [(6,)]
     # The client has all these tokens: from here on, no token is replaced or hidden.
-    stream([req])
+    stream(forced, [req])
     assert sent == [(6,), (6,)]
 
 
-def stream(reqs: list[FakeReq]) -> None:
-    ForcedOutputStreamer.stream_output(object.__new__(ForcedOutputStreamer), reqs, False)  # type: ignore[arg-type]
+def test_the_next_pass_gets_a_forced_token_whose_row_the_sampling_guard_has_marked() -> None:
+    def forward(_: Any) -> Any:
+        output = SimpleNamespace(kevlar_impossible=torch.tensor([[sampling_guard.IMPOSSIBLE]]))
+        return SimpleNamespace(logits_output=output, next_token_ids=torch.tensor([7]), delay_sample_func=None)
+
+    worker = SimpleNamespace(forward_batch_generation=forward, model_runner=SimpleNamespace(sampler=Sampler()))
+    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
+    forced, req = ForcedDecode(worker), FakeReq(prompt=10, delivered=6)
+    forced.begin(req, keep=3)  # type: ignore[arg-type]
+    batch: Any = SimpleNamespace(reqs=[req], device="cpu", seq_lens_cpu=torch.tensor([13]))
+    with forced.in_step(batch):
+        result = worker.forward_batch_generation(batch)
+    relayed: list[int] = []
+    sampling_guard.relay(lambda *args: relayed.extend(args[-1].next_token_ids.tolist()), None, None, None, result)
+    assert relayed == result.next_token_ids.tolist() == [103]
+
+
+def stream(forced: ForcedDecode, reqs: list[FakeReq]) -> None:
+    streamer = object.__new__(ForcedOutputStreamer)
+    streamer.forced = forced
+    streamer.stream_output(reqs, False)  # type: ignore[arg-type]
 
 
 @pytest.fixture

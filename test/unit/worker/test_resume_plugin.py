@@ -38,4 +38,4 @@ def test_hooks_are_not_applied_when_the_plugin_is_disabled() -> None:
 
 def test_a_hook_that_did_not_apply_is_named() -> None:
     out = run("remove_hook_target", "load_plugins", "print_mismatch")
-    assert "refused:" in out and "check_match_stop_str_prefix" in out and "_check_str_based_finish" not in out
+    assert "refused:" in out and "_relay_forward_payload" in out and "_accept_grammar_tokens" not in out

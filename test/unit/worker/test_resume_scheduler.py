@@ -236,7 +236,7 @@ def test_kv_is_exported_after_the_forward_pass_completes_and_not_if_the_epoch_en
     connector: Any = ReplicationConnector.__new__(ReplicationConnector)
     connector.shadow, connector.promoter = SimpleNamespace(exporter=exporter), SimpleNamespace(auditor=auditor)
     scheduler.set_features([connector])
-    scheduler._forced = SimpleNamespace(check=lambda _: None)
+    scheduler._forced = SimpleNamespace(is_active=False)
     monkeypatch.setattr(Scheduler, "process_batch_result", lambda *_: order.append("processed"))
     done = SimpleNamespace(synchronize=lambda: order.append("done"))
     scheduler.process_batch_result(batch(1), SimpleNamespace(copy_done=done))

@@ -18,6 +18,7 @@ from sglang.srt.managers.io_struct import FlushCacheReqInput, FreezeGCReq, Profi
 from sglang.srt.managers.scheduler import Scheduler  # noqa: E402
 
 from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
+from sglang_kevlar.worker import channels  # noqa: E402
 from sglang_kevlar.worker import scheduler as scheduler_module  # noqa: E402
 from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
 from sglang_kevlar.worker.interfaces import KVConnector, RankPlugin  # noqa: E402
@@ -73,6 +74,49 @@ def test_only_an_active_connector_keeps_an_idle_scheduler_awake(calls: list[str]
     calls.clear()
     scheduler.on_idle()
     assert calls == [expected]
+
+
+def test_a_step_without_a_message_has_an_intake_only_with_pending_work_or_after_idling(
+    calls: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Holding(KVConnector):
+        """Holds a message for two further steps."""
+
+        steps_left = 0
+
+        def rewrite_messages(self, messages: list[Any]) -> list[Any]:
+            self.steps_left = 2 if messages else max(0, self.steps_left - 1)
+            return []
+
+        def has_pending_work(self) -> bool:
+            return self.steps_left > 0
+
+    monkeypatch.setattr(Scheduler, "process_input_requests", lambda *_: None)
+    monkeypatch.setattr(channels, "get_parallel", lambda: SimpleNamespace(pp_rank=0))
+    plugin = recorder(RankPlugin, "plugin", calls, before_messages=None)
+    scheduler = KevlarScheduler(None, None, connectors=[Holding()], plugins=[plugin])
+
+    def has_intake(*messages: Any) -> bool:
+        calls.clear()
+        monkeypatch.setattr(channels.SchedulerRequestReceiver, "_pull_raw_reqs", lambda _: [*messages])
+        scheduler.process_input_requests(channels.RewritingReceiver._pull_raw_reqs(SimpleNamespace(intake=scheduler)))
+        return calls == ["plugin.before_messages"]
+
+    assert [has_intake(), has_intake()] == [True, False]
+    assert [has_intake(FreezeGCReq()), has_intake(), has_intake(), has_intake()] == [True, True, True, False]
+    scheduler.on_idle()
+    assert [has_intake(), has_intake()] == [True, False]
+
+
+def test_a_feature_that_polls_and_does_not_say_when_is_polled_in_every_step(
+    calls: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Scheduler, "process_input_requests", lambda *_: None)
+    scheduler = KevlarScheduler(None, None, plugins=[recorder(RankPlugin, "plugin", calls, after_messages=None)])
+    calls.clear()
+    for _ in range(3):
+        scheduler.process_input_requests([])
+    assert calls == ["plugin.after_messages"] * 3
 
 
 def test_handlers_of_features_add_up_and_replace_those_of_sglang(

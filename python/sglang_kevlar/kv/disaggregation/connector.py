@@ -55,6 +55,9 @@ class DisaggregationConnector(KVConnector):
             for reply in self._transfers.poll():
                 self._scheduler.send_to_frontend(reply)
 
+    def has_pending_work(self) -> bool:
+        return bool(self._transfers)
+
     def on_idle(self) -> bool:
         if self._transfers:
             time.sleep(POLL_INTERVAL_S)

@@ -160,6 +160,9 @@ class PeerCopyConnector(KVConnector):
             self._scheduler.send_to_frontend(reply)
         return messages
 
+    def has_pending_work(self) -> bool:
+        return bool(self._deferred or self._peers.early)
+
     def lockstep_types(self) -> tuple[type, ...]:
         return (CopyKvReq,)
 

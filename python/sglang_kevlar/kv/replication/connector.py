@@ -111,6 +111,9 @@ class ReplicationConnector(KVConnector):
             self._scheduler.send_to_frontend(reply)
         return messages
 
+    def has_pending_work(self) -> bool:
+        return self.shadow is not None and bool(self.shadow.awaited or self.shadow.promotions)
+
     def _may_promote_ahead(self) -> bool:
         """Whether replicated KV can be copied into the pool before a request needs it.
 

@@ -1,6 +1,6 @@
 """Writes and reads heartbeat pages (`core.heartbeat` has their layout).
 
-A write is two copies into mapped memory: a few microseconds, and no system call. The page is a memfd, and its path is a
+A write only stores into mapped memory: a few microseconds, and no system call. The page is a memfd, and its path is a
 symlink to that. On a disk, the kernel would write-protect the page during writeback, which would delay the next
 heartbeat. /dev/shm may be full, and systemd deletes a user's files there at logout (RemoveIPC=).
 """
@@ -15,11 +15,14 @@ import time
 from functools import lru_cache
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.heartbeat import LAYOUT, PAGE_SIZE, Heartbeat, Phase, pack, unpack
+from sglang_kevlar.core.heartbeat import LAYOUT, MAGIC, PAGE_SIZE, Heartbeat, Phase, unpack
 
 _SEQUENCE = struct.Struct("<I")
 _SEQUENCE_OFFSET = 4
+#: what follows the magic and the sequence number
+_BEAT, _BEAT_OFFSET = struct.Struct("<" + LAYOUT.format.removeprefix("<II")), 8
 _READ_ATTEMPTS = 50
+_MAX_TOKENS = 2**32 - 1
 #: the time between two heartbeats of an idle loop
 IDLE_INTERVAL_S = 0.5
 
@@ -29,7 +32,6 @@ class HeartbeatWriter:
 
     def __init__(self, path: str) -> None:
         """Create the page at ``path``, for as long as this object exists. It begins in the phase STARTING."""
-        self._sequence = 0
         self._steps = 0
         self._phase = Phase.STARTING
         self._phase_start = time.monotonic_ns()
@@ -37,6 +39,8 @@ class HeartbeatWriter:
         self._file = os.memfd_create("kevlar heartbeat", os.MFD_CLOEXEC)
         os.ftruncate(self._file, PAGE_SIZE)
         self._page = mmap.mmap(self._file, PAGE_SIZE)
+        _SEQUENCE.pack_into(self._page, 0, MAGIC)
+        self._sequence = memoryview(self._page)[_SEQUENCE_OFFSET:_BEAT_OFFSET].cast("I")
         self._write(self._phase_start)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
@@ -93,12 +97,11 @@ class HeartbeatWriter:
     def _write(self, now: int) -> None:
         # On x86, other processes see these stores in order. On other architectures a reader could see a torn write,
         # which the next heartbeat corrects.
-        odd = self._sequence + 1
-        beat = Heartbeat(self._phase, self._tokens, self._phase_start, now, self._steps, self._usual_s)
-        _SEQUENCE.pack_into(self._page, _SEQUENCE_OFFSET, odd)
-        self._page[: LAYOUT.size] = pack(odd, beat)
-        self._sequence = (odd + 1) & 0xFFFFFFFE
-        _SEQUENCE.pack_into(self._page, _SEQUENCE_OFFSET, self._sequence)
+        self._sequence[0] |= 1
+        tokens = self._tokens if self._tokens < _MAX_TOKENS else _MAX_TOKENS
+        beat = self._phase, tokens, self._phase_start, now, self._steps, self._usual_s, False
+        _BEAT.pack_into(self._page, _BEAT_OFFSET, *beat)
+        self._sequence[0] = (self._sequence[0] + 1) & 0xFFFFFFFE
 
 
 class HeartbeatReader:

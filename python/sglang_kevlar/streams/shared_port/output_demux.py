@@ -19,7 +19,6 @@ from sglang_kevlar.cluster.batches import UnknownShapeError, cut
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.journal import frontend_of
 from sglang_kevlar.upstream.adapter import outputs_api
-from sglang_kevlar.worker.channels import ToDetokenizer
 from sglang_kevlar.worker.interfaces import RankPlugin
 from sglang_kevlar.worker.messages import QueueReportOutput
 
@@ -50,7 +49,7 @@ class SharedPortPlugin(RankPlugin):
         if channels.send_to_tokenizer.socket is None:
             return channels  # this rank sends no outputs
         owners = ToOwners(channels.send_to_tokenizer.socket, self._further)
-        detokenizer: ToDetokenizer | ToOwners = owners if self._skips_detokenizer else channels.send_to_detokenizer
+        detokenizer = owners if self._skips_detokenizer else channels.send_to_detokenizer
         if not get_parallel().attn_dp_rank:  # only the first rank receives requests
             for address in self._further.requests:
                 channels.recv_from_tokenizer.connect(address)

@@ -26,7 +26,7 @@ def hooks() -> list[Hook]:
         Hook(f"{SAMPLER}.forward", _sample, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._accept_grammar_tokens", _accept_possible, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._apply_prefill_grammar", _accept_first, AROUND, "sampling-guard"),
-        *common_hooks(f"{_BATCHES}.Req"),
+        *common_hooks(),
     ]
 
 

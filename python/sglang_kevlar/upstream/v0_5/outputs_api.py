@@ -39,13 +39,6 @@ def usage_fields(usage: Sequence[tuple[int, int, int]]) -> dict[str, Any]:
     return {name: [row[column] for row in usage] for column, name in enumerate(names)}
 
 
-def drop_empty_timings(message: Any) -> None:
-    # The detokenizer and the frontend would take longer to unpickle these than to handle the tokens.
-    timings = getattr(message, "time_stats", None)
-    if isinstance(timings, list) and not any(each.enable_metrics or each.has_timing_data for each in timings):
-        message.time_stats = None
-
-
 def split_with_timings(batch: Any, split: Callable[[Any], dict[int, Any]]) -> dict[int, Any]:
     # The timings of all requests may be in one pickle.
     parts = split(msgspec.structs.replace(batch, time_stats=unwrap_from_pickle(batch.time_stats)))

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from sglang.srt.managers import scheduler
+from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.utils import TypeBasedDispatcher
 
@@ -22,6 +23,7 @@ __all__ = [
     "REPLICA_COUNT",
     "OutputStreamer",
     "Scheduler",
+    "ToDetokenizer",
     "TypeBasedDispatcher",
     "after_queue_is_sorted",
     "before_tokens_are_counted",
@@ -35,6 +37,16 @@ __all__ = [
 ]
 
 REPLICA_COUNT = "dp_size" if IS_0_5_21 else "num_dp_ranks"
+
+
+class ToDetokenizer(SenderWrapper):  # type: ignore[misc]
+    """Drops empty per-request timings, which cost the receiving processes more time than the tokens do."""
+
+    def send_output(self, output: Any, recv_obj: object = None) -> None:
+        timings = getattr(output, "time_stats", None)
+        if isinstance(timings, list) and not any(each.enable_metrics or each.has_timing_data for each in timings):
+            output.time_stats = None
+        super().send_output(output, recv_obj)
 
 
 class OutputStreamer(SchedulerOutputStreamer):  # type: ignore[misc]
@@ -52,12 +64,10 @@ class Scheduler(scheduler.Scheduler):  # type: ignore[misc]
     _count_accepted: Callable[[Any], None] | None = None
     #: messages of this step that the next stage has already
     _relayed: list[Any] | None = None
-
-    def wants_result_early(self) -> bool:
-        return False
+    wants_result_early = False
 
     def is_disable_overlap_for_batch(self, batch: Any, *args: Any, **kwargs: Any) -> bool:
-        if self.wants_result_early() and len(self.result_queue):
+        if self.wants_result_early and len(self.result_queue):
             return True
         return bool(super().is_disable_overlap_for_batch(batch, *args, **kwargs))
 
@@ -149,5 +159,7 @@ def when_sampled(result: Any, action: Callable[[Any], None]) -> None:
     result.delay_sample_func = sample
 
 
-def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor], None]) -> None:
+@contextmanager
+def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor], None]) -> Iterator[None]:
     """Penalties count the input tokens of the next pass (`penalties.count_inputs`)."""
+    yield

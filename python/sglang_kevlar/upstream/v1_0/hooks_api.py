@@ -6,29 +6,29 @@ from collections.abc import Callable
 from typing import Any
 
 from sglang_kevlar.upstream import sampling_guard
-from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, SAMPLING_INFO, Hook, common_hooks
+from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, Hook, common_hooks
 from sglang_kevlar.upstream.logit_processors import GuardedProcessor
 
 _REQ = "sglang.srt.managers.req.Req"
+_PROCESSOR = "sglang.srt.sampling.custom_logit_processor.CustomLogitProcessor"
 _PENALTIES = "sglang.srt.sampling.penalties.PenaltyRows"
 
 
 def hooks() -> list[Hook]:
     """All hooks, in the order in which they wrap their targets."""
     return [
-        Hook(f"{SAMPLING_INFO}.set_launch_state", _guard_processors, AFTER, "logit-processor-guard"),
+        Hook(f"{_PROCESSOR}.from_str", _guard_processor, AFTER, "logit-processor-guard"),
         Hook(f"{_PENALTIES}._build_logit_penalties", _allow_stop_tokens, AFTER, "sampling-guard"),
         Hook(f"{SAMPLER}.forward", _guard_and_sample, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._accept_grammar_tokens", _accept_possible, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._apply_prefill_grammar", _accept_first, AROUND, "sampling-guard"),
         Hook(f"{_REQ}.bind_multimodal_cache_namespace", _key_media_by_tokens, AROUND, "kv-reuse"),
-        *common_hooks(_REQ),
+        *common_hooks(),
     ]
 
 
-def _guard_processors(_: None, info: Any, reqs: list[Any], *_args: Any, **_options: Any) -> None:
-    for entry in info.custom_logit_processors or ():
-        entry.processor = GuardedProcessor(hash(reqs[entry.rows_host[0]].custom_logit_processor), entry.processor)
+def _guard_processor(processor: Any, _class: type, json_str: str) -> GuardedProcessor:
+    return GuardedProcessor(hash(json_str), processor)
 
 
 def _allow_stop_tokens(penalties: tuple[Any, Any], _rows: Any) -> None:

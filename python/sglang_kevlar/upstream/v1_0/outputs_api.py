@@ -73,10 +73,6 @@ def usage_fields(usage: Sequence[tuple[int, int, int]]) -> dict[str, Any]:
     return {"request_stats": stats}
 
 
-def drop_empty_timings(message: Any) -> None:
-    """Remove empty timings from a scheduler message. SGLang 1.0 sends none of these."""
-
-
 def split_with_timings(batch: Any, split: Callable[[Any], dict[int, Any]]) -> dict[int, Any]:
     """``split(batch)``, such that each part keeps the timings of its requests."""
     return split(batch)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from sglang.srt.managers import scheduler
+from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper as ToDetokenizer
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer as OutputStreamer
 from sglang.srt.runtime_context import get_schedule, max_speculative_num_draft_tokens
 from sglang.srt.utils.common import TypeBasedDispatcher
@@ -19,6 +21,7 @@ __all__ = [
     "REPLICA_COUNT",
     "OutputStreamer",
     "Scheduler",
+    "ToDetokenizer",
     "TypeBasedDispatcher",
     "after_queue_is_sorted",
     "before_tokens_are_counted",
@@ -43,13 +46,11 @@ class Scheduler(scheduler.Scheduler):  # type: ignore[misc]
     #: the messages that arrived in this step of a pipeline, and whether the next stage has them already
     _received: list[Any]
     _relayed = False
-
-    def wants_result_early(self) -> bool:
-        """Whether the overlap schedule should process the pending result before it launches the next batch."""
-        return False
+    #: whether the overlap schedule should process the pending result before it launches the next batch
+    wants_result_early = False
 
     def should_process_last_batch_early(self, last_batch: Any) -> bool:
-        if last_batch is not None and len(self.inflight_steps) and self.wants_result_early():
+        if self.wants_result_early and last_batch is not None and len(self.inflight_steps):
             return True
         return bool(super().should_process_last_batch_early(last_batch))
 
@@ -136,7 +137,8 @@ def when_sampled(result: Any, action: Callable[[Any], None]) -> None:
     action(result)
 
 
-def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor], None]) -> None:
+@contextmanager
+def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor], None]) -> Iterator[None]:
     """Let ``action`` change sampled tokens before penalties and watermarks count them, if that happens in the pass."""
     sampler = getattr(model_worker, "target_worker", model_worker).model_runner.sampler
 
@@ -146,6 +148,10 @@ def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor]
         return tokens
 
     sampler.forward = forward
+    try:
+        yield
+    finally:
+        del sampler.forward
 
 
 def guard_sessions() -> None:

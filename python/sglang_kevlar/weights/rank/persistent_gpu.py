@@ -186,9 +186,14 @@ class PersistentGpuWeights:
             self._announced, self._announced_at = name, clock.monotonic()
 
     @property
+    def are_outdated(self) -> bool:
+        """Whether the manifest is that of other weights."""
+        return self.name != self._announced
+
+    @property
     def are_due(self) -> bool:
         """Whether `keep` should be called as soon as nothing writes to the weights."""
-        return self.name != self._announced and clock.monotonic() - self._announced_at >= _DEBOUNCE_S
+        return self.are_outdated and clock.monotonic() - self._announced_at >= _DEBOUNCE_S
 
     def keep(self) -> None:
         """Write the manifest for the current weights, so that the next rank can restore them."""

@@ -78,6 +78,9 @@ class WeightsPlugin(RankPlugin):
         if (reply := self._transfers.poll()) is not None:
             self._scheduler.send_to_frontend(reply)
 
+    def has_pending_work(self) -> bool:
+        return self._transfers.needs_polling
+
     def on_weights_update_failed(self) -> None:
         self._transfers.failed()
 

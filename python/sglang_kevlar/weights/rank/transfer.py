@@ -158,8 +158,14 @@ class RankWeights:
         except (TransferError, NotCopyableError, keys.ClusterKeyError) as error:
             self._report(RankStatement(request.ticket, reason=str(error)))
 
+    @property
+    def needs_polling(self) -> bool:
+        """Whether the next loop iteration must call `before` and `poll` even if it has no request."""
+        is_outdated = self._gpu_weights is not None and self._gpu_weights.are_outdated
+        return self._changing or self._fetching is not None or self._pending is not None or is_outdated
+
     def poll(self) -> ServeWeightsReqOutput | FetchWeightsReqOutput | None:
-        """Call this in every loop iteration. On the first rank, it returns the reply once that is due."""
+        """Call this after the requests are dispatched. On the first rank, it returns the reply once that is due."""
         if self._fetching is not None and self._fetching.statement is not None:
             statement, self._fetching = self._fetching.statement, None
             # The cache has KV that was computed with the old weights.
