@@ -43,11 +43,14 @@ DEVICE_WORK = {
 MODEL = ("model_runner.py:ModelRunner.forward", "sampler.py:Sampler.forward")
 #: SGLang's functions that ours override or wrap. Any other function that our code calls is our cost.
 WRAPPED = {
-    *("run_event_loop", "ingest_requests", "process_input_requests", "_poll_timeout_aborts", "_pull_raw_reqs"),
-    *("_broadcast_reqs_across_ranks", "should_process_last_batch_early", "is_disable_overlap_for_batch", "run_batch"),
-    *("_forward_isolation", "forward_batch_generation", "forward", "_profile_batch_predicate", "calc_priority"),
-    *("_preprocess_logits", "_relay_forward_payload", "process_batch_result", "_check_vocab_boundary_finish"),
-    *("_check_str_based_finish", "stream_output", "send_output"),
+    "managers/scheduler.py:Scheduler": "run_event_loop ingest_requests process_input_requests _poll_timeout_aborts "
+    "should_process_last_batch_early is_disable_overlap_for_batch run_batch _relay_forward_payload "
+    "process_batch_result",
+    "managers/scheduler_components/request_receiver.py:SchedulerRequestReceiver": "_pull_raw_reqs",
+    "managers/scheduler_components/output_streamer.py:SchedulerOutputStreamer": "stream_output",
+    "managers/scheduler_components/output_sender.py:SenderWrapper": "send_output",
+    "managers/tp_worker.py:TpModelWorker": "forward_batch_generation",
+    "layers/sampler.py:Sampler": "forward",
 }
 HOOK_REGISTRY = "sglang/srt/plugins/hook_registry.py"
 SGLANG, OURS, REPLICATION, THREADS, LOCK = "SGLang's loop", "ours", "ours: KV", "threads", "lock"
@@ -56,7 +59,9 @@ SGLANG, OURS, REPLICATION, THREADS, LOCK = "SGLang's loop", "ours", "ours: KV", 
 def owner_of(stack: Sequence[str]) -> tuple[str, str] | None:
     """The owner of a sample, and our innermost function in it. None for tensor arithmetic and the probe."""
     owner, function = SGLANG, ""
-    if stack[-1].startswith("sitecustomize.py") or any(frame in DEVICE_WORK for frame in stack):
+    if (stack[-1].startswith("sitecustomize.py") and not stack[-1].endswith(".in_sglang")) or any(
+        frame in DEVICE_WORK for frame in stack
+    ):
         return None
     for frame in stack:
         if frame.endswith(MODEL):
@@ -65,9 +70,7 @@ def owner_of(stack: Sequence[str]) -> tuple[str, str] | None:
             owner, function = REPLICATION, frame
         elif frame.startswith(("sglang_kevlar/", HOOK_REGISTRY)):
             owner, function = REPLICATION if owner == REPLICATION else OURS, frame
-        elif frame.startswith(("sglang/", "sglang_cpu/")) and (
-            function.startswith(HOOK_REGISTRY) or frame.rsplit(".", 1)[-1] in WRAPPED or "_stage_method" in frame
-        ):
+        elif frame.endswith(".in_sglang") or (function.startswith(HOOK_REGISTRY) and frame.startswith("sglang")):
             owner, function = SGLANG, ""
     return owner, function
 
@@ -114,6 +117,7 @@ class ProbedServer(Server):
             "PYTHONPATH": os.pathsep.join(path),
             "STEP_PROBE_OUTPUT": str(folder),
             "STEP_PROBE_COUNTED": " ".join(DEVICE_WORK),
+            "STEP_PROBE_MARKED": json.dumps({f"sglang/srt/{owner}": names for owner, names in WRAPPED.items()}),
         }
         if compiler := shutil.which("cc"):
             variables["LD_PRELOAD"] = library = str(folder / "lock_time.so")

@@ -153,6 +153,25 @@ def _count_calls(function: str, module: ModuleType) -> None:
     _before(functools.reduce(getattr, classes, module), name, lambda *_: PROBE.calls.update([function]))
 
 
+def _mark(function: Any) -> Any:
+    """Put a frame between a function of SGLang and our code that wraps it.
+
+    Python handles no signal while a function returns and frees its tensors, so the next frame gets that time.
+    """
+
+    @functools.wraps(function)
+    def in_sglang(*args: Any, **options: Any) -> Any:
+        return function(*args, **options)
+
+    return in_sglang
+
+
+def _mark_methods(class_name: str, names: str, module: ModuleType) -> None:
+    owner = getattr(module, class_name)
+    for name in vars(owner).keys() & names.split():  # releases differ
+        setattr(owner, name, _mark(getattr(owner, name)))
+
+
 class AfterImport:
     """An import hook that calls ``action`` with one module, once that is loaded."""
 
@@ -180,3 +199,8 @@ if "STEP_PROBE_OUTPUT" in os.environ:
     for counted in os.environ["STEP_PROBE_COUNTED"].split():
         module_name = counted.split(".py:")[0].replace("/", ".")
         sys.meta_path.insert(0, AfterImport(module_name, functools.partial(_count_calls, counted)))
+    for marked, methods in json.loads(os.environ["STEP_PROBE_MARKED"]).items():
+        path, name_of_class = marked.split(".py:")
+        sys.meta_path.insert(
+            0, AfterImport(path.replace("/", "."), functools.partial(_mark_methods, name_of_class, methods))
+        )
