@@ -39,8 +39,8 @@ DEVICE_WORK = {
     "sglang_kevlar/upstream/sampling_guard.py:guard": 2,  # with the launch that marks the tokens
     "sglang_kevlar/kv/replication/pool_rows.py:PoolRows._read": 4,
 }
-#: SGLang's tensor arithmetic, which is no part of its loop
-MODEL = ("model_runner.py:ModelRunner.forward", "sampler.py:Sampler.forward")
+#: SGLang's tensor arithmetic, which is no part of its loop. The last is the sampler of `sglang_cpu`.
+MODEL = ("model_runner.py:ModelRunner.forward", "sampler.py:Sampler.forward", "make_forward.<locals>.forward")
 #: SGLang's functions that ours override or wrap. Any other function that our code calls is our cost.
 WRAPPED = {
     "managers/scheduler.py:Scheduler": "run_event_loop ingest_requests process_input_requests _poll_timeout_aborts "
@@ -52,6 +52,8 @@ WRAPPED = {
     "managers/tp_worker.py:TpModelWorker": "forward_batch_generation",
     "layers/sampler.py:Sampler": "forward",
 }
+#: the file of the probe, and its functions that only pass a call on
+PROBE, RELAYS = "sitecustomize.py", (".probed", ".in_sglang")
 HOOK_REGISTRY = "sglang/srt/plugins/hook_registry.py"
 SGLANG, OURS, REPLICATION, THREADS, LOCK = "SGLang's loop", "ours", "ours: KV", "threads", "lock"
 
@@ -59,12 +61,10 @@ SGLANG, OURS, REPLICATION, THREADS, LOCK = "SGLang's loop", "ours", "ours: KV", 
 def owner_of(stack: Sequence[str]) -> tuple[str, str] | None:
     """The owner of a sample, and our innermost function in it. None for tensor arithmetic and the probe."""
     owner, function = SGLANG, ""
-    if (stack[-1].startswith("sitecustomize.py") and not stack[-1].endswith(".in_sglang")) or any(
-        frame in DEVICE_WORK for frame in stack
-    ):
+    if stack[-1].endswith(".probed"):
         return None
     for frame in stack:
-        if frame.endswith(MODEL):
+        if frame.endswith(MODEL) or frame in DEVICE_WORK or (frame.startswith(PROBE) and not frame.endswith(RELAYS)):
             return None
         if frame.startswith("sglang_kevlar/kv/"):
             owner, function = REPLICATION, frame
