@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
 from pathlib import Path
@@ -24,6 +25,8 @@ def install() -> None:
             with Path(os.environ["KEVLAR_TEST_PLANTED"], f"{len(batch.reqs)}.steps").open("a") as file:
                 print(json.dumps(calls), file=file)
         calls.clear()
+        if scheduler._queue_reporter is not None:
+            scheduler._queue_reporter.due_at = math.inf  # on a slow machine, a report would be due in every step
         sys.setprofile(record if batch.forward_mode.is_decode() else None)
         return run_batch(scheduler, batch, *args, **options)
 
