@@ -82,8 +82,8 @@ class PrefillTime:
         contexts becomes part of `token_s`."""
         if not loads:
             return
-        tokens = sum(getattr(load, "total_prefill_uncached_tokens", 0) for load in loads)
-        busy_us = sum(getattr(load, "total_prefill_busy_us", 0) for load in loads)
+        tokens = sum(load.total_prefill_uncached_tokens for load in loads)
+        busy_us = sum(load.total_prefill_busy_us for load in loads)
         before, self._totals = self._totals, (tokens, busy_us)
         if before is not None and tokens - before[0] >= MIN_PREFILL_TOKENS:
             if self._has_compiled:  # the first large prefill may compile kernels

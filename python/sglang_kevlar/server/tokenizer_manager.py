@@ -526,7 +526,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
 
 def _has_grammar(request: Any) -> bool:
     params = request.sampling_params
-    return any(getattr(params, name, None) for name in ("json_schema", "regex", "ebnf", "structural_tag"))
+    return bool(params.json_schema or params.regex or params.ebnf or params.structural_tag)
 
 
 async def _never_disconnected() -> bool:
