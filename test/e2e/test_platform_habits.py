@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from kevlar_testing.e2e.cases import answered, check, native
+from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.worker_pool import WorkerPool
@@ -148,3 +149,29 @@ def test_a_router_starts_queued_streams_and_drains_until_a_second_ctrl_c(models:
             with pool.router("--router-mode", mode, *KEEP_ALIVE) as router:
                 check_queued_streams_start(router)
                 check_second_ctrl_c(router)
+
+
+@pytest.mark.slow
+def test_the_only_remote_group_keeps_streaming_after_sigterm_to_every_process(models: Path, tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    with contextlib.ExitStack() as running:
+        server = Server(models / "llama-f32", tmp_path / "log", *cluster.listen, "--next-epoch", "off", groups=0)
+        running.callback(server.stop)
+        group = cluster.join("only")
+        running.callback(group.stop)
+        group.wait_ready(server)
+        server.wait_ready(1)
+        streams = Streams(server, [ENDLESS])
+        streams.wait()
+        others = psutil.Process(group.process.pid).children(recursive=True)
+        for _ in range(2):
+            group.process.terminate()
+            eventually(lambda: "shutting down when" in group.log.read_text())
+            for process in others:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.terminate()
+            time.sleep(SIGNAL_GRACE_S)
+        streams.wait(streams.token_counts()[0] + 20)
+        assert not streams.moved() and group.process.poll() is None
+        httpx.post(f"{server.url}/abort_request", json={"abort_all": True}, timeout=60).raise_for_status()
+        assert group.end() == 0 and streams.answers()[0].done
