@@ -194,7 +194,8 @@ class SimulatedReplica:
         self._credit_bytes = min(0, self._credit_bytes) + LINK_BYTES_PER_S * pass_s
         while self._sender._queue and self._credit_bytes > 0:
             link, item = self._sender._queue.popleft()
-            if not callable(item):
+            fields = item.keywords if callable(item) else item._asdict()  # older versions queue a partial
+            if "request" not in fields:
                 spans = item.spans if hasattr(item, "spans") else [item[:3]]  # older versions send one sequence
                 for sequence, first, last in spans:
                     size = (last - first) * self._layout.block_bytes
@@ -202,10 +203,10 @@ class SimulatedReplica:
                     self._sender._staged -= size
                     for block in range(first, last):
                         self._store(link, sequence, block, item.runs)
-            elif item.keywords.get("discard"):
-                link.known.difference_update(self.index.discard(item.keywords["request"]))
+            elif fields.get("discard"):
+                link.known.difference_update(self.index.discard(fields["request"]))
             else:
-                self.index.end_live(item.keywords["request"])
+                self.index.end_live(fields["request"])
 
     def _store(self, link: ShadowLink, sequence, block: int, runs: bool) -> None:
         chain = sequence.chain

@@ -238,6 +238,19 @@ def test_the_last_blocks_of_a_finished_request_are_copied_from_the_radix_tree(wo
     assert world.sender.sent[world.keys(req)[4]] == slots[64:80]
 
 
+def test_requests_that_finish_in_one_step_share_one_copy(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    reqs = [world.request(str(row), [row] * 47, row=row) for row in range(3)]
+    world.prefill(*reqs)
+    for row in range(3):
+        world.tree.cached[(*[row] * 47, 1)] = world.table[row, :48].tolist()
+    reads: list[int] = []
+    monkeypatch.setattr(Rows, "read", lambda _, slots: reads.append(len(slots)) or slots.tolist())
+    world.decode(1, *reqs, last=True)
+    assert reads == [3 * BLOCK]
+    for req in reqs:
+        world.assert_holds(req, 3)
+
+
 def test_a_new_target_gets_the_kv_of_running_and_finished_requests(world: World) -> None:
     done, running = world.request("d", list(range(64)), row=0), world.request("r", list(range(700, 760)), row=1)
     world.prefill(done, running)

@@ -150,7 +150,7 @@ def test_oversized_message_disconnects_the_peer(world, networks, monkeypatch):
     heard = None
     for _ in range(20):
         # Messages sent before the disconnect is noticed are lost with the connection.
-        peer.say(EndedMessage(session=peer.session, sequence=0, request=b"r"))
+        peer.say(EndedMessage(session=peer.session, sequence=0, requests=[b"r"]))
         if (heard := peer.hears(0.5)) is not None:
             break
     assert isinstance(heard, ResyncMessage), "it has another connection"

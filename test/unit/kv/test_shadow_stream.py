@@ -71,6 +71,13 @@ def test_the_new_blocks_of_a_batch_share_parcels(world, monkeypatch, window_bloc
     assert all(store.has(keys) == len(keys) and store.live(keys[-1]) == 1 for keys in batch)
     assert sum(isinstance(message, ParcelMessage) for message in proxy.seen) == parcels
 
+    with monkeypatch.context() as patch:  # the thread finds all ends at once
+        patch.setattr(source.sender, "_drain_queue", lambda: None)
+        for at in range(len(batch)):
+            source.sender.ended(b"%d" % at)
+    eventually(lambda: not store.store.running())
+    assert sum(isinstance(message, EndedMessage) for message in proxy.seen) <= 2
+
 
 def test_flush_empties_the_store_and_later_blocks_are_stored(world):
     store, source = world.store(), world.source()
@@ -162,7 +169,8 @@ def test_stopped_store_never_blocks_the_scheduler_and_memory_stays_bounded(world
     assert source.counters.linked
 
 
-def test_sender_resyncs_and_stops_when_the_target_does_not_read(world):
+def test_sender_resyncs_and_stops_when_the_target_does_not_read(world, monkeypatch):
+    monkeypatch.setattr(sender_module, "MAX_ENDS_PER_MESSAGE", 1)
     store, source = world.store(), world.source()
     keys = sequence(1, 2)
     source.to(store).linked().send(keys, b"request")
@@ -356,7 +364,7 @@ def test_invalid_messages_from_other_peers_do_not_disturb_replication(world):
     for _ in range(200):
         stranger.raw(valid[: dice.randrange(len(valid))])
         stranger.raw(*[dice.randbytes(dice.randrange(5)) for _ in range(dice.randrange(1, 4))])
-    stranger.say(EndedMessage(session=stranger.session, sequence=0, request=b"r"))
+    stranger.say(EndedMessage(session=stranger.session, sequence=0, requests=[b"r"]))
     stranger.say(ForgetMessage(session=stranger.session, sequence=0))
     stranger.raw(msgspec.msgpack.encode(stranger.hello), b"")
     eventually(lambda: store.counters.rejected_frames == 403)

@@ -152,6 +152,8 @@ class Exporter:
         for req in compress(batch.reqs, map(_FINISHED_REASON, batch.reqs)):
             if (sequence := req.__dict__.pop("kevlar_sequence", None)) is not None:
                 self._finish(req, sequence)
+        if self._link is not None and not self._has_backlog:  # running requests go first
+            self._catch_up(self._link)
         self._counters.scheduler_cpu_s += time.thread_time() - started
 
     def idle(self) -> None:
@@ -326,8 +328,6 @@ class Exporter:
                 self._counters.dropped_tokens += len(oldest.tokens)
         if self._link is not None:
             self._behind.append(sequence)
-            if not self._has_backlog:  # running requests go first
-                self._catch_up(self._link)
 
     def _current_link(self) -> ShadowLink | None:
         link = self._sender.link
@@ -342,28 +342,41 @@ class Exporter:
 
     def _catch_up(self, link: ShadowLink) -> None:
         """Send the KV of finished requests from the radix tree, newest first, while the sender has capacity."""
-        while self._behind:
-            free = self._free_blocks()
-            sequence = self._behind[-1]
+        while self._behind and self._catch_up_once(link):
+            pass
+
+    def _catch_up_once(self, link: ShadowLink) -> bool:
+        """Send as much as fits, in one copy. Returns whether that was anything."""
+        spans: list[Span] = []
+        parts: list[torch.Tensor] = []
+        queued: set[bytes] = set()
+        free, block, done, dropped = self._free_blocks(), self._block, 0, 0
+        for sequence in reversed(self._behind):
             sequence.chain.grow_to(sequence.tokens)
             keys = sequence.chain.keys
-            first = end = link.missing(keys, 0)
+            first = end = link.missing(keys, 0, queued)
             sequence.follow(link)
             # A store that is full of running requests evicts this sequence each time, so resends are limited.
             if first < len(keys) and self._budget.fits(keys, link.capacity) and sequence.is_whole_at_target():
                 if free < min(len(keys) - first, self._sender.min_free_blocks):
-                    return
+                    break
                 slots = self._cached(sequence)
-                end = max(first, len(slots) // self._block)
-                last = min(end, first + free)
-                sequence.sent = first
-                part = slots[first * self._block : last * self._block]
-                if len(part) and not self._copy([(sequence, first, last)], part):
-                    return
+                end = max(first, len(slots) // block)
+                sequence.sent, last = first, min(end, first + free)
+                if first < last:
+                    spans.append((sequence, first, last))
+                    parts.append(slots[first * block : last * block])
+                    queued.update(keys[first:last])
+                    free -= last - first
                 if last < end:
-                    continue
-            self._counters.dropped_tokens += (len(keys) - end) * self._block
+                    break
+            done, dropped = done + 1, dropped + len(keys) - end
+        if spans and not self._copy(spans, torch.cat(parts) if len(parts) > 1 else parts[0]):
+            return False
+        self._counters.dropped_tokens += dropped * block
+        for _ in range(done):
             self._behind.pop()
+        return bool(spans)
 
     def _cached(self, sequence: SentSequence) -> torch.Tensor:
         extra_key, cache_salt = sequence.origin

@@ -114,11 +114,11 @@ class ParcelMessage(msgspec.Struct, frozen=True, kw_only=True, tag="parcel"):
 
 
 class EndedMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ended"):
-    """A request has finished, so its blocks lose their protection from eviction."""
+    """Requests have finished, so their blocks lose their protection from eviction."""
 
     session: str
     sequence: int
-    request: bytes
+    requests: list[bytes]
     #: whether the blocks are dropped at once, because they are a checkpoint that a newer one replaces
     discard: bool = False
 

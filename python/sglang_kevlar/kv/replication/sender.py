@@ -12,7 +12,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from itertools import islice
 from typing import NamedTuple, Protocol
 
@@ -62,6 +61,7 @@ IDLE_POLL_MS = 500
 RESYNC_BACKOFF_S = 1.0
 #: delay before retrying a target that refused or was unreachable, or for which no window could be allocated
 RECONNECT_DELAY_S = 30.0
+MAX_ENDS_PER_MESSAGE = 256
 _REPLY_DECODER = msgspec.msgpack.Decoder(FromStore)
 
 
@@ -77,6 +77,13 @@ class _Piece(NamedTuple):
     runs: bool
     #: when it was copied, monotonic seconds
     at: float
+
+
+class _Ended(NamedTuple):
+    """See `EndedMessage`. Consecutive ones share a message."""
+
+    request: bytes
+    discard: bool
 
 
 class FaultInjector(Protocol):
@@ -122,8 +129,8 @@ class ShadowSender:
         #: What the target holds. None without a session. A new session has a new object, which tells callers to send
         #: everything (again).
         self.link: ShadowLink | None = None
-        #: parcels, and factories for other messages, which get their session and number when they are sent
-        self._queue: deque[tuple[ShadowLink, _Piece | Callable[..., EndedMessage | ForgetMessage]]] = deque()
+        #: messages, which get their session and number when they are sent
+        self._queue: deque[tuple[ShadowLink, _Piece | _Ended | type[ForgetMessage]]] = deque()
         #: bytes of copies that are not in the window yet
         self._staged = 0
         self._staged_lock = threading.Lock()
@@ -199,8 +206,9 @@ class ShadowSender:
         """Tell the target that a request has finished, if the target considers it running. See `EndedMessage`."""
         if (link := self.link) is not None and request in link.running:
             link.running.remove(request)
-            self._queue.append((link, partial(EndedMessage, request=request, discard=discard)))
-            self._notify()
+            self._queue.append((link, _Ended(request, discard)))
+            if len(self._queue) <= 1:  # else the thread gets to this after an earlier item
+                self._notify()
 
     def flushed(self) -> None:
         """Tell the target to drop this rank's KV, because the local cache was flushed."""
@@ -386,9 +394,24 @@ class ShadowSender:
                     return
                 with self._staged_lock:
                     self._staged -= item.blocks * self._layout.block_bytes
-            elif link is self.link:
-                self._send(item(session=self._session, sequence=self._next_sequence()))
             self._queue.popleft()
+            if link is self.link and isinstance(item, _Ended):
+                self._send_ends(link, item)
+            elif link is self.link and item is ForgetMessage:
+                self._send(ForgetMessage(session=self._session, sequence=self._next_sequence()))
+
+    def _send_ends(self, link: ShadowLink, first: _Ended) -> None:
+        """Takes the like items that follow ``first`` from the queue."""
+        requests, discard = [first.request], first.discard
+        while self._queue and len(requests) < MAX_ENDS_PER_MESSAGE:
+            of, item = self._queue[0]
+            if of is not link or not isinstance(item, _Ended) or item.discard != discard:
+                break
+            requests.append(item.request)
+            self._queue.popleft()
+        self._send(
+            EndedMessage(session=self._session, sequence=self._next_sequence(), requests=requests, discard=discard)
+        )
 
     def _send_piece(self, piece: _Piece) -> bool:
         """Returns False while the window is full (an acknowledgement wakes the thread) or the bandwidth is used up."""

@@ -248,8 +248,9 @@ class ShadowServer:
         if isinstance(message, ParcelMessage):
             self._take(session, message, payload)
         elif isinstance(message, EndedMessage):
-            self._store.end(session.name + message.request, message.discard)
-            session.running.discard(message.request)
+            for request in message.requests:
+                self._store.end(session.name + request, message.discard)
+                session.running.discard(request)
         elif isinstance(message, ForgetMessage):
             self._store.clear()
             session.clears += 1
