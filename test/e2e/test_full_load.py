@@ -37,7 +37,7 @@ TIMEOUT_S = 180
 class Stream:
     """An endless stream. It is read until `close`, and then up to its next token."""
 
-    ignores_eos = True
+    priority = 0
     last_token_at = 0.0
 
     def __init__(self, server: Server, threads: ThreadPoolExecutor, seed: int) -> None:
@@ -45,8 +45,7 @@ class Stream:
         self.reader: Future = threads.submit(self._read, server.url)
 
     def _read(self, url: str) -> None:
-        body = request(self.prompt, ENDLESS).body
-        body["sampling_params"]["ignore_eos"] = self.ignores_eos
+        body = request(self.prompt, ENDLESS, priority=self.priority).body
         with httpx.stream("POST", f"{url}/generate", json=body, timeout=600) as response:
             for line in filter(lambda line: line.startswith("data: "), response.iter_lines()):
                 self.token_ids = json.loads(line.removeprefix("data: "))["output_ids"]
@@ -59,10 +58,10 @@ class Stream:
         self._is_closed = True
 
 
-class OpenEnded(Stream):
-    """SGLang reserves KV for only a part of its output. The tiny model generates no end token for these prompts."""
+class Urgent(Stream):
+    """SGLang preempts a running stream for it."""
 
-    ignores_eos = False
+    priority = 100
 
 
 class Chat(Stream):
@@ -124,13 +123,13 @@ class Deployment:
 
 
 @contextlib.contextmanager
-def deployed(mode: str, models: Path, logs: Path, env: dict[str, str], *more: str) -> Iterator[Deployment]:
+def deployed(mode: str, models: Path, logs: Path, env: dict[str, str]) -> Iterator[Deployment]:
     with ThreadPoolExecutor(32) as threads, contextlib.ExitStack() as stack:
         if mode == "server":
-            flags = *FLAGS, *more, "--audit-share", "0"  # a probe would count as waiting
+            flags = *FLAGS, "--audit-share", "0"  # a probe would count as waiting
             pool, server = None, stack.enter_context(Server(models / "llama-f32", logs / "log", *flags, env=env))
         else:
-            pool = stack.enter_context(WorkerPool(models / "llama-f32", logs, *FLAGS, *more, usual=(), env=env))
+            pool = stack.enter_context(WorkerPool(models / "llama-f32", logs, *FLAGS, usual=(), env=env))
             for worker in pool.workers:
                 worker.wait_ready()  # or SGLang's own warm-up request would queue behind the endless streams
             # A forked router has prometheus_client in multiprocess mode, which relay mode does not use.
@@ -184,18 +183,15 @@ def test_streams_that_have_begun_get_the_next_free_place_and_the_restarted_repli
     "mode", ["server", *(pytest.param(each, marks=pytest.mark.slow) for each in ("relay", "token"))]
 )
 def test_a_stream_that_sglang_retracts_resumes_on_a_replica_that_becomes_available(models, tmp_path, mode) -> None:
-    env = {pacing.VARIABLE: "slowdown=1,load_s=0.1", "SGLANG_CLIP_MAX_NEW_TOKENS_ESTIMATION": "16"}
-    with deployed(mode, models, tmp_path, env, "--max-total-tokens", "1200") as ours:
+    with deployed(mode, models, tmp_path, PACE) as ours:
         httpx.post(f"{ours.server.url}/kevlar/groups/1/drain", timeout=60).raise_for_status()
-        for _ in range(PLACES):
-            ours.start(OpenEnded)
-        log = ours.server.log if ours.pool is None else ours.pool.workers[0].log
-        eventually(lambda: "Retract requests" in log.read_text(errors="replace"), TIMEOUT_S)
-        wait_for_tokens(ours.streams, at_least=1)
+        wait_for_tokens([ours.start()[0] for _ in range(PLACES)])
+        wait_for_tokens([ours.start(Urgent)[0]])
+        wait_for_tokens(ours.streams, at_least=PLACES)
         retracted = min(ours.streams, key=lambda each: each.last_token_at)
         httpx.post(f"{ours.server.url}/kevlar/groups/1/undrain", timeout=60).raise_for_status()
         wait_for_tokens([retracted])
-        assert ours.requests()[1] and sum(ours.requests()) == PLACES
+        eventually(lambda: ours.requests() == [PLACES, 1], TIMEOUT_S)
         assert not ours.server.status()["failovers"], "a move is none"
         ours.assert_exact(retracted)
 
