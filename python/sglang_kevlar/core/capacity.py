@@ -19,13 +19,16 @@ COMPARED_PROMPTS = 16
 class Capacity:
     """Valid for one step of the frontend. `add` each request that is sent to the group meanwhile."""
 
-    def __init__(self, load: GroupLoad, requests: Sequence[InFlight], waiting: int, threshold: int | None) -> None:
+    def __init__(
+        self, load: GroupLoad, requests: Sequence[InFlight], waiting: int, threshold: int | None, is_polled: bool
+    ) -> None:
         """
         Args:
             load: the group.
             requests: this frontend's requests on it, except those that wait.
             waiting: how many wait. The caller knows whether they go before another request.
             threshold: `QueueRules.preemption_threshold`.
+            is_polled: whether the group is an external worker.
         """
         self._load, self._waiting, self._threshold = load, waiting, threshold
         lifecycle = load.lifecycle
@@ -47,6 +50,8 @@ class Capacity:
         self._free_tokens = free_tokens
         #: The requests of that rank, which are taken to be like ours.
         self._rank_requests = max(self._rank.running, len(self._running) / len(ranks))
+        if is_polled and self._rank.free_tokens is not None:
+            self._deduct_ended(sum(rank.running for rank in ranks))
         self._reserved_tokens = sum(map(self._reserved_for, self._running))
         #: the blocks of the latest prompts, by their first block
         self._prompts: defaultdict[int, deque[Sequence[int]]] = defaultdict(partial(deque, maxlen=COMPARED_PROMPTS))
@@ -54,6 +59,12 @@ class Capacity:
             self._note_prompt(each)
         for each in late:
             self.add(each)
+
+    def _deduct_ended(self, reported: int) -> None:
+        """An external worker's report may be seconds old. The requests that have ended since have freed their share."""
+        if (running := len(self._running) + self._load.lifecycle.foreign_requests) < reported:
+            self._free_tokens += (self._pool_tokens - self._free_tokens) * (reported - running) // reported
+            self._rank_requests *= running / reported
 
     def add(self, request: InFlight) -> None:
         self._free_tokens -= self._needed_by(request)

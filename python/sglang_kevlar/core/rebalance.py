@@ -119,7 +119,8 @@ class Targets:
             ]
             requests = [self._dispatcher.in_flight[entry.rid] for entry in on_group if entry.rid not in waiting]
             threshold = self._groups.queue_rules.preemption_threshold
-            self._capacities[group] = Capacity(load, requests, len(on_group) - len(requests), threshold)
+            is_polled = not self._groups.channels[group].reports_progress
+            self._capacities[group] = Capacity(load, requests, len(on_group) - len(requests), threshold, is_polled)
         return self._capacities[group]
 
 

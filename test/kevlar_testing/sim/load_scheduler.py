@@ -224,7 +224,9 @@ class Scheduler:
             if admitted or not self.running or self._unreported_steps >= LOAD_REPORT_STEPS:
                 used, steps = used_tokens(self.running), self._totals.decode_steps * self.engine.tokens_per_step
                 self._unreported_steps = 0
-                self._load = RankLoad(0, 0, len(self.running), len(self.queue), None, used, decode_moments=[steps])
+                self._load = RankLoad(
+                    self.world.loop.now, 0, len(self.running), len(self.queue), None, used, decode_moments=[steps]
+                )
             return
         pool = SimpleNamespace(get_kv_token_stats=lambda: (used_tokens(self.running), 0.0))
         scheduler = SimpleNamespace(
@@ -253,6 +255,6 @@ class Scheduler:
                 job: before.get(job) or Watch(job.rid, lambda job=job: job.sent, True, None)
                 for job in (*self.running, *self.queue)
             }
-            lifecycle.foreign_requests = max(0, self._load.requests - len(self._watches))
+            lifecycle.foreign_requests = signs.count_foreign([self._load], len(self._watches))
             lifecycle.is_kv_full = self._load.num_used_tokens > FULL_KV_SHARE * self.engine.pool_tokens
             lifecycle.report_queues(signs.update([self._load], self._watches.values(), now), now)

@@ -150,6 +150,22 @@ def test_a_request_that_waits_for_kv_moves_only_to_a_group_that_would_admit_it(w
     play(script)
 
 
+@pytest.mark.parametrize(("foreign", "moves"), [(0, True), (3, False)])
+def test_the_kv_of_requests_that_have_ended_since_an_external_workers_report_counts_as_free(foreign, moves):
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        await run_on(w, 0, "a")
+        await run_on(w, 1, "b")
+        submit_to(w, 0, "c", 3000)
+        await report(w, 0, "c")
+        w.actor.groups.channels[1].reports_progress, w.known[1].lifecycle.foreign_requests = False, foreign
+        w.known[1].lifecycle.report_queues({0: RankReport(4, 0, 1000)}, w.loop.now)
+        await asyncio.sleep(1.5)
+        assert on_group(w, 1) == ("bc" if moves else "b")
+
+    play(script)
+
+
 @pytest.mark.parametrize(("free_tokens", "moves"), [(850, True), (750, False)])
 def test_requests_of_known_length_count_the_kv_that_they_free_for_each_other(free_tokens, moves):
     async def script(w: World) -> None:

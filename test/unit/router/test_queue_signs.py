@@ -46,3 +46,10 @@ def test_the_share_of_output_that_the_worker_reserves_falls_from_its_last_idle_m
         [LAST_NEW_TOKEN_RATIO, FIRST_NEW_TOKEN_RATIO, middle]
     )
     assert reports[-1].free_tokens == 600
+
+
+def test_our_requests_that_have_ended_since_a_report_are_not_taken_for_those_of_other_clients():
+    signs = QueueSigns(1000)
+    polls = [(1.0, 7, 5), (2.0, 7, 4), (2.0, 7, 2), (3.0, 4, 2), (4.0, 9, 2)]
+    counts = [signs.count_foreign([RankLoad(at, num_running_reqs=running)], ours) for at, running, ours in polls]
+    assert counts == [2, 2, 2, 2, 7]

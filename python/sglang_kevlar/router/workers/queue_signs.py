@@ -38,6 +38,9 @@ class QueueSigns:
         #: by DP rank: its decode steps at the last poll, and when it was last seen idle
         self._steps: dict[int, float] = {}
         self._idle_steps: dict[int, float] = {}
+        self._timestamps: list[float] = []
+        #: our requests at the last poll, and around the time of the last report
+        self._ours = self._ours_in_report = 0
 
     def update(self, loads: Sequence[RankLoad], watches: Collection[Watch], now: float) -> dict[int, RankReport]:
         """Take one poll. Returns the report of each DP rank."""
@@ -57,6 +60,16 @@ class QueueSigns:
             silent = [watch for watch in silent if watch.is_streamed]
         self._retracted = silent[: sum(load.num_waiting_reqs for load in loads)] if has_decoded else []
         return {load.dp_rank: self._report(load) for load in loads}
+
+    def count_foreign(self, loads: Sequence[RankLoad], ours: int) -> int:
+        """The requests of other clients. ``ours``: how many we have there now.
+
+        A report was written at some time after the last poll that did not have it, and still counts what has ended.
+        """
+        if (timestamps := [load.timestamp for load in loads]) != self._timestamps:
+            self._timestamps, self._ours_in_report = timestamps, max(ours, self._ours)
+        self._ours = ours
+        return max(0, sum(load.requests for load in loads) - max(ours, self._ours_in_report))
 
     def retracted(self) -> dict[str, float]:
         """The wire ids of the streams that wait, each with the time since which it has had no output."""

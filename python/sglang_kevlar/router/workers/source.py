@@ -384,10 +384,8 @@ class ExternalWorkers(GroupSource):
                 g.lifecycle.hardware = g.lifecycle.hardware or hardware_name(device, channel.server.info)
             except (OSError, LookupError, TypeError, msgspec.ValidationError):
                 channel.set_loads([])  # older releases lack this route, or ask the scheduler
-        requests = sum(load.requests for load in channel.loads)
-        g.lifecycle.foreign_requests = max(0, requests - max(mine, channel.running))
         g.lifecycle.is_kv_full = any(load.token_usage > FULL_KV_SHARE for load in channel.loads)
-        channel.report_queues()
+        channel.report_queues(max(mine, channel.running))
         waiting = sum(load.prefill_backlog for load in channel.loads)
         # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
         # clients' prompts are unknown.

@@ -144,8 +144,9 @@ class WorkerChannel(QueuedChannel):
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
         self.loads, self.load_report = msgspec.convert(report, list[RankLoad], strict=False), report
 
-    def report_queues(self) -> None:
-        """Call this after each poll of the worker's load."""
+    def report_queues(self, ours: int) -> None:
+        """Call this after each poll of the worker's load. ``ours``: our most requests there during that poll."""
+        self.lifecycle.foreign_requests = self._signs.count_foreign(self.loads, ours)
         watches, now = [watch for watch in self._watches if watch.rid not in self.paused], clock.monotonic()
         self.lifecycle.ranks.clear()  # a poll may fail
         self.lifecycle.report_queues(self._signs.update(self.loads, watches, now), now)
