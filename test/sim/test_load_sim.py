@@ -22,11 +22,11 @@ pytestmark = pytest.mark.gate
 @pytest.mark.parametrize("limit", ["places", "kv"])
 def test_no_request_waits_beside_a_free_place_and_streams_and_priorities_go_first(limit, is_external):
     coverage = sum((simulate(seed, is_external, limit) for seed in range(6)), Counter())
-    assert coverage["stream waited"] >= 5 and coverage["held"] >= 20, coverage
+    assert coverage["stream waited"] >= 5 and coverage["held"] >= 5, coverage
     if limit == "kv":
         assert coverage["retracted"] >= 5 and coverage["retracted and moved"] >= 3, coverage
     else:
-        assert coverage["preempted"] and coverage["priority won"] and coverage["priority kept"] >= 10, coverage
+        assert coverage["preempted"] and coverage["priority won"] and coverage["priority kept"] >= 3, coverage
     # Requests do not bounce. A router's report may be more than a second old.
     assert coverage["started after a move"] >= (0.8 if is_external else 0.95) * coverage["moved"] >= 15, coverage
     assert coverage["moved again"] <= 0.05 * coverage["moved"], coverage

@@ -34,7 +34,7 @@ class Capacity:
         lifecycle = load.lifecycle
         #: those that the report includes, and those that were sent too late for it
         self._running: list[InFlight] = []
-        self._arriving = 0
+        self._arriving = self._kept_places = 0
         late: list[InFlight] = []
         for each in requests:
             assert each.entry.attempt is not None
@@ -71,6 +71,11 @@ class Capacity:
         self._arriving += 1
         self._note_prompt(request)
 
+    def keep_for(self, request: InFlight) -> None:
+        """As `add`, for a request that is not sent yet."""
+        self.add(request)
+        self._kept_places += 1
+
     def _note_prompt(self, request: InFlight) -> None:
         if blocks := request.blocks:
             self._prompts[blocks[0]].append(blocks)
@@ -78,12 +83,12 @@ class Capacity:
     def fits(self, request: InFlight) -> bool:
         """Whether the group would start the request with its next batch, if it were first in the queue."""
         load = self._load
-        if load.all_requests <= self._waiting:
+        if (taken_places := load.all_requests - self._waiting + self._kept_places) <= 0:
             return True
         if self._rank.is_prefilling:
             return False
         freed_tokens = 0.0
-        if load.places and load.all_requests - self._waiting >= load.places:
+        if 0 < load.places <= taken_places:
             if not (preempted := self._preempted_by(request)):
                 return False
             freed_tokens = sum(map(self._reserved_for, preempted))

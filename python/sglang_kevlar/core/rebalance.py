@@ -105,9 +105,9 @@ class Targets:
         self.capacity(load).add(request)
         self._open.clear()
 
-    def keep_for(self, load: GroupLoad, priority: float) -> None:
-        """Close the group to lower priorities, which are whole numbers."""
-        self._heads[load.lifecycle.group] = max(self._heads[load.lifecycle.group], (priority - 1, True))
+    def enqueue(self, load: GroupLoad, request: InFlight) -> None:
+        """The request will wait on that group."""
+        self._heads[load.lifecycle.group] = max(self._heads[load.lifecycle.group], _precedence(request))
         self._open.clear()
 
     def capacity(self, load: GroupLoad) -> Capacity:
@@ -290,7 +290,7 @@ class Rebalancer:
             if budget <= 0:
                 # Held requests must not get there before the next portion.
                 for load in targets.open_to(request) if request.delivered_tokens else ():
-                    self._reservations.expect_stream(load.lifecycle, request.priority)
+                    self._reservations.expect(load.lifecycle, request.priority)
                 return True
             budget -= self._place(each, targets, streams)
         return False
@@ -302,7 +302,7 @@ class Rebalancer:
         if source is not None and _is_resuming(queued):
             if target is None and (target := self._shorter_queue_for(queued, source, streams)) is not None:
                 streams[target.lifecycle.group] += 1
-                targets.keep_for(target, request.priority + 1)
+                targets.enqueue(target, request)
             streams[source.lifecycle.group] -= target is not None
         if target is not None:
             self._send(queued, target.lifecycle.group)
@@ -342,9 +342,10 @@ class Rebalancer:
             targets.add(target, request)
             return target
         if goes_first and queued.waited_s + MIN_WAIT_S >= _due_s(queued, target):
-            targets.keep_for(target, request.priority)
+            targets.capacity(target).keep_for(request)
+            self._reservations.expect(target.lifecycle, request.priority - 1)  # priorities are whole numbers
         if is_stream and queued.lacks_place:
-            self._reservations.expect_stream(target.lifecycle, request.priority)
+            self._reservations.expect(target.lifecycle, request.priority)
         return None
 
     def _able_to_run(self, queued: Queued, loads: list[GroupLoad]) -> list[GroupLoad]:

@@ -28,7 +28,7 @@ class Reservations:
         self._waiting: dict[GroupLifecycle, float] = {}
         #: the highest of those
         self._highest = -math.inf
-        #: the highest priority among the streams that are about to move to each group
+        #: for each group to which requests are about to move: the highest priority of the unstarted ones that must wait
         self._expected: dict[GroupLifecycle, float] = {}
         #: The groups that served at the last poll. Any other group has just joined, and waiting streams get it first.
         self._examined: set[GroupLifecycle] = set()
@@ -52,7 +52,7 @@ class Reservations:
         self._waiting[worker] = max(priority, self._waiting.get(worker, priority))
         self._highest = max(priority, self._highest)
 
-    def expect_stream(self, group: GroupLifecycle, priority: float) -> None:
+    def expect(self, group: GroupLifecycle, priority: float) -> None:
         self._expected[group] = max(priority, self._expected.get(group, priority))
 
     def priority_waits(self, priority: float) -> None:
