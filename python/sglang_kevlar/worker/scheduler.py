@@ -67,6 +67,7 @@ from sglang_kevlar.worker.messages import (
     resume_of,
 )
 from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay, suspects_of
+from sglang_kevlar.worker.pool_reserve import leave_reserve
 from sglang_kevlar.worker.probe_metrics import ProbeMetrics
 from sglang_kevlar.worker.queue_reporter import QueueReporter
 from sglang_kevlar.worker.replicas import as_replica
@@ -582,6 +583,8 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def _add_request_to_queue(self, req: Req, is_retracted: bool = False) -> None:
         check_parameters(req)
+        if req.sampling_params.ignore_eos:
+            leave_reserve(req, self.max_total_num_tokens, self.page_size)
         add_stop_hooks(req)
         state = req.__dict__.pop("kevlar_resume", None)
         if self._arriving is not None:

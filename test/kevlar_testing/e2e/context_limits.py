@@ -28,7 +28,7 @@ def text_of(server: Server, tokens: int) -> str:
 
 def on_each_api(text: str, max_tokens: int, stream: bool) -> list[tuple[str, dict[str, Any]]]:
     common, messages = {"model": "m", "stream": stream, "temperature": 0}, [{"role": "user", "content": text}]
-    sampling = {"max_new_tokens": max_tokens, "temperature": 0}
+    sampling = {"max_new_tokens": max_tokens, "temperature": 0, "ignore_eos": True}
     return [
         ("/generate", {"text": text, "sampling_params": sampling, "stream": stream}),
         ("/v1/completions", common | {"prompt": text, "max_tokens": max_tokens}),

@@ -99,7 +99,7 @@ async def test_without_the_large_worker_a_large_max_tokens_is_lowered_once_and_m
         await remove_first_worker(front)
         await eventually(lambda: front.relay.limits.present.max_req_len == 2000)
         response = await front.ask("/v1/chat/completions", chat(4000))
-        assert limits == [4000, 1899] and response.status == (200 if obeys else 400)
+        assert limits == [4000, 1897] and response.status == (200 if obeys else 400)
         assert not obeys or "2000 tokens" in json.loads(response.body)["kevlar"]["truncated"]
 
 

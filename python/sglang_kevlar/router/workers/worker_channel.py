@@ -266,8 +266,10 @@ class WorkerChannel(QueuedChannel):
 
     def _shorten(self, rid: str, fault: Fault) -> bool:
         """Returns False if the request was already sent with a limit that should fit."""
-        space = self.server.limits.max_req_len - fault.prompt_tokens - 1  # SGLang 0.5 refuses a total at the limit
-        if space >= self.output_limits.get(rid, fault.max_new_tokens):
+        # SGLang never starts a request with ``ignore_eos`` that fills its pool (`worker.pool_reserve`).
+        reserve = 2 * (self.server.info.get("page_size") or 1) + 1
+        space = self.server.limits.max_req_len - fault.prompt_tokens - reserve
+        if not 0 < space < self.output_limits.get(rid, fault.max_new_tokens):
             return False
         self.output_limits[rid] = space
         return True
