@@ -13,7 +13,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.ports import free_port
 
-pytestmark = pytest.mark.gate
+pytestmark = pytest.mark.slow
 
 LARGE, SMALL = 3000, 1000
 
@@ -33,7 +33,7 @@ def urls(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[lis
             worker.stop()
 
 
-@pytest.mark.parametrize("mode", ["relay", pytest.param("token", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("mode", ["relay", "token"])
 def test_requests_go_where_they_fit_and_the_smaller_limit_holds_without_the_large_worker(urls, mode, tmp_path):
     with Server(None, tmp_path / "log", "--router-mode", mode, "--policy", "round_robin", behind=urls) as router:
         assert [group["max_req_len"] for group in router.status()["groups"]] == [LARGE, SMALL]
