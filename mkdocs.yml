@@ -25,6 +25,9 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
+# Only points to the router reference, for the links of conformance.md.
+not_in_nav: /reference/relay-mode.md
+
 nav:
   - Overview: README.md
   - Getting started:
@@ -35,7 +38,6 @@ nav:
   - How-to guides:
       - Run a server: guides/run-a-server.md
       - Use the router: guides/router.md
-      - Reuse stored KV behind the router: guides/router-stored-kv.md
       - Migrate from sglang-router: guides/migrate-from-sglang-router.md
       - Run on multiple hosts: guides/multi-host.md
       - Deploy on Kubernetes or Ray: guides/kubernetes.md
@@ -44,7 +46,6 @@ nav:
       - Survive the loss of a GPU or node: guides/gpu-failures.md
       - Secure a deployment: guides/security.md
       - Verify a deployment: guides/verify.md
-      - Verify running workers: guides/verify-workers.md
       - Test failover: guides/test-failover.md
       - Monitor a server: guides/monitoring.md
       - Detect silent corruption: guides/silent-corruption.md
@@ -54,7 +55,6 @@ nav:
       - Upgrade SGLang: guides/upgrade-sglang.md
       - Tune: guides/tuning.md
       - Connect clients: guides/clients.md
-      - Serve coding agents: guides/coding-agents.md
       - PD disaggregation: guides/pd-disaggregation.md
       - Speculative, multimodal and hybrid models: guides/model-features.md
       - Serve RL rollouts: guides/rl-rollouts.md
@@ -63,8 +63,7 @@ nav:
       - Public API: reference/api.md
       - Status, metrics and events: reference/metrics.md
       - Limits: reference/limits.md
-      - Router failover: reference/router-failover.md
-      - Relay mode: reference/relay-mode.md
+      - Router: reference/router.md
       - Signals and debuggers: reference/signals.md
       - Conformance: reference/conformance.md
       - GPU status: reference/gpu-status.md
@@ -72,4 +71,3 @@ nav:
       - Architecture: design/architecture.md
       - Recovery: design/recovery.md
       - KV cache: design/kv-cache.md
-      - Audits: design/audits.md

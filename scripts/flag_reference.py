@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Callable, Iterable
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -30,7 +31,7 @@ _INTRODUCTION = """# Flags
 `--help` of a server, router or worker group shows the common flags, and `--help-all` the rest.
 [Run a server](../guides/run-a-server.md) shows how to use the flags.
 The YAML file of `--config` can hold both SGLang's flags and ours.
-A *worker group* is a model replica, and its *shadow* is a replicated copy of its KV cache in another group.
+[Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the names *worker group* and *shadow*.
 """
 
 
@@ -87,7 +88,8 @@ COMMANDS = {
     "verify": Command(
         lambda argv: verify.make_parser().parse_args(argv),
         "[compares a server with unmodified SGLang](../guides/verify.md) through a kill and a hang. It also takes the "
-        "arguments of `serve`. With `--worker-urls` it [tests running workers](../guides/verify-workers.md) instead.",
+        "arguments of `serve`. With `--worker-urls` it "
+        "[tests running workers](../guides/verify.md#verify-running-workers) instead.",
     ),
     "chaos": Command(
         chaos.main,
@@ -208,13 +210,21 @@ def _positionals(parser: argparse.ArgumentParser) -> list[str]:
     return [row.name for row in arguments(parser) if not row.name.startswith("-")]
 
 
+def _router_rows() -> list[tuple[str, str, str]]:
+    """Neighbouring flags that are handled alike share a row."""
+    alike = groupby(FLAGS, lambda flag: (f"{flag.support}: {note_of(flag).remark}", flag.default_text))
+    return [
+        (", ".join(f"`{flag.name}`" for flag in flags), support.removesuffix(": "), default)
+        for (support, default), flags in alike
+    ]
+
+
 def page() -> str:
     server = arguments(parser_of(cli.split_args))
     lines = [_INTRODUCTION]
     for name, command in COMMANDS.items():
         lines += _section(name, command, server if name == "launch_worker_group" else [])
-    rows = [(f"`{f.name}`", f"{f.support}: {note_of(f).remark}".removesuffix(": "), f.default_text) for f in FLAGS]
-    lines += [_ROUTER, *_table("| sglang-router flag | support | default, if different |", rows)]
+    lines += [_ROUTER, *_table("| sglang-router flag | support | default, if different |", _router_rows())]
     return "\n".join([*lines, _SGLANG, support_matrix.markdown()]).rstrip() + "\n"
 
 

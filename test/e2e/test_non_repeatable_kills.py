@@ -1,7 +1,7 @@
 """Sampled chats of SmolLM2 through real kills, on an engine that never repeats itself (`sglang_cpu.non_repeatable`).
 
 A response has to finish, be valid, and keep what its client had. This prints the figures of
-docs/reference/relay-mode.md:
+benchmark/figures.md:
 
 ./scripts/test test/e2e/test_non_repeatable_kills.py -m soak -s
 """

@@ -21,7 +21,7 @@ from kevlar_testing.e2e.worker_pool import TIMEOUT_S, WorkerPool
 pytestmark = pytest.mark.slow
 
 PROMPT_TOKENS, OUTPUT_TOKENS, PAGE_TOKENS = 16_000, 200, 64
-#: the flags of docs/guides/router-stored-kv.md
+#: the flags of "Reuse stored KV" in docs/guides/router.md
 RECIPE = (
     *("--enable-hierarchical-cache", "--hicache-storage-backend", "file", "--page-size", str(PAGE_TOKENS)),
     *("--hicache-storage-prefetch-policy", "wait_complete", "--enable-cache-report"),

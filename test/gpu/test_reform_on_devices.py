@@ -16,7 +16,7 @@ from kevlar_testing.e2e.losing_ranks import MANY, World
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.gpu.on_devices import KERNELS, POOL
 
-#: Kernels that wait for another rank outside NCCL must be off (docs/reference/limits.md).
+#: Kernels that wait for another rank outside NCCL must be off (docs/design/recovery.md).
 FLAGS = [*KERNELS, "--disable-custom-all-reduce", "--enforce-disable-flashinfer-allreduce-fusion", *MANY]
 #: MiB by which device memory use may grow between the first re-form and the last
 GROWTH = 64

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.core.group_messages import KillGroupMessage
 
 Role = Literal["active", "standby"]
-#: docs/design/recovery.md has the table of these states, and of what leads from one to the next.
+#: core/README.md has the table of these states, and of what leads from one to the next.
 State = Literal["starting", "joining", "out_of_rotation", "serving", "over"]
 #: The role of an external worker under SGLang's PD disaggregation. Empty: it does both prefill and decode.
 WorkerType = Literal["", "prefill", "decode"]

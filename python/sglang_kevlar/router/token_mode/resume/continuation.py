@@ -2,7 +2,7 @@
 
 A response may consist of several segments: one on each worker that it runs on, and sometimes more on the same worker. A
 segment either resumes after the existing tokens, or replays the request from its start and reproduces them.
-docs/reference/router-failover.md lists what happens to each request type.
+docs/reference/router.md lists what happens to each request type.
 """
 
 from __future__ import annotations
