@@ -58,15 +58,20 @@ def all_frontends(port: str) -> str:
 # ---- our command line
 
 
+def documented_flags(module: str) -> set[str]:
+    """Those in the module's help, and in the help to which it refers for SGLang's flags."""
+    done = warm.program(PROGRAMS / "run_module.py", module, "--help-all")
+    assert done.returncode == 0, done.stderr[-1000:]
+    own = set(re.findall(r"(?<![\w-])--([a-z0-9-]+)", done.stdout))
+    return own.union(*map(documented_flags, re.findall(r"For SGLang's flags: python -m (\S+)", done.stdout)))
+
+
 @pytest.mark.parametrize("workload", WORKLOADS.values(), ids=WORKLOADS)
 def test_manifests_use_only_valid_flags(workload: Manifest) -> None:
     python, m, module = container(workload)["command"]
     assert (python, m) == ("python", "-m")
     assert importlib.util.find_spec(module) is not None, f"the manifest runs {module}, which does not exist"
-    done = warm.program(PROGRAMS / "run_module.py", module, "--help-all")
-    assert done.returncode == 0, done.stderr[-1000:]
-    known = set(re.findall(r"(?<![\w-])--([a-z0-9-]+)", done.stdout))
-    assert flags(workload).keys() <= known
+    assert flags(workload).keys() <= documented_flags(module)
 
 
 def test_groups_join_and_probe_every_frontend() -> None:
