@@ -25,9 +25,6 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# Only points to the router reference, for the links of conformance.md.
-not_in_nav: /reference/relay-mode.md
-
 nav:
   - Overview: README.md
   - Getting started:

@@ -343,8 +343,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Literal["auto", "on", "off"],
         Flag(
             "Persist a rank's KV cache across crashes. The replacement rank reuses the cache. On CPUs, other worker "
-            "groups of the same launch copy from it the KV that replication does not bring. auto: on CPUs, for "
-            "full-attention models. on: also on GPUs, where the weights persist too (tested on a simulated GPU only). "
+            "groups of the same launch copy from it the KV that replication does not bring. auto: on CPUs. "
+            "on: also on GPUs, where the weights persist too (tested on a simulated GPU only). "
             "off: a new rank starts with an empty cache.",
             remote="inherited",
         ),

@@ -94,7 +94,7 @@ FLAGS: tuple[RouterFlag, ...] = (
     RouterFlag("--balance-abs-threshold", "obeyed", default=64, kind=int, default_text="16 instead of 64"),
     RouterFlag("--balance-rel-threshold", "obeyed", default=1.5, kind=float),
     *_alike(
-        "the router tracks the last two million prompt tokens per worker",
+        "the router tracks about 50 million prompt tokens per worker",
         "without effect",
         {"--eviction-interval-secs": 60, "--max-tree-size": 1 << 26},
     ),
