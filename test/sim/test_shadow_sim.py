@@ -129,12 +129,12 @@ def test_a_reconnect_that_hides_lost_frames_from_the_sender_is_noticed(monkeypat
         real(self, peer, message, *along)
 
     monkeypatch.setattr(ShadowServer, "_in_session", in_session)
-    caught(NOT_WHOLE, first=53)
+    caught(NOT_WHOLE, first=132)
 
 
 def test_a_sequence_number_that_is_not_incremented_is_noticed(monkeypatch):
     monkeypatch.setattr(ShadowSender, "_next_sequence", lambda self: self._sent_sequence)
-    caught("does not become whole", first=35)
+    caught("does not become whole", first=6)
 
 
 def test_a_store_that_ignores_a_sequence_gap_is_noticed(monkeypatch):
@@ -147,13 +147,13 @@ def test_a_store_that_ignores_a_sequence_gap_is_noticed(monkeypatch):
         real(self, peer, message, *along)
 
     monkeypatch.setattr(ShadowServer, "_in_session", in_session)
-    caught(NOT_WHOLE, first=4)
+    caught(NOT_WHOLE, first=9)
 
 
 def test_a_sender_that_ignores_a_lost_acknowledgement_is_noticed(monkeypatch):
     never_missing = property(lambda self: Whatever(), lambda self, value: None)
     monkeypatch.setattr(ShadowSender, "_acknowledgements", never_missing, raising=False)
-    caught(NOT_WHOLE, first=79, often={"answer lost": 15.0})
+    caught(NOT_WHOLE, first=0, often={"answer lost": 15.0})
 
 
 def test_a_sender_that_ignores_reported_evictions_is_noticed(monkeypatch):
@@ -184,7 +184,7 @@ def test_block_keys_that_omit_the_weight_version_are_noticed(monkeypatch):
         monkeypatch.setattr(module, "root_key", lambda content, *origin: root_key("", *origin))
     monkeypatch.setattr(ShadowWorld, "look", lambda self: None)  # this check depends on the block keys
     monkeypatch.setattr(ShadowWorld, "quiet", lambda self: None)
-    caught("cached KV is not", first=6)
+    caught("cached KV is not", first=46)
 
 
 def test_block_keys_that_omit_the_tenant_are_noticed(monkeypatch):
