@@ -47,6 +47,8 @@ class ConnectedGroups:
         self.channels: dict[int, Channel] = {}
         self.router = RequestRouter(settings)
         self.limits = ContextLimits()
+        #: whether a group was down or starting at `update_limits`; otherwise the limits change only with an event
+        self.limits_may_lapse = False
         #: those of the group that connected last
         self.queue_rules = QueueRules()
         #: whether some groups may still have KV from before a flush; no KV may be copied between groups meanwhile
@@ -118,6 +120,7 @@ class ConnectedGroups:
 
     def update_limits(self, hold_timeout_s: float) -> None:
         self.limits.update(self._groups.all_known(), clock.monotonic(), hold_timeout_s)
+        self.limits_may_lapse = any(not known.lifecycle.is_ready for known in self._groups.all_known())
 
     def any_recovers(self) -> bool:
         """Whether a group is down, starting or suspect, and would serve again without an operator."""

@@ -502,7 +502,8 @@ class Dispatcher(Generic[RequestT]):
         """Refuse the requests that were held for too long. Waiting behind a stream or a trial does not count."""
         self.trials.poll(clock.monotonic())
         self.follow_verdicts()
-        self.follow_limits()
+        if self._groups.limits_may_lapse:
+            self.follow_limits()
         self.pump()
         now = clock.monotonic()
         if self._pumping or now - self._held_back_at < max(self.hold.timeout_s, MIN_HELD_BACK_GRACE_S):
