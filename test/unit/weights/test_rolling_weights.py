@@ -12,7 +12,9 @@ from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.rolling_weights import Control, Update, ask
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.weights.rolling_update import InUse, RollingUpdater
+from sglang_kevlar.worker.messages import QueueReportOutput
 
 Script = Callable[[World, Control, RollingUpdater], Awaitable[None]]
 
@@ -58,6 +60,9 @@ def test_requests_queued_for_the_old_version_move_to_the_new_one_unless_they_hav
         for call in calls:
             ask(w, call.requests[0], 300, call=call)
         assert w.actor.groups.router.requests_on(1) == 8, "half of the capacity is away"
+        queued = [*map(w.wire, ("of a batch", "exact version", "queued0", "queued1"))]
+        report = QueueReportOutput(dp_rank=0, rank=RankReport(4, 4, 0), added=queued, removed=[])
+        w.actor.groups.channels[1].put(report)
         await asyncio.sleep(5)
         assert driver.status()["switched"]  # type: ignore[index]
         ask(w, "fresh")
