@@ -32,7 +32,7 @@ ask_weights session rank
 weights_at session endpoints
 devices session payload
 join session version identity configuration state
-welcome session frontend identity lease
+welcome session frontend identity lease reads_queue_reports
 refused session reason retry_s
 state session number state
 requests session number epoch payload more
@@ -85,10 +85,15 @@ def messages_by_position() -> dict[str, list[str]]:
     }
 
 
-def test_wire_messages_are_compatible_with_cluster_version_2() -> None:
-    assert protocol.CLUSTER_VERSION == 2, "write the new messages down here"
+def test_wire_messages_are_compatible_with_cluster_version_1() -> None:
+    assert protocol.CLUSTER_VERSION == 1, "write the new messages down here"
     assert messages_by_name() == listed(BY_NAME)
     now = messages_by_position()
     assert now.keys() == listed(BY_POSITION).keys()
     for name, before in listed(BY_POSITION).items():
         assert now[name][: len(before)] == before, name
+
+
+def test_a_welcome_for_an_older_group_has_no_new_field() -> None:
+    welcome = protocol.WelcomeMessage(session="s", frontend="f", lease=3.0)
+    assert msgspec.msgpack.decode(protocol.encode(welcome)).keys() == {"type", "session", "frontend", "lease"}

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 #: A group may run another version of SGLang-Kevlar than its frontends if this number matches. Increase it whenever one
 #: side would misread the other (`test/unit/test_versions.py`).
-CLUSTER_VERSION = 2
+CLUSTER_VERSION = 1
 
 #: ZMQ closes a connection on which a larger frame arrives. So the sender checks each payload first (`payload_problem`).
 MAX_FRAME_BYTES = 64 << 20
@@ -143,12 +143,14 @@ class JoinMessage(_Message, frozen=True, kw_only=True, tag="join"):
     state: GroupState
 
 
-class WelcomeMessage(_Message, frozen=True, kw_only=True, tag="welcome"):
+class WelcomeMessage(_Message, frozen=True, kw_only=True, tag="welcome", omit_defaults=True):
     #: Random ID that changes at every start of a frontend.
     frontend: Name
     identity: Identity | None = None
     #: Seconds of silence after which either side abandons the session.
     lease: Annotated[float, Meta(ge=0.5, le=600)]
+    #: Whether the frontend reads `QueueReportOutput`. An older frontend would end the session over one.
+    reads_queue_reports: bool = False
 
 
 class RefusedMessage(_Message, frozen=True, kw_only=True, tag="refused"):

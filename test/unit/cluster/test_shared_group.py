@@ -24,6 +24,7 @@ from sglang_kevlar.cluster.join import JoinRefusedError, ask
 from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, GroupState, decode, to_group
 from sglang_kevlar.cluster.sessions import found_addresses
 from sglang_kevlar.cluster.source import GroupSessions
+from sglang_kevlar.config.configuration import Flags
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError
@@ -112,6 +113,7 @@ class Frontend:
 class World:
     #: `LaunchPlan.attn_dp_size` of the group
     parts = 1
+    configuration = SAME
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(shared_group, "LocalGroup", FakeLocalGroup)
@@ -129,7 +131,7 @@ class World:
     async def running(self) -> AsyncIterator[None]:
         join = JoinArgs(frontends=self.addresses, name="g", host="h")
         launch = msgspec.structs.replace(
-            plan(KevlarArgs(worker_groups=1)), join=join, configuration=SAME, attn_dp_size=self.parts
+            plan(KevlarArgs(worker_groups=1)), join=join, configuration=self.configuration, attn_dp_size=self.parts
         )
         self.shared = SharedGroup(launch, Paths("run"), None, "instance")
         try:
@@ -204,10 +206,30 @@ def test_each_frontend_gets_only_the_outputs_of_its_requests(play) -> None:
     play(script)
 
 
-def test_every_frontend_gets_the_queue_reports(play) -> None:
+QUEUE_REPORT = QueueReportOutput(dp_rank=0, rank=RankReport(1, 1, 50), added=["a~1;"], removed=[])
+
+
+def test_every_frontend_gets_the_queue_reports(play, monkeypatch) -> None:
+    monkeypatch.setattr(World, "configuration", msgspec.structs.replace(SAME, flags=Flags(given={})))
+
     async def script(w: World) -> None:
-        w.group.say(1, report := QueueReportOutput(dp_rank=0, rank=RankReport(1, 1, 50), added=["a~1;"], removed=[]))
-        assert await arrived(w.first) == await arrived(w.second) == report
+        await w.until(lambda: len(w.shared._joined) == 2, "both have welcomed the group")
+        w.group.say(1, QUEUE_REPORT)
+        assert await arrived(w.first) == await arrived(w.second) == QUEUE_REPORT
+
+    play(script)
+
+
+def test_a_frontend_that_has_not_asked_for_queue_reports_gets_none(play) -> None:
+    """An older frontend never asks, and no frontend asks a group that looks older."""
+
+    async def script(w: World) -> None:
+        assert w.first.channel is not None
+        w.first.channel.send(tokenized("a", [1]))
+        await w.received(1)
+        w.group.say(1, QUEUE_REPORT)
+        w.group.say(1, started := StartedReqOutput(rid="a", recomputed_tokens=0))
+        assert await arrived(w.first) == started
 
     play(script)
 

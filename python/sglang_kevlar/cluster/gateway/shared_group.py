@@ -67,6 +67,8 @@ class SharedGroup:
         self._awaiting_reply: defaultdict[type, deque[int]] = defaultdict(deque)
         #: names of the frontends with a session
         self._joined: dict[int, str] = {}
+        #: the frontends with a session that get the group's queue reports
+        self._queue_readers: set[int] = set()
         self._was_joined = False
         self._began = clock.monotonic()
         #: whether the group exits once no frontend needs it
@@ -200,6 +202,8 @@ class SharedGroup:
             for other in [other for other, name in self._joined.items() if name == event.frontend]:
                 self._diallers[other].leave("it has another address, too")
             self._joined[number] = event.frontend
+            if event.reads_queue_reports:
+                self._queue_readers.add(number)
             self.refused.pop(self._diallers[number].address, None)
             self._was_joined = True
             self._on_change()
@@ -208,6 +212,7 @@ class SharedGroup:
                 "the session with %s ended: %s: %s", self._diallers[number].address, event.kind, event.reason
             )
             self._joined.pop(number, None)
+            self._queue_readers.discard(number)
             if self._leaving:
                 self._diallers[number].leave("the group shuts down")
             self._forget(number)
@@ -292,7 +297,7 @@ class SharedGroup:
             if owner is not None:
                 self._send(owner, epoch, message)
         elif isinstance(message, QueueReportOutput):
-            for number in list(self._joined):
+            for number in list(self._queue_readers):
                 self._send(number, epoch, message)
         elif (read := wire.expected_reply_type(message)) is not None:
             awaiting = self._awaiting_reply[read]

@@ -302,7 +302,14 @@ class Sessions:
             ]
         peer = FrontendSession(sender, join, self.lease, now)
         self._by_sender[sender] = self._by_session[join.session] = self._by_name[name] = peer
-        welcome = WelcomeMessage(session=join.session, frontend=self.frontend, lease=self.lease, identity=self.identity)
+        welcome = WelcomeMessage(
+            session=join.session,
+            frontend=self.frontend,
+            lease=self.lease,
+            identity=self.identity,
+            # A group without `Configuration.flags` is of an older version, which rejects this field.
+            reads_queue_reports=join.configuration.flags is not None,
+        )
         return [*effects, Send(sender, welcome), Joined(join.session, identity, join.state, join.configuration.version)]
 
     def _differences(self, join: JoinMessage) -> list[str]:
