@@ -52,8 +52,8 @@ def test_replicas_that_cannot_read_each_others_pools_resume_exactly_from_replica
 def test_poisoned_draft_kv_costs_accepted_drafts_and_changes_no_output(models, tmp_path):
     poison, flags = tmp_path / "poison", ["--keep-kv", "off", *EAGLE.format(models).split()]
     env = {warm.BROKEN: "poisoned_draft_kv", "KEVLAR_TEST_POISON": str(poison)}
-    # Without top_k, SGLang draws other tokens from a seed once the batch has no greedy request left.
-    sampled = {"temperature": 0.8, "top_k": 50, "sampling_seed": 5}
+    flags.append("--enable-deterministic-inference")  # otherwise speculative decoding ignores seeds
+    sampled = {"temperature": 0.8, "sampling_seed": 5}
     cases = [request(tokens(200, seed), 100, sampling=sampled if seed >= 3 else {}) for seed in range(6)]
 
     def accepted(streams) -> int:
