@@ -5,11 +5,12 @@
 
 from types import SimpleNamespace
 
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.runtime import bootstrap
 from sglang_kevlar.upstream import saved_args
 
 saved_args.load = lambda path: None
-bootstrap.import_upstream(SimpleNamespace(server_args_file="", kevlar=SimpleNamespace(disable_features=())))
+bootstrap.import_upstream(SimpleNamespace(server_args_file="", kevlar=KevlarArgs()))
 from sglang.srt.managers.scheduler_components import output_streamer
 
 print(output_streamer.DEFAULT_FORCE_STREAM_INTERVAL)
