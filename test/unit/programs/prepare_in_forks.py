@@ -14,6 +14,7 @@ for run_dir, argv, gpus in json.loads(sys.argv[1]):
         if gpus is not None:
             torch.cuda.device_count = lambda gpus=gpus: gpus
             torch.cuda.mem_get_info = lambda device: (140 << 30, 141 << 30)
+            torch.accelerator.is_available = lambda gpus=gpus: gpus > 0
         os.dup2(os.open(f"{run_dir}/stderr", os.O_WRONLY | os.O_CREAT), 2)
         status = 1
         try:

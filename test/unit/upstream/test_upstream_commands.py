@@ -83,7 +83,7 @@ def test_a_command_yields_the_expected_groups_and_devices(
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        ("none", "cannot start a worker group with 1 rank(s) (tp-size x pp-size): torch sees 0 GPU(s)"),
+        ("none", "--device cuda, but this replica has no GPU"),
         ("asked for too many", "--worker-groups 2 with 1 rank(s) each"),
         ("standby without room", "--standby-groups 1 needs 2 worker groups"),
         ("replicas without room", "--dp-size 4 with 1 rank(s) each (tp-size x pp-size) needs 4 GPU(s)"),

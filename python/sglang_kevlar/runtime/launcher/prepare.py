@@ -124,7 +124,7 @@ def prepare(
     # Parse SGLang's flags, and take over those that start processes.
     argv = _choose_argv(argv, plugins)
     server_args = _parse(argv)
-    why_no_gpu = checks.why_no_gpu(server_args.device, joins=join is not None) if kevlar.worker_groups else ""
+    why_no_gpu = _why_no_gpu(kevlar, server_args.device, left_open, joins=join is not None)
     _check_supported(server_args, node)
     _turn_off_weight_daemons(server_args)
     frontends, why_fewer = _take_over_tokenizer_workers(server_args, kevlar, http)
@@ -205,6 +205,12 @@ def _resolved_for_group(kevlar: KevlarArgs, argv: list[str], node: NodeArgs | No
     _resolve_and_check(server_args, node)
     _share_host_memory(kevlar, server_args, group_count.HostCapacity("cpu"))
     return server_args
+
+
+def _why_no_gpu(kevlar: KevlarArgs, device: str | None, left_open: Collection[str], joins: bool) -> str:
+    """See `checks.why_no_gpu`. A server that others can join needs no GPU: it starts as many groups as fit, or none."""
+    may_have_no_groups = "worker_groups" in left_open and kevlar.listen is not None and device == "cuda"
+    return checks.why_no_gpu(device, joins) if kevlar.worker_groups and not may_have_no_groups else ""
 
 
 def _complete_flags(kevlar: KevlarArgs, request: LaunchRequest, plugins: Sequence[PreparationPlugin]) -> KevlarArgs:
