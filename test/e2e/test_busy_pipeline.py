@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import httpx
 import pytest
 
 from kevlar_testing import warm
@@ -29,6 +30,8 @@ def test_a_busy_pipeline_of_more_than_two_stages_resumes_requests_from_their_kv(
         flush(server)
         streams = Streams(server, cases)
         streams.wait(20)
+        # Otherwise the requests that wait for a place in the survivor may move to the restarted, empty group.
+        httpx.post(f"{server.url}/kevlar/groups/0/drain?grace=600", timeout=60).raise_for_status()
         server.kill(0)
         assert_same(expected, answers := streams.answers())
         assert server.status()["groups"][1]["epoch"] == 1, "the surviving pipeline has restarted"
