@@ -89,7 +89,7 @@ class CheckpointSender:
         return 0 if progress is None or progress.sending is not None else max(progress.due, min_context)
 
     def _restart_at(self, with_kv: int) -> int:
-        """Where to go on once the target has no checkpoint of a decoding request."""
+        """Where to resume once the target has no checkpoint of a decoding request."""
         # Ranks notice that in different steps. They all have the same last state, but each step has another window.
         grid = self._checkpoints.grid_tokens
         return 0 if self._checkpoints.has_state else -(-with_kv // grid) * grid
