@@ -3,6 +3,8 @@
 * A tiny model finishes a response in less than a second. If pytest stalled for that long between the token that it has
   waited for and its kill, the kill would hit no request. So pytest touches a heartbeat file while it runs, and
   schedulers slow down while that file is stale.
+* On a GPU, KV is replicated within about a decode step. Here a starved thread may take ten steps for that, which a
+  kill would recompute. So schedulers also slow down while KV is in transit, unless the link itself is slow or broken.
 * A client such as an SDK does not show its tokens to the test. So schedulers count their steps.
 
 This applies to schedulers that are forked by `warm` or for an `SglangWorker`. What they compute is unchanged.
@@ -25,6 +27,9 @@ HEARTBEAT_INTERVAL_S = 0.02
 STALE_AFTER_S = 0.1
 #: The longest wait before one step. It is far below every --hang-timeout, so a slowed scheduler is not suspect.
 MAX_WAIT_S = 0.15
+#: KV that has been in transit for longer is held up by a fault or by a bandwidth limit, which a test has asked for.
+MAX_TRANSIT_S = 1.0
+TRANSIT_POLL_INTERVAL_S = 0.001
 
 
 def pytest_configure(config: Any) -> None:
@@ -49,8 +54,17 @@ def steps() -> int:
     return Path(os.environ[VARIABLE], "steps").stat().st_size
 
 
-def _begin_step(folder: Path) -> None:
+def _is_kv_in_transit(scheduler: Any) -> bool:
+    shadows = (getattr(each, "shadow", None) for each in getattr(scheduler, "_connectors", ()))
+    senders = (each._sender for each in shadows if hasattr(each, "_sender"))
+    # `lag_ms` is as old as the sender's last wakeup, which is at most half a second ago.
+    return any(each.link and each.waiting_tokens and each._counters.lag_ms < MAX_TRANSIT_S * 1000 for each in senders)
+
+
+def _begin_step(folder: Path, scheduler: Any) -> None:
     deadline = time.monotonic() + MAX_WAIT_S
+    while _is_kv_in_transit(scheduler) and time.monotonic() < deadline:
+        time.sleep(TRANSIT_POLL_INTERVAL_S)
     with contextlib.suppress(FileNotFoundError):  # pytest has exited
         while time.time() - (folder / "heartbeat").stat().st_mtime > STALE_AFTER_S and time.monotonic() < deadline:
             time.sleep(HEARTBEAT_INTERVAL_S)
@@ -65,8 +79,8 @@ def install(scheduler: Any) -> None:
     folder, run_batch = Path(os.environ[VARIABLE]), scheduler.run_batch
 
     @functools.wraps(run_batch)
-    def run_in_lockstep(*args: Any, **kwargs: Any) -> Any:
-        _begin_step(folder)
-        return run_batch(*args, **kwargs)
+    def run_in_lockstep(self: Any, *args: Any, **kwargs: Any) -> Any:
+        _begin_step(folder, self)
+        return run_batch(self, *args, **kwargs)
 
     scheduler.run_batch = run_in_lockstep
