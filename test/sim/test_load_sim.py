@@ -33,6 +33,13 @@ def test_no_request_waits_beside_a_free_place_and_streams_and_priorities_go_firs
     simulate_from_run_seed(partial(simulate, is_external=is_external, limit=limit), 1)
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_no_request_waits_beside_free_kv_of_the_server_in_many_runs():
+    for seed in range(6, 200):
+        simulate(seed, is_external=False, limit="kv")
+
+
 def never(*_: object) -> bool:
     return False
 

@@ -30,7 +30,7 @@ class Capacity:
             threshold: `QueueRules.preemption_threshold`.
             is_polled: whether the group is an external worker.
         """
-        self._load, self._waiting, self._threshold = load, waiting, threshold
+        self._load, self._waiting, self._threshold, self._is_polled = load, waiting, threshold, is_polled
         lifecycle = load.lifecycle
         #: those that the report includes, and those that were sent too late for it
         self._running: list[InFlight] = []
@@ -66,8 +66,16 @@ class Capacity:
             self._free_tokens += (self._pool_tokens - self._free_tokens) * (reported - running) // reported
             self._rank_requests *= running / reported
 
+    @property
+    def is_estimate(self) -> bool:
+        """Whether requests count with all their output, for which an external worker will reserve less."""
+        return self._is_polled and self._arriving > 0
+
     def add(self, request: InFlight) -> None:
         self._free_tokens -= self._needed_by(request)
+        if not self._is_polled:
+            # If a moved request does not fit beside this one, our scheduler tries again as soon as this one runs.
+            self._free_tokens += int(self._output_tokens(request) - self._reserved_for(request))
         self._arriving += 1
         self._note_prompt(request)
 

@@ -34,10 +34,12 @@ from sglang_kevlar.core.routing import GroupLoad
 
 #: How long a request waits before it moves to a group that can run it. A stream that certainly has no place waits this
 #: long at most. Each further move without a start in between doubles the wait.
-MIN_WAIT_S = 0.5
+MIN_WAIT_S = 0.25
 #: How long a stream is first in its queue before it tries another full group, since the responses ahead of it may be
 #: endless. Each move doubles this wait.
 STUCK_WAIT_S = 4.0
+#: How often a request queues at one group while no request ends there. The first time, it may have left just too soon.
+MAX_TRIES = 2
 #: A group that so many waiting requests do not fit counts as full, which bounds the work of one poll.
 MAX_MISFITS = 32
 #: One portion examines the first requests of each queue: so many in all, and at least so many of each.
@@ -94,11 +96,15 @@ class Targets:
         return found
 
     def fits(self, load: GroupLoad, request: InFlight) -> bool:
-        if not (fits := self.capacity(load).fits(request)):
-            self._misfits[load.lifecycle.group] += 1
-            if self._misfits[load.lifecycle.group] == MAX_MISFITS:
-                self._open.clear()
-        return fits
+        group, capacity = load.lifecycle.group, self.capacity(load)
+        if capacity.fits(request):
+            return True
+        self._misfits[group] += 1
+        if capacity.is_estimate:  # the next report may show that the request fits, so no lower priority goes first
+            self._heads[group] = max(self._heads[group], (request.priority - 1, True))
+        if capacity.is_estimate or self._misfits[group] == MAX_MISFITS:
+            self._open.clear()
+        return False
 
     def add(self, load: GroupLoad, request: InFlight) -> None:
         """Call this before the request is sent."""
@@ -210,7 +216,7 @@ class Rebalancer:
         for wire_rid, since in channel.queued():
             if (request := self._dispatcher.find(wire_rid, channel)) is not None:
                 is_retracted = request.entry.started if channel.reports_progress else request.entry.had_token
-                yield Queued(request, load, since if is_retracted else _sent_at(request), is_retracted)
+                yield Queued(request, load, since if is_retracted else _waits_since(request), is_retracted)
 
     def _without_output(self) -> dict[int, list[Entry]]:
         by_group = self._dispatcher.journal.by_group()
@@ -355,8 +361,10 @@ class Rebalancer:
             able = [load for load in loads if load.lifecycle.group in candidates]
         else:
             # What kept a request waiting may be a limit that no report shows. It holds until a request ends there.
-            left = () if queued.is_retracted else request.left_queues
-            untried = [load for load in loads if not load.requests or (load.lifecycle, load.ended_requests) not in left]
+            left = Counter(() if queued.is_retracted else request.left_queues)
+            untried = [
+                load for load in loads if not load.requests or left[load.lifecycle, load.ended_requests] < MAX_TRIES
+            ]
             able = self._dispatcher.able_to_take(request, untried)
         return [
             load
@@ -433,6 +441,13 @@ def _is_resuming(queued: Queued) -> bool:
 def _sent_at(request: InFlight) -> float:
     assert request.entry.attempt is not None
     return request.entry.attempt.sent_at
+
+
+def _waits_since(request: InFlight) -> float:
+    """For an unstarted request, the time in the frontend's queue counts too. Only a move begins a new wait."""
+    if request.left_queues or request.delivered_tokens or request.waits_since is None:
+        return _sent_at(request)
+    return request.waits_since
 
 
 def _backoff(moves: int) -> float:

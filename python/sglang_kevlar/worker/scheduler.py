@@ -706,7 +706,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def _begin_prefill(self, batch: ScheduleBatch) -> Prefill:
         self._report_started(batch)
-        if self.waiting_queue and resume.is_resuming(self.waiting_queue[0]):
+        if self.waiting_queue and resume.was_accepted(self.waiting_queue[0]):
             self._retry_admission()  # once this batch runs, SGLang reserves less for it
         if self._probe_metrics is not None:
             self._probe_metrics.before_prefill(batch)

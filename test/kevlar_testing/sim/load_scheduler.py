@@ -162,8 +162,8 @@ class Scheduler:
                 self._retract(victim, "preempted")
             self.running.append(self.queue.pop(0))
             admitted.append(job)
-        if admitted and self.queue and not self.order(self.queue[0])[1]:  # our scheduler tries a resumed stream again
-            self._is_full = False
+        if admitted and self.queue and self.queue[0].rid.endswith(MIGRATED_SUFFIX) and not self.world.is_external:
+            self._is_full = False  # our scheduler tries a migrated request again
         return admitted
 
     def _retract_until_all_fit(self) -> None:

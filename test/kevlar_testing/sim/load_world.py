@@ -6,6 +6,7 @@ The invariants look at the schedulers and the clients, and not at what the actor
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Iterator
@@ -17,6 +18,7 @@ from kevlar_testing.fakes.frontend_fakes import FakeChannel, tokenized
 from kevlar_testing.fakes.lifecycles import begin
 from kevlar_testing.sim.load_scheduler import PACE, PREEMPTION_THRESHOLD, PREFIX_TOKENS, Engine, Job, Scheduler
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.group_messages import HARDWARE, QUEUE_RULES, REQUEST_PLACES
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
@@ -31,6 +33,8 @@ REACTION_S = 0.4
 MAX_WAIT_S = 1.0
 #: A router learns of a worker's queue and KV with its next poll, and of a retraction with the one after that.
 DETECTION_S = 2.0
+
+FREE = Standing.FREE
 
 Limit = Literal["places", "kv"]
 
@@ -86,11 +90,15 @@ class LoadWorld(World):
         return MAX_WAIT_S + DETECTION_S * self.is_external + cached_tokens / DEFAULT_TOKENS_PER_S
 
     def _waiting(self) -> Iterator[tuple[Job, Scheduler | None]]:
-        schedulers = self.in_service()
-        yield from ((job, each) for each in schedulers for job in each.queue)
-        for held in self.actor.dispatcher.hold if schedulers else ():
-            request = self.actor.dispatcher.in_flight[held.rid]
-            yield schedulers[0].job_for(request.message, request.delivered_tokens), None
+        """Without the suspects of a crash, which must not be tried on just any replica."""
+        schedulers, dispatcher = self.in_service(), self.actor.dispatcher
+        waiting: list[tuple[Job, Scheduler | None]] = [(job, each) for each in schedulers for job in each.queue]
+        for held in dispatcher.hold if schedulers else ():
+            request = dispatcher.in_flight[held.rid]
+            waiting.append((schedulers[0].job_for(request.message, request.delivered_tokens), None))
+        for job, source in waiting:
+            if job.name in dispatcher.in_flight and dispatcher.judge.standing(dispatcher.in_flight[job.name]) is FREE:
+                yield job, source
 
     def check_waits(self) -> None:
         """No request waits while a group could run it, unless that group is due to a request of higher priority."""
@@ -127,9 +135,13 @@ class LoadWorld(World):
         """No request starts while one of higher priority waits elsewhere, for which this scheduler has KV."""
         now = self.loop.now
         for other, source in self._waiting():
-            if source is not scheduler and now - self._since.get((other.name, scheduler), now) > self._max_wait_s(
-                other.name
-            ):
+            # A router cannot tell a request that it has just sent from one that runs.
+            queued_s = math.inf if source is None else now - other.queued_at
+            is_starting = queued_s < DETECTION_S * self.is_external or (
+                queued_s < REACTION_S and source.has_kv_for(other)
+            )
+            waited_s = now - self._since.get((other.name, scheduler), now)
+            if source is not scheduler and not is_starting and waited_s > self._max_wait_s(other.name):
                 assert job.priority >= other.priority, f"{job.rid} starts before {other.rid} of higher priority"
                 self.coverage["priority kept"] += job.priority > 0
 

@@ -199,7 +199,7 @@ def test_a_retracted_stream_resumes_on_an_idle_group_without_a_failover(is_resum
     play(script)
 
 
-def test_a_request_does_not_return_to_a_queue_before_a_request_has_ended_there():
+def test_a_request_returns_to_a_queue_only_once_before_a_request_has_ended_there():
     """Both groups have free KV, and keep it waiting for a reason that no report shows, such as LoRA slots."""
 
     async def script(w: World) -> None:
@@ -211,7 +211,7 @@ def test_a_request_does_not_return_to_a_queue_before_a_request_has_ended_there()
             await report(w, w.attempt("d").group, "d")
             await report(w, 1 - w.attempt("d").group)
             await asyncio.sleep(0.3)
-        assert (w.attempt("d").group, w.actor.journal.get("d").moves) == (1, 1)
+        assert (w.attempt("d").group, w.actor.journal.get("d").moves) == (1, 3)
         await w.output(0, (w.wire("a"), [1], "x", LENGTH))
         await asyncio.sleep(0.3)
         assert w.attempt("d").group == 0
