@@ -38,6 +38,7 @@ LAUNCH_US = 10.0
 DEVICE_WORK = {
     "sglang_kevlar/upstream/sampling_guard.py:guard": 2,  # with the launch that marks the tokens
     "sglang_kevlar/kv/replication/pool_rows.py:PoolRows._read": 4,
+    "sglang_kevlar/kv/replication/exporter.py:Exporter._slots_at": 3,
 }
 #: SGLang's tensor arithmetic, which is no part of its loop. The last is the sampler of `sglang_cpu`.
 MODEL = ("model_runner.py:ModelRunner.forward", "sampler.py:Sampler.forward", "make_forward.<locals>.forward")
@@ -226,6 +227,8 @@ def main() -> None:
             for size in args.loads:
                 runs = {name: server.measure(args, size, chance) for name, server in sides.items()}
                 results.setdefault(size, []).append(runs)
+                if not (args.lone or args.flags or total(runs["ours"]).per_step(REPLICATION)):
+                    raise RuntimeError(f"KV cache replication is off\n{sides['ours']._log_end()}")
                 share = total(runs["ours"]).share(OURS, REPLICATION)
                 print(f"batch size {size}, round {pair + 1}: {share:.1%}", file=sys.stderr, flush=True)
     print(f"{report.describe(machine)}\n\n{table(results)}")

@@ -15,7 +15,7 @@ from kevlar_testing.e2e.token_requests import exported, request, tokens, wait_li
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(600)]
 
 #: in a step without a message, a report or KV that is due
-MAX_CALLS = 35
+MAX_CALLS = 28
 BATCH_SIZES = (1, 8)
 
 

@@ -83,6 +83,11 @@ class Anything(bytes):
     __hash__ = bytes.__hash__
 
 
+def ignore_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "checksum", lambda block: Whatever())
+    monkeypatch.setattr(store, "checksums", lambda blocks: [Whatever()] * len(blocks))
+
+
 OTHER_KV = "holds other KV|cached KV is not"
 NOT_WHOLE = "believes|does not become whole"
 
@@ -100,7 +105,7 @@ def test_an_acknowledgement_before_storing_is_noticed(monkeypatch):
 
 
 def test_an_unverified_checksum_is_noticed(monkeypatch):
-    monkeypatch.setattr(store, "checksum", lambda data: Whatever())
+    ignore_checksums(monkeypatch)
     caught("cached KV is not")
 
 
@@ -112,7 +117,7 @@ def test_an_unverified_digest_is_noticed(monkeypatch):
 def test_accepting_kv_without_checksum_or_digest_is_noticed_in_the_cache(monkeypatch):
     """The KV bytes of an older message may accompany a valid message."""
     monkeypatch.setattr(store, "digest", lambda block: Anything())
-    monkeypatch.setattr(store, "checksum", lambda data: Whatever())
+    ignore_checksums(monkeypatch)
     monkeypatch.setattr(ShadowWorld, "look", lambda self: None)
     caught(OTHER_KV)
 

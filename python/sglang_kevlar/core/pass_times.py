@@ -21,21 +21,19 @@ MAX_IN_FLIGHT = 256
 
 
 class PassTimes:
-    """Every decode step calls this three times, so the methods call no further function."""
-
     def __init__(self) -> None:
         self.prefill_time = PrefillTime()
         self._parity_tokens = DEFAULT_PARITY_TOKENS / ATTENTION_MARGIN
         #: by kind of pass: the averages of duration, tokens, and tokens times context
         self._averages: dict[str | None, tuple[float, float, float]] = {}
-        #: of each pass in flight: its kind, tokens, tokens times context, launch time and prefill
-        self._in_flight: deque[tuple[str | None, int, int, float, Prefill | None]] = deque(maxlen=MAX_IN_FLIGHT)
-        #: the estimated seconds of the same passes; 0 if unknown
+        #: of each pass in flight: its kind, tokens, tokens times context, launch time and prefill; None if untimed
+        self._in_flight: deque[tuple[str | None, int, int, float, Prefill | None] | None] = deque(maxlen=MAX_IN_FLIGHT)
+        #: the estimated seconds of the timed ones; 0 if unknown
         self._estimates: deque[float] = deque(maxlen=MAX_IN_FLIGHT)
 
     @property
     def usual_s(self) -> float:
-        """For the slowest pass in flight; 0 if that is unknown."""
+        """For the slowest timed pass in flight; 0 if that is unknown."""
         return max(self._estimates) if self._estimates and all(self._estimates) else 0.0
 
     def on_launch(
@@ -52,10 +50,14 @@ class PassTimes:
         self._in_flight.append((kind, tokens, pairs, now, prefill))
         self._estimates.append(seconds * growth if growth > 1 else seconds)
 
+    def on_untimed_launch(self) -> None:
+        """A pass that is like the one before it."""
+        self._in_flight.append(None)
+
     def on_result(self, now: float) -> None:
-        if not self._in_flight:
+        if not self._in_flight or (launch := self._in_flight.popleft()) is None:
             return
-        kind, tokens, pairs, launched_at, prefill = self._in_flight.popleft()
+        kind, tokens, pairs, launched_at, prefill = launch
         took_s, limit_s = now - launched_at, MAX_SAMPLE_FACTOR * self._estimates.popleft()
         if kind is None:
             return

@@ -26,7 +26,8 @@ class Hook(NamedTuple):
     kind: HookType
     #: the optional feature that the hook belongs to (`contract.OPTIONAL`); None if no server starts without the hook
     feature: str | None = None
-    #: whether the hook stays when its feature is switched off, because passes in flight may still need it
+    #: Whether the hook is still called when its feature is switched off. Passes in flight may need it, or it runs in
+    #: every step, where its own test costs less than a wrapper.
     stays: bool = False
 
 

@@ -134,9 +134,6 @@ class KVConnector(SchedulerHooks):
         With the overlap schedule, the next forward pass has been launched by now.
         """
 
-    def after_result(self, batch: ScheduleBatch) -> None:
-        """SGLang has processed the result. The KV of finished requests is in the radix tree."""
-
     def on_idle(self) -> bool:
         """There is no batch. Returns True if work is pending, so that the scheduler must not block on its socket.
 
@@ -207,7 +204,6 @@ class StepHooks:
         self.before_forward = bound(KVConnector.before_forward, connectors)
         self.after_forward = bound(KVConnector.after_forward, connectors)
         self.before_result = bound(KVConnector.before_result, connectors)
-        self.after_result = bound(KVConnector.after_result, connectors)
         self.has_pending_work = [
             each.has_pending_work
             for each in (*connectors, *plugins)

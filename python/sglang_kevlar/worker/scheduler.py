@@ -69,7 +69,7 @@ from sglang_kevlar.worker.messages import (
 from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay, suspects_of
 from sglang_kevlar.worker.pool_reserve import leave_reserve
 from sglang_kevlar.worker.probe_metrics import ProbeMetrics
-from sglang_kevlar.worker.queue_reporter import QueueReporter
+from sglang_kevlar.worker.queue_reporter import REPORT_INTERVAL_S, QueueReporter
 from sglang_kevlar.worker.replicas import as_replica
 from sglang_kevlar.worker.sampler_warmup import compile_sampler
 from sglang_kevlar.worker.sampling_checks import check_forced_decode, check_sampling_guard, check_sampling_kernel
@@ -119,6 +119,10 @@ class KevlarScheduler(scheduler_api.Scheduler):
     #: whether an active connector has `KVConnector.exposes_kv`
     _exposes_kv = False
     _followed_by_requests: tuple[type, ...] = ()
+    #: Until this monotonic time, the heartbeat holds for further decode steps, and no queue report is due.
+    _steady_until = 0.0
+    #: whether a hung GPU can be told from a slow one; a rank of another host may be compiling a kernel unseen
+    _reports_device_waits = False
 
     #: whether this rank is in a later pipeline stage, and so gets its work from the previous stage
     _later_stage = False
@@ -225,6 +229,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         #: because a step may have to wait for the previous batch, and in a pipeline for all microbatches.
         self._running_batch_tokens: deque[int] = deque(maxlen=depth)
         self._pass_times = PassTimes()
+        self._reports_device_waits = self.device == "cuda" and self.server_args.nnodes == 1
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
         if contract.holds("sampling-guard"):
@@ -469,6 +474,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         if self.is_quiet and not recv_reqs:
             super().process_input_requests(recv_reqs)
         else:
+            self._steady_until = 0.0
             recv_reqs = self._with_self_check(recv_reqs)
             with self._intake(recv_reqs):
                 super().process_input_requests(recv_reqs)
@@ -604,6 +610,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
             resume.move_last_to_front(self.waiting_queue)
         if self._queue_reporter is not None:
             self._queue_reporter.on_queued(req)
+            self._steady_until = 0.0
         if not is_retracted and resume.was_accepted(req):
             self._retry_admission()
 
@@ -673,26 +680,11 @@ class KevlarScheduler(scheduler_api.Scheduler):
     # --- forward passes
 
     def run_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> Any:
-        # Noted now: if no other requests run, the next decode step reuses this batch object and changes its mode.
-        is_prefill = batch.forward_mode.is_extend()
-        # On a CPU nothing overlaps with a forward pass, so the next pass would only delay the prefill's first tokens.
-        self.wants_result_early = is_prefill and self.device == "cpu" and self._dp_size == 1
         now = clock.monotonic()
-        if (reporter := self._queue_reporter) is not None:
-            if is_prefill:
-                reporter.on_prefill(batch)
-            if now >= reporter.due_at:
-                reporter.report(self, now)
-        prefill = self._begin_prefill(batch) if is_prefill else None
-        if is_prefill or self._dp_size > 1 or not batch.reqs:
-            kind, tokens, context = self._describe_pass(batch, is_prefill)
+        if now < self._steady_until and batch.forward_mode.is_decode():
+            self._pass_times.on_untimed_launch()
         else:
-            # The oldest request stands for all, so that a decode step needs no loop.
-            kind, tokens, oldest = "decode", self.step_tokens * len(batch.reqs), batch.reqs[0]
-            context = len(oldest.origin_input_ids) + len(oldest.output_ids)
-        self._running_batch_tokens.append(tokens)
-        self._pass_times.on_launch(kind, tokens, context, now, prefill)
-        self.heartbeat.forward(sum(self._running_batch_tokens), self._pass_times.usual_s)
+            self._observe_pass(batch, now)
         for hook in self._hooks.before_forward:
             hook(batch)
         if self._forced.is_active:
@@ -703,6 +695,29 @@ class KevlarScheduler(scheduler_api.Scheduler):
         for hook in self._hooks.after_forward:
             hook(batch, result)
         return result
+
+    def _observe_pass(self, batch: ScheduleBatch, now: float) -> None:
+        """Time the pass that begins, and write its heartbeat. A decode step stands for those until the next report."""
+        # Noted now: if no other requests run, the next decode step reuses this batch object and changes its mode.
+        is_prefill = batch.forward_mode.is_extend()
+        # On a CPU nothing overlaps with a forward pass, so the next pass would only delay the prefill's first tokens.
+        self.wants_result_early = is_prefill and self.device == "cpu" and self._dp_size == 1
+        next_at = now + REPORT_INTERVAL_S
+        if (reporter := self._queue_reporter) is not None:
+            if is_prefill:
+                reporter.on_prefill(batch)
+            if now >= reporter.due_at:
+                reporter.report(self, now)
+            next_at = min(next_at, reporter.due_at)
+        prefill = self._begin_prefill(batch) if is_prefill else None
+        kind, tokens, context = self._describe_pass(batch, is_prefill)
+        self._running_batch_tokens.append(tokens)
+        self._pass_times.on_launch(kind, tokens, context, now, prefill)
+        self.heartbeat.forward(sum(self._running_batch_tokens), usual_s := self._pass_times.usual_s)
+        # The next steps inherit this deadline, so a prefill must have no part in it. And the deadline must not depend
+        # on what other DP ranks or pipeline stages do next.
+        is_steady = not is_prefill and usual_s > 0 and max(self._running_batch_tokens) <= 2 * tokens
+        self._steady_until = next_at if is_steady and self._dp_size == 1 and not self._later_stage else 0.0
 
     def _begin_prefill(self, batch: ScheduleBatch) -> Prefill:
         self._report_started(batch)
@@ -719,7 +734,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         if self._dp_size > 1:  # each DP rank waits for all others
             tokens = sum(batch.global_num_tokens) if batch.global_num_tokens else tokens
             is_prefill = is_prefill or batch.is_extend_in_batch
-        reqs = batch.reqs if is_prefill else batch.reqs[:1]
+        reqs = batch.reqs if is_prefill else batch.reqs[:1]  # in a decode step, the oldest request stands for all
         context = max((len(req.origin_input_ids) + len(req.output_ids) for req in reqs), default=0)
         return None if has_media else "prefill" if is_prefill else "decode", int(tokens), context
 
@@ -744,7 +759,16 @@ class KevlarScheduler(scheduler_api.Scheduler):
                     connector.on_request_started(req)
 
     def process_batch_result(self, batch: ScheduleBatch, result: Any) -> None:
-        self._wait_for_forward(result)
+        # SGLang waits for the forward pass only later. If another rank has crashed, the pass may have computed garbage,
+        # which must not be replicated. A rank that leaves its epoch is interrupted here at the latest.
+        if self._reports_device_waits:
+            self.heartbeat.wait_for_device(True)
+        if result.copy_done is not None:
+            result.copy_done.synchronize()
+        elif self._exposes_kv and self.device == "cuda" and get_parallel().pp_size == 1:
+            torch.cuda.current_stream().synchronize()  # a pipeline has waited already
+        if self._reports_device_waits:
+            self.heartbeat.wait_for_device(False)
         self._pass_times.on_result(clock.monotonic())
         if isinstance(result, GenerationBatchResult) and isinstance(result.next_token_ids, torch.Tensor):
             watch_for_markers(batch.reqs, result.next_token_ids.tolist())
@@ -757,22 +781,6 @@ class KevlarScheduler(scheduler_api.Scheduler):
             super().process_batch_result(batch, result)
         if self._forced.is_active:
             self._forced.check(batch)
-        for hook in self._hooks.after_result:
-            hook(batch)
-
-    def _wait_for_forward(self, result: Any) -> None:
-        """Wait until the forward pass has completed, as SGLang does right after this.
-
-        If another rank has crashed, the pass may have computed garbage, which must not be replicated. A rank that
-        leaves its epoch is interrupted here at the latest.
-        """
-        # A rank of another host may be compiling a kernel, which this host cannot see.
-        self.heartbeat.wait_for_device(self.device == "cuda" and self.server_args.nnodes == 1)
-        if result.copy_done is not None:
-            result.copy_done.synchronize()
-        elif self._exposes_kv and self.device == "cuda" and get_parallel().pp_size == 1:
-            torch.cuda.current_stream().synchronize()  # a pipeline has waited already
-        self.heartbeat.wait_for_device(False)
 
     # --- idle
 
@@ -802,7 +810,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
         super()._record_scheduler_state_for_paused_engine()
 
     def _report_idle(self) -> None:
-        self.is_quiet = False
+        self.is_quiet, self._steady_until = False, 0.0
         self._running_batch_tokens.clear()
         self._pass_times.on_idle()
         self.heartbeat.idle()

@@ -13,7 +13,6 @@ import pytest
 from kevlar_testing.fakes.shadow_world import LAYOUT, Peer, Proxy, Source, Store
 from kevlar_testing.running_clock import RunningClock
 from sglang_kevlar.core import clock
-from sglang_kevlar.kv.replication import counters
 from sglang_kevlar.kv.replication import sender as sender_module
 from sglang_kevlar.kv.replication import server as server_module
 from sglang_kevlar.kv.transport import Transport, TransportError, choose, require
@@ -89,7 +88,6 @@ def make_world(transport: str, directory: Any, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(server_module, "POLL_INTERVAL_MS", 20)
     monkeypatch.setattr(sender_module, "IDLE_POLL_MS", 20)
     monkeypatch.setattr(sender_module, "RESYNC_BACKOFF_S", 0.0)
-    monkeypatch.setattr(counters, "WRITE_INTERVAL_S", 0.02)
     world = World(directory, transport)
     yield world
     world.end()

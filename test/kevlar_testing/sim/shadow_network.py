@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import abc
 import heapq
 import itertools
 from collections import deque
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 import zmq
@@ -57,7 +57,7 @@ class Network:
         data = parts[part]
         if faults.should_inject(f"{kind} cut short", 0.004):
             data = data[: faults.random.randrange(len(data))]
-        if part and data and faults.should_inject(f"{kind} damaged", 0.004):  # KV beside the message
+        if part and data and faults.should_inject(f"{kind} damaged", 0.01):  # KV beside the message
             at = faults.random.randrange(len(data))
             data = data[:at] + bytes([data[at] ^ (1 << faults.random.randrange(8))]) + data[at + 1 :]
         parts = [*parts[:part], data, *parts[part + 1 :]]
@@ -90,25 +90,43 @@ class Network:
         return not self._way
 
 
-class StoreSocket:
+class _Socket(abc.ABC):
+    _unsent_frames: tuple[bytes, ...] = ()
+
+    def send(self, frame: bytes | memoryview, flags: int, copy: bool) -> None:
+        self._unsent_frames += (bytes(frame),)
+        if not flags & zmq.SNDMORE:
+            message, self._unsent_frames = list(self._unsent_frames), ()
+            self._send_message(message)
+
+    @abc.abstractmethod
+    def _send_message(self, frames: list[bytes]) -> None: ...
+
+
+class StoreSocket(_Socket):
     """ROUTER: a store's end."""
 
     def __init__(self, network: Network, group: int, endpoint: str) -> None:
         self.network, self.group = network, group
         self.inbox: deque[list[bytes]] = deque()
+        self._unread_frames: list[bytes] = []
         self.peers: dict[bytes, SourceSocket] = {}
         network.stores[endpoint] = self
 
-    def recv_multipart(self, flags: int, copy: bool) -> list[zmq.Frame]:
+    def recv(self, flags: int, copy: bool) -> zmq.Frame:
         assert not copy
-        if not self.inbox:
-            raise zmq.Again
-        frames = self.inbox.popleft()
-        if (peer := self.peers.get(frames[0])) is not None:
-            peer.unread -= 1
-        return [zmq.Frame(frame) for frame in frames]
+        if not self._unread_frames:
+            if not self.inbox:
+                raise zmq.Again
+            self._unread_frames = self.inbox.popleft()
+            if (peer := self.peers.get(self._unread_frames[0])) is not None:
+                peer.unread -= 1
+        first, *self._unread_frames = self._unread_frames
+        frame = zmq.Frame(first)
+        frame.more = bool(self._unread_frames)
+        return frame
 
-    def send_multipart(self, frames: list[bytes], flags: int) -> None:
+    def _send_message(self, frames: list[bytes]) -> None:
         """As in ZMQ, a message that cannot be sent is dropped silently."""
         name = frames[0]
         peer = self.peers.get(name)
@@ -120,7 +138,7 @@ class StoreSocket:
         self.network.post((self.group, peer.group), frames[1:], lambda parts: peer.arrive(name, parts), "answer")
 
 
-class SourceSocket:
+class SourceSocket(_Socket):
     """DEALER: a source's end. Over TCP its connection may break; it then reconnects under a new identity."""
 
     def __init__(self, network: Network, group: int, endpoint: str) -> None:
@@ -136,8 +154,7 @@ class SourceSocket:
     def _new_name(self) -> bytes:
         return f"socket{next(self.network.names)}".encode()
 
-    def send_multipart(self, parts: list[Any], flags: int, copy: bool) -> None:
-        message = [bytes(part) for part in parts]
+    def _send_message(self, message: list[bytes]) -> None:
         store = self.network.stores.get(self.endpoint)
         if self.unread >= HIGH_WATER:
             self.network.faults.counts["store does not read"] += 1
@@ -228,7 +245,7 @@ class Windows:
 
         if faults.should_inject("write failed", 0.003):
             raise TransportError("simulated")
-        if faults.should_inject("write lost", 0.004):
+        if faults.should_inject("write lost", 0.01):
             return
         if faults.should_inject("write damaged", 0.01):
             data[faults.random.randrange(size)] ^= 1 << faults.random.randrange(8)

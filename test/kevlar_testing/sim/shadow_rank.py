@@ -200,8 +200,7 @@ class SimRank:
             self.result(batch, ready)
 
     def result(self, batch: Any, reqs: list[Request]) -> None:
-        exporter = self.shadow.exporter
-        exporter.before_result(batch)
+        self.shadow.exporter.before_result(batch)
         for req in reqs:
             for _ in range(self.world.faults.random.randrange(1, 4)):
                 if len(req.output_ids) < req.max_new and len(req.tokens) < LONGEST:
@@ -218,13 +217,13 @@ class SimRank:
                     self.release(req)
                 else:
                     self.keep(req)
-        exporter.after_result(batch)
 
     def keep(self, req: Request) -> None:
         self.tree.add(req.tokens[: len(req.slots)], req.origin, req.slots, 0)
 
     def release(self, req: Request) -> None:
         self.pool.free += req.slots
+        req.kv.holds_kv = False
 
     def abort(self, req: Request) -> None:
         """The request disappears outside result processing."""

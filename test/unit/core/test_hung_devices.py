@@ -70,6 +70,15 @@ def test_a_compilation_does_not_hide_the_next_hang():
     assert run(times, "decode", 8, 0.02) < 0.04
 
 
+def test_the_result_of_an_untimed_pass_is_no_sample_for_the_pass_behind_it():
+    times = PassTimes()
+    times.on_untimed_launch()
+    times.on_launch("decode", 8, 8, 0.0)
+    times.on_result(0.01)
+    times.on_result(0.02)
+    assert run(times, "decode", 8, 0.02) == 0.02
+
+
 def test_passes_without_results_are_bounded():
     times = PassTimes()
     for _ in range(10 * MAX_IN_FLIGHT):

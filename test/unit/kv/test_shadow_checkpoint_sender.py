@@ -49,7 +49,7 @@ class Sender:
     def queue(self, spans: list[Span], rows: Any) -> None:
         runs, keys, tokens, _ = contents_of(spans, BLOCK, are_running=True)
         data = np.empty((len(keys), BLOCK_BYTES), np.uint8)
-        assert len(spans) > 1 or belong(keys, runs[0].parent, tokens)
+        assert len(spans) > 1 or belong(keys, [runs[0].parent, *keys[:-1]], tokens)
         pack(rows.read(0, len(keys) * BLOCK), BLOCK, data)
         sums = [checksum(block.data) for block in data]
         parcel = ParcelMessage(session="", sequence=0, offset=0, runs=runs, keys=keys, checksums=sums, tokens=b"")
@@ -245,7 +245,7 @@ def test_checkpoints_count_in_the_budget_and_are_evictable_once_their_request_ha
     rank.decode(20, first, second)
     assert rank.find(first) and not rank.find(second) and not rank.sender.store.evicted
     first.finished_reason = "length"
-    rank.exporter.after_result(Mock(reqs=[first]))
+    rank.exporter.idle()
     assert rank.find(first)
     rank.decode(400, second)
     assert rank.find(second).checkpoints == (512, 336) and not rank.find(first)

@@ -13,7 +13,7 @@ import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from kevlar_testing.fakes.scheduler_fakes import TextRequest
-from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL_STEPS, Exporter
+from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL_STEPS, LARGE_BATCH_SIZE, Exporter
 from sglang_kevlar.kv.replication.keys import KeyChain, belong, root_key
 from sglang_kevlar.kv.replication.link_state import MAX_RESENDS, SentSequence, ShadowLink, Span
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
@@ -67,7 +67,7 @@ class Sender:
             assert key not in self.sent, "sent twice"
             self.sent[key] = rows[at : at + BLOCK]
         tokens = sequence.tokens[begin * BLOCK : last * BLOCK].tobytes()
-        assert belong(keys, sequence.chain.parent_of(begin), tokens) and sequence.origin == self.origin
+        assert belong(keys, [sequence.chain.parent_of(begin), *keys[:-1]], tokens) and sequence.origin == self.origin
         if sequence.runs:
             self.link.running.add(sequence.request)
         self.order.append(sequence.request if sequence.runs else None)
@@ -141,7 +141,6 @@ class World:
         self.exporter.before_result(batch)
         for req in reqs:
             req.output_ids.append(1)
-        self.exporter.after_result(batch)
 
     def decode(self, steps: int, *reqs: Any, last: bool = False) -> None:
         mode = SimpleNamespace(is_decode=lambda: True, is_extend=lambda: False)
@@ -152,7 +151,8 @@ class World:
                 req.output_ids.append(1)
                 if last and step == steps - 1:
                     req.finished_reason = "length"
-            self.exporter.after_result(batch)
+        if last:
+            self.exporter.idle()
 
     def keys(self, req: Any, content: str = CONTENT) -> list[bytes]:
         tokens = req.origin_input_ids + req.output_ids[:-1]
@@ -458,3 +458,31 @@ def test_alternating_microbatches_of_a_pipeline_are_all_exported():
         for req in reqs:
             world.decode(1, req)
     assert [req.kevlar_sequence.sent for req in reqs] == [8, 8]
+
+
+def test_a_request_that_finishes_between_two_exports_is_ended_and_completed_by_the_second(world: World) -> None:
+    short, long = world.request("s", [7] * 47, row=0), world.request("l", [8] * 64, row=1)
+    world.prefill(short, long)
+    world.decode(1, short, long)
+    short.finished_reason, world.tree.cached[(*[7] * 47, 1)] = "length", world.table[0, :48].tolist()
+    world.decode(DECODE_INTERVAL_STEPS - 1, long)
+    assert world.sender.ended_requests == [b"s"]
+    world.assert_holds(short, 3)
+
+
+def test_a_rank_that_only_prefills_keeps_no_request_that_has_left(world: World) -> None:
+    for number in range(100):
+        req = world.request(str(number), [number] * 32, row=0)
+        world.prefill(req)
+        req.kv.holds_kv, req.finished_reason = False, "length" if number % 2 else None
+    assert len(world.exporter._running) == 1 and len(world.sender.ended_requests) == 99
+
+
+@pytest.mark.parametrize("batch_size", [1, LARGE_BATCH_SIZE])
+def test_less_than_two_blocks_of_a_request_are_ever_left_unsent(world: World, batch_size: int) -> None:
+    reqs = [world.request(str(number), [number] * (33 + number), row=0) for number in range(batch_size)]
+    world.prefill(*reqs)
+    for _ in range(10 * BLOCK):
+        world.decode(1, *reqs)
+        unsent = [len(req.origin_input_ids + req.output_ids) - req.kevlar_sequence.sent * BLOCK for req in reqs]
+        assert max(unsent) <= 2 * BLOCK - 4, "the rest is for the steps that pass during the transit"

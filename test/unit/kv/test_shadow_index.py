@@ -79,6 +79,8 @@ class IndexMachine(RuleBasedStateMachine):
     def drop(self, path: str) -> None:
         for request in [request for request, leaf in self.leaves.items() if leaf == path]:
             self.set_leaf(request, path[:-1] or None)
+        if path[:-1]:
+            self.held[path[:-1]].used = max(self.held[path[:-1]].used, self.held[path].used)
         del self.held[path]
 
     # -- operations

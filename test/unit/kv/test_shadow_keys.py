@@ -91,15 +91,15 @@ def test_keys_match_only_their_own_tokens(sequence: array[int], data: st.DataObj
     root = b"r" * KEY_BYTES
     keys = keys_of(sequence, root)
     start = data.draw(st.integers(0, len(keys) - 1))
-    parent = keys[start - 1] if start else root
+    parents = [root, *keys[:-1]][start:]
     own = sequence[start * BLOCK :]
-    assert belong(keys[start:], parent, own.tobytes())
+    assert belong(keys[start:], parents, own.tobytes())
     wrong = own[:]
     wrong[data.draw(st.integers(0, len(wrong) - 1))] ^= 1
-    assert not belong(keys[start:], parent, wrong.tobytes())
-    assert not belong(keys[start:], b"p" * KEY_BYTES, own.tobytes())
+    assert not belong(keys[start:], parents, wrong.tobytes())
+    assert not belong(keys[start:], [b"p" * KEY_BYTES, *parents[1:]], own.tobytes())
     # A first block cannot be checked, but the blocks after it can.
-    assert belong(keys[:1], None, wrong[:BLOCK].tobytes())
+    assert belong(keys[:1], [None], wrong[:BLOCK].tobytes())
     changed = keys[:]
     changed[0] = b"x"
-    assert belong(changed, None, sequence.tobytes()) == (len(keys) == 1)
+    assert belong(changed, [None, *changed[:-1]], sequence.tobytes()) == (len(keys) == 1)

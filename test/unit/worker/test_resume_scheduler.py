@@ -15,6 +15,7 @@ from kevlar_testing.fakes.beats import Beats
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, enqueue, idle_worker, queue_of
 from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.pass_times import PassTimes
 
 torchvision_shim.install()
@@ -30,6 +31,7 @@ from sglang_kevlar.kv.replication.connector import ReplicationConnector  # noqa:
 from sglang_kevlar.worker import scheduler as scheduler_module  # noqa: E402
 from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput  # noqa: E402
+from sglang_kevlar.worker.queue_reporter import REPORT_INTERVAL_S  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 
@@ -193,7 +195,7 @@ def beats(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beats]:
 
 def batch(requests: int, extend_tokens: int = 0) -> Any:
     return SimpleNamespace(
-        forward_mode=SimpleNamespace(is_extend=lambda: extend_tokens > 0),
+        forward_mode=ForwardMode.EXTEND if extend_tokens else ForwardMode.DECODE,
         reqs=[TextRequest(rid=f"r{i}") for i in range(requests)],
         # a decode batch keeps this value from its prefill
         extend_num_tokens=extend_tokens or 999,
@@ -231,15 +233,16 @@ def test_kv_is_exported_after_the_forward_pass_completes_and_not_if_the_epoch_en
 ) -> None:
     """On a device the forward pass may still wait for another rank, and an aborted pass leaves garbage in the KV."""
     order: list[str] = []
-    exporter = SimpleNamespace(before_result=lambda _: order.append("copied"), after_result=lambda _: None)
+    exporter = SimpleNamespace(before_result=lambda _: order.append("copied"))
     auditor = SimpleNamespace(before_result=lambda _: order.append("audited"))
     connector: Any = ReplicationConnector.__new__(ReplicationConnector)
-    connector.shadow, connector.promoter = SimpleNamespace(exporter=exporter), SimpleNamespace(auditor=auditor)
+    connector.shadow = SimpleNamespace(exporter=exporter, follow_payoff=lambda: None)
+    connector.promoter = SimpleNamespace(auditor=auditor)
     scheduler.set_features([connector])
     scheduler._forced = SimpleNamespace(is_active=False)
     monkeypatch.setattr(Scheduler, "process_batch_result", lambda *_: order.append("processed"))
     done = SimpleNamespace(synchronize=lambda: order.append("done"))
-    scheduler.process_batch_result(batch(1), SimpleNamespace(copy_done=done))
+    scheduler.process_batch_result(batch(1, 5), SimpleNamespace(copy_done=done))
     assert order == ["done", "copied", "audited", "processed"]
 
     def leave() -> None:
@@ -259,8 +262,9 @@ def test_a_result_without_an_event_is_waited_for_on_a_device(
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
     monkeypatch.setattr(scheduler_module, "get_parallel", lambda: SimpleNamespace(pp_size=stages))
     scheduler.device, scheduler._exposes_kv = device, True
-    scheduler._wait_for_forward(SimpleNamespace(copy_done=None))
-    assert order == ["done"] * waits
+    monkeypatch.setattr(Scheduler, "process_batch_result", lambda *_: order.append("processed"))
+    scheduler.process_batch_result(batch(1), SimpleNamespace(copy_done=None))
+    assert order == ["done"] * waits + ["processed"]
 
 
 def test_heartbeat_reports_control_requests_and_is_idle_during_a_pause(scheduler: Any, beats: Beats) -> None:
@@ -269,6 +273,33 @@ def test_heartbeat_reports_control_requests_and_is_idle_during_a_pause(scheduler
     scheduler.process_input_requests([FlushCacheReqInput()])
     scheduler._record_scheduler_state_for_paused_engine()
     assert beats.seen == [2, "control", 2, "idle"]
+
+
+def test_decode_steps_share_a_heartbeat_until_it_is_old_or_something_else_happens(
+    scheduler: Any, beats: Beats, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Scheduler, "process_batch_result", lambda *_: None)
+    monkeypatch.setattr(KevlarScheduler, "_report_started", lambda *_: None)
+    now = 100.0
+    monkeypatch.setattr(clock, "monotonic", lambda: now)
+
+    def beats_of(steps: int, extend_tokens: int = 0) -> list[Any]:
+        nonlocal now
+        beats.seen.clear()
+        for _ in range(steps):
+            scheduler.run_batch(batch(1 if extend_tokens else 2, extend_tokens))
+            now += REPORT_INTERVAL_S / 19.5
+            scheduler.process_batch_result(None, SimpleNamespace(copy_done=None))
+        return beats.seen
+
+    assert beats_of(21) == [2, 4], "the first step has no estimate yet"
+    assert beats_of(41) == [4, 4, 4]
+    assert beats_of(1, 500) == [502]
+    assert beats_of(10) == [502, 4], "no later step has the prefill's deadline"
+    scheduler.process_input_requests([FlushCacheReqInput()])
+    assert beats_of(10) == [4]
+    scheduler.on_idle()
+    assert beats_of(10) == [2]
 
 
 def test_the_scheduler_runs_without_a_heartbeat(scheduler: Any, beats: Beats, monkeypatch: pytest.MonkeyPatch) -> None:

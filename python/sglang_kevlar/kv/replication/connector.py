@@ -131,15 +131,13 @@ class ReplicationConnector(KVConnector):
             self.shadow.exporter.begin(req)
 
     def before_result(self, batch: ScheduleBatch, result: Any) -> None:
+        is_decode = batch.forward_mode.is_decode()
         if self.shadow is not None:
-            if batch.forward_mode.is_extend():
+            if not is_decode:
                 self.shadow.follow_payoff()
             self.shadow.exporter.before_result(batch)
-        self.promoter.auditor.before_result(batch)
-
-    def after_result(self, batch: ScheduleBatch) -> None:
-        if self.shadow is not None:
-            self.shadow.exporter.after_result(batch)
+        if not is_decode:
+            self.promoter.auditor.before_result(batch)
 
     def on_idle(self) -> bool:
         if self.shadow is None:

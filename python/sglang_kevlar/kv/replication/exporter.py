@@ -11,8 +11,7 @@ from __future__ import annotations
 import time
 import weakref
 from collections import deque
-from itertools import compress
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -34,13 +33,15 @@ from sglang_kevlar.kv.replication.sender import ShadowSender
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 
-#: decode steps between two exports: one large copy costs the loop less than many small ones
+#: Decode steps between two exports: one large copy costs the loop less than many small ones. A failover recomputes
+#: these tokens, a block that is not full, and what was in transit; together they should stay within two blocks.
 DECODE_INTERVAL_STEPS = 8
+#: A batch of this size has new blocks at every export, and its steps are longer, so that fewer pass during the transit.
+LARGE_BATCH_SIZE, LARGE_BATCH_INTERVAL_STEPS = 16, 12
 #: how many finished sequences are remembered, to be sent to a new target
 MAX_FINISHED = 1024
 #: how long exports pause after a copy has run out of memory
 NO_MEMORY_PAUSE_S = 5.0
-_FINISHED_REASON = attrgetter("finished_reason")
 
 
 class Exporter:
@@ -67,11 +68,13 @@ class Exporter:
         """
         self._rows = rows
         self._block = block
-        self._req_to_token = req_to_token
+        self._row_slots = req_to_token.shape[1]
+        #: a view of ``req_to_token``: row i has the slots of the block that begins at position i of the flattened table
+        self._blocks_at = req_to_token.view(-1).unfold(0, block, 1)
         self._tree = tree
         self._sender = sender
         self.min_context = max(min_context, block)
-        self._interval_steps = max(1, DECODE_INTERVAL_STEPS // step_tokens)
+        self._step_tokens = step_tokens
         self._microbatches = microbatches
         self._is_bigram = is_bigram
         self._checkpoints, self._sends_rows = checkpoints, sends_rows
@@ -79,8 +82,10 @@ class Exporter:
         self._counters = counters
         #: the name of the weights; empty while they change
         self.content = ""
-        #: counts all decode steps
-        self._decode_steps = 0
+        #: the decode steps since the last export, and those between that and the next
+        self._decode_steps, self._interval_steps = 0, max(1, DECODE_INTERVAL_STEPS // step_tokens)
+        #: by their `id`: the requests that were prefilled, until an export finds that they have left the batch
+        self._running: dict[int, Req] = {}
         #: whether the last export left KV of a running request unsent
         self._has_backlog = False
         #: whether a decode batch was exported since the rank was idle; until then, prefills give the coverage
@@ -116,6 +121,7 @@ class Exporter:
 
     def forget(self) -> None:
         """Forget the finished sequences: their KV was flushed, or belongs to other weights."""
+        self._collect_finished()
         self._finished.clear()
         self._finished_tokens = 0
         self._behind.clear()
@@ -127,11 +133,18 @@ class Exporter:
             return
         is_decode = batch.forward_mode.is_decode()
         self._decode_steps += is_decode
+        if self._decode_steps >= self._interval_steps:
+            steps = DECODE_INTERVAL_STEPS if len(batch.reqs) < LARGE_BATCH_SIZE else LARGE_BATCH_INTERVAL_STEPS
+            self._decode_steps, self._interval_steps = 0, max(1, steps // self._step_tokens)
         # Each microbatch of a pipeline gets its turn.
-        is_due = not is_decode or self._decode_steps % self._interval_steps < self._microbatches
+        is_due = not is_decode or self._decode_steps < self._microbatches
         if not (is_due or self._has_backlog or self._checkpoints):
             return
         started = time.thread_time()
+        if not is_decode:
+            self._running.update({id(req): req for req in batch.reqs})
+        if is_due and len(self._running) > len(batch.reqs):
+            self._collect_finished()
         if (link := self._current_link()) is not None:
             # Checkpoints go first, because SGLang soon overwrites them.
             if self._checkpoints is not None:
@@ -142,22 +155,14 @@ class Exporter:
                     self._catch_up(link)
             elif batch.forward_mode.is_extend():
                 self._has_backlog |= self._export(batch, link, is_decode)
-        self._counters.scheduler_cpu_s += time.thread_time() - started
-
-    def after_result(self, batch: ScheduleBatch) -> None:
-        """Finished requests are in the radix tree now. Their unsent KV is copied from there."""
-        if not any(map(_FINISHED_REASON, batch.reqs)):
-            return
-        started = time.thread_time()
-        for req in compress(batch.reqs, map(_FINISHED_REASON, batch.reqs)):
-            if (sequence := req.__dict__.pop("kevlar_sequence", None)) is not None:
-                self._finish(req, sequence)
-        if self._link is not None and not self._has_backlog:  # running requests go first
-            self._catch_up(self._link)
+                if not self._has_backlog:  # running requests go first
+                    self._catch_up(link)
         self._counters.scheduler_cpu_s += time.thread_time() - started
 
     def idle(self) -> None:
         started = time.thread_time()
+        self._collect_finished()
+        self._running.clear()
         self._has_backlog = self._is_decoding = False
         self._counters.running_tokens = self._counters.covered_tokens = 0
         if (link := self._current_link()) is not None:
@@ -194,11 +199,11 @@ class Exporter:
     def _export_blocks(self, due: list[tuple[int, Req, SentSequence]], link: ShadowLink) -> int:
         """``due``: see `_with_new_blocks`. Returns how many blocks had to be left for later."""
         spans: list[Span] = []
-        #: where each block begins in the flattened `_req_to_token`
+        #: where each block begins in the flattened ``req_to_token``
         starts: list[int] = []
         #: Blocks that an earlier request of this batch exports already.
         queued: set[bytes] = set()
-        free, wanted, block, width = self._free_blocks(), 0, self._block, self._req_to_token.shape[1]
+        free, wanted, block, width = self._free_blocks(), 0, self._block, self._row_slots
         # Longest first: they would cost most to recompute.
         for blocks, req, sequence in sorted(due, key=itemgetter(0), reverse=True):
             sequence.follow(link)
@@ -279,9 +284,8 @@ class Exporter:
         return found, followed
 
     def _slots_at(self, starts: list[int]) -> torch.Tensor:
-        """The slots of the blocks that begin at ``starts``, in one launch."""
-        positions = np.add.outer(starts, np.arange(self._block)).ravel()
-        return self._req_to_token.view(-1).index_select(0, to_device(positions, self._req_to_token.device))
+        """The slots of the blocks that begin at ``starts``. One kernel gathers all."""
+        return self._blocks_at[to_device(np.array(starts), self._blocks_at.device)].view(-1)
 
     def _free_blocks(self) -> int:
         """How many blocks may be exported now."""
@@ -304,6 +308,14 @@ class Exporter:
         return True
 
     # -- finished requests
+
+    def _collect_finished(self) -> None:
+        """Finished requests are in the radix tree. Their unsent KV is copied from there."""
+        # A request without KV was retracted and comes back with a prefill, or was aborted without a result.
+        for req in [req for req in self._running.values() if req.finished_reason or not req.kv.holds_kv]:
+            del self._running[id(req)]
+            if req.finished_reason and (sequence := req.__dict__.pop("kevlar_sequence", None)) is not None:
+                self._finish(req, sequence)
 
     def _finish(self, req: Req, sequence: SentSequence) -> None:
         # The last token was sampled and never an input: it has no KV.

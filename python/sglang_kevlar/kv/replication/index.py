@@ -11,7 +11,8 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from sglang_kevlar.kv.replication.keys import STEM_BYTES
 
@@ -19,8 +20,7 @@ from sglang_kevlar.kv.replication.keys import STEM_BYTES
 Origin = tuple[str | None, str | None]
 
 
-@dataclass(slots=True)
-class Block:
+class Block(msgspec.Struct, gc=False):
     slot: int
     #: key of the block before this one; None for the first block of a sequence
     parent: bytes | None
@@ -33,7 +33,7 @@ class Block:
     #: number of running source requests that end with this block; its ancestors are held by their children
     live: int = 0
     pins: int = 0
-    #: logical time of the last use of this block or of a descendant
+    #: Logical time of the last use. A block is evicted after its children, and inherits their times then.
     used: int = 0
 
     @property
@@ -64,6 +64,10 @@ class StoreIndex:
     def __contains__(self, key: bytes) -> bool:
         return key in self._blocks
 
+    def keys(self) -> Collection[bytes]:
+        """A view that follows all changes."""
+        return self._blocks.keys()
+
     def get(self, key: bytes) -> Block:
         return self._blocks[key]
 
@@ -80,7 +84,8 @@ class StoreIndex:
     ) -> tuple[int | None, list[bytes]]:
         """Allocate a slot for a new block. Returns the slot, and the keys of the blocks evicted for it.
 
-        ``live``: a running request needs the block. The slot is None if the parent is missing or nothing is evictable.
+        ``live``: a running request needs the block, and the caller passes it to `extend_live` next. The slot is None if
+        the parent is missing or nothing is evictable.
         """
         assert key not in self._blocks
         parent_block = None
@@ -88,32 +93,29 @@ class StoreIndex:
             parent_block = self._blocks.get(parent)
             if parent_block is None:
                 return None, []
-            parent_block.pins += 1  # the parent must not be evicted for its own child
+            parent_block.children += 1  # already, so that the parent is not evicted for its own child
         evicted = [] if self._free else self._evict(live)
-        if parent_block is not None:
-            parent_block.pins -= 1
         if not self._free:
-            self._mark_evictable(parent)
+            if parent_block is not None:
+                parent_block.children -= 1
+                self._mark_evictable(parent)
             return None, evicted
-        slot = self._free.pop()
-        depth = 0
-        if parent_block is not None:
-            parent_block.children += 1
-            depth = parent_block.depth + 1
-        else:
+        if parent_block is None:
             self._roots.setdefault(key[:STEM_BYTES], set()).add(key)
+        slot, depth = self._free.pop(), 0 if parent_block is None else parent_block.depth + 1
         self._uses += 1
         self._blocks[key] = Block(slot, parent, depth, checksum, tokens, origin, used=self._uses)
-        self._mark_evictable(key)
+        if not live:
+            self._mark_evictable(key)
         return slot, evicted
 
     def extend_live(self, request: bytes, leaf: bytes) -> None:
         """The context of a running ``request`` now ends with the block ``leaf``, which the store holds."""
-        before = self._leaves.get(request)
+        before, block = self._leaves.get(request), self._blocks[leaf]
         if before == leaf:
             return
-        self._blocks[leaf].live += 1
-        if before is not None and before == self._blocks[leaf].parent:
+        block.live += 1
+        if before is not None and before == block.parent:
             self._blocks[before].live -= 1
         else:
             self.end_live(request)
@@ -122,7 +124,7 @@ class StoreIndex:
     def end_live(self, request: bytes) -> None:
         if (leaf := self._leaves.pop(request, None)) is not None:
             self._blocks[leaf].live -= 1
-            self._use(self.path(leaf))
+            self._use([leaf])
 
     def discard(self, request: bytes) -> list[bytes]:
         """End a request, and remove those of its blocks that nothing else needs. Returns their keys."""
@@ -255,7 +257,9 @@ class StoreIndex:
         assert block.idle
         self._free.append(block.slot)
         if block.parent is not None:
-            self._blocks[block.parent].children -= 1
+            parent = self._blocks[block.parent]
+            parent.children -= 1
+            parent.used = max(parent.used, block.used)
             self._mark_evictable(block.parent)
         elif len(roots := self._roots[key[:STEM_BYTES]]) > 1:
             roots.remove(key)

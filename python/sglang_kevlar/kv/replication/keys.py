@@ -20,6 +20,7 @@ STEM_BYTES = 14
 #: minimum tokens per block; larger pages make larger blocks
 MIN_BLOCK_TOKENS = 16
 CHECKPOINT_SUFFIX = b"\0checkpoint"
+_EMPTY_DIGEST = blake2b(digest_size=KEY_BYTES)
 
 
 def block_tokens(page_size: int) -> int:
@@ -41,24 +42,31 @@ def root_key(content: str, extra_key: str | None, cache_salt: str | None) -> byt
     return digest.digest()
 
 
+def _key_of(parent_and_tokens: bytes) -> bytes:
+    digest = _EMPTY_DIGEST.copy()  # faster than a new one
+    digest.update(parent_and_tokens)
+    return digest.digest()
+
+
 def keys_behind(key: bytes, tokens: bytes, width: int) -> list[bytes]:
     """The keys of the blocks that follow block ``key``. Each block covers ``width`` bytes of ``tokens``."""
     keys = []
     for start in range(0, len(tokens), width):
-        key = blake2b(key + tokens[start : start + width], digest_size=KEY_BYTES).digest()
+        key = _key_of(key + tokens[start : start + width])
         keys.append(key)
     return keys
 
 
-def belong(keys: Sequence[bytes], parent: bytes | None, tokens: bytes) -> bool:
-    """Whether ``keys`` are the keys of ``tokens`` (int64, equally many per key) after the block ``parent``.
+def belong(keys: Sequence[bytes], parents: Sequence[bytes | None], tokens: bytes) -> bool:
+    """Whether ``keys`` are the keys of ``tokens`` (int64, equally many per key), each after its block of ``parents``.
 
     The first block of a sequence has no parent here, so its key cannot be checked.
     """
     width = len(tokens) // len(keys)
-    if parent is None:
-        parent, keys, tokens = keys[0], keys[1:], tokens[width:]
-    return keys_behind(parent, tokens, width) == list(keys)
+    for key, parent, start in zip(keys, parents, range(0, len(tokens), width), strict=True):
+        if parent is not None and key != _key_of(parent + tokens[start : start + width]):
+            return False
+    return True
 
 
 def checkpoint_keys(keys: Sequence[bytes], position: int, block: int, blocks: int) -> list[bytes]:

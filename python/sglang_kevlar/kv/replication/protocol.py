@@ -112,6 +112,14 @@ class ParcelMessage(msgspec.Struct, frozen=True, kw_only=True, tag="parcel"):
     #: cryptographic digest of each block (`kv.transport.digest`); empty if the transport needs none
     digests: list[bytes] = []
 
+    def parents(self) -> list[bytes | None]:
+        """For each block, the key of the block before it in its sequence."""
+        parents: list[bytes | None] = [None, *self.keys[:-1]]
+        first = 0
+        for run in self.runs:
+            parents[first], first = run.parent, first + run.blocks
+        return parents
+
 
 class EndedMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ended"):
     """Requests have finished, so their blocks lose their protection from eviction."""

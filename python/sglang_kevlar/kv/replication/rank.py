@@ -217,6 +217,7 @@ class RankShadow:
         self.exporter.set_content(content)
         try:
             yield
+            self.exporter.idle()  # sends the last blocks of a finished request
         finally:
             self.exporter = self._serving_exporter
 

@@ -39,7 +39,7 @@ from sglang_kevlar.kv.replication.protocol import (
     ShadowCounters,
     StoreAddress,
 )
-from sglang_kevlar.kv.replication.sockets import SEND_QUEUE_MESSAGES
+from sglang_kevlar.kv.replication.sockets import SEND_QUEUE_MESSAGES, send_frames
 from sglang_kevlar.kv.transport import Outgoing, Transport, TransportError, checksums, digest
 
 logger = logging.getLogger(__name__)
@@ -140,6 +140,8 @@ class ShadowSender:
         self._links = links
         self._fault_injector = fault_injector
         self._socket: zmq.Socket[bytes] | None = None
+        #: False if the last poll found none; a receive that fails is slow
+        self._may_have_replies = True
         self._session = ""
         self._window: Outgoing | None = None
         self._target: StoreAddress | None = None
@@ -249,8 +251,10 @@ class ShadowSender:
         """Block until there may be work: a reply, queued KV, or a timer."""
         wake, pause = (self._wake, zmq.POLLIN), self._not_before - clock.monotonic()
         timeout_ms = min(IDLE_POLL_MS, int(pause * 1000) + 1) if pause > 0 else IDLE_POLL_MS
-        if wake in zmq.zmq_poll([wake] if self._socket is None else [wake, (self._socket, zmq.POLLIN)], timeout_ms):
+        ready = zmq.zmq_poll([wake] if self._socket is None else [wake, (self._socket, zmq.POLLIN)], timeout_ms)
+        if is_woken := wake in ready:
             os.eventfd_read(self._wake)
+        self._may_have_replies = len(ready) > is_woken
 
     def _step(self) -> None:
         """Do all work that is possible without blocking."""
@@ -343,11 +347,11 @@ class ShadowSender:
         if payload is not None:
             frames.append(payload.data)
         for each in [frames] if self._fault_injector is None else self._fault_injector.frames(frames):
-            self._socket.send_multipart(each, zmq.NOBLOCK, copy=False)
+            send_frames(self._socket, each)
 
     def _receive(self) -> None:
         """Handle pending replies. Raises TransportError with the reason if the session must restart."""
-        while self._socket is not None:
+        while self._socket is not None and self._may_have_replies:
             try:
                 message = _REPLY_DECODER.decode(self._socket.recv(zmq.NOBLOCK))
             except zmq.Again:

@@ -7,11 +7,11 @@ finds invalid data.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from array import array
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
 
 import msgspec
 import zmq
@@ -35,6 +35,7 @@ from sglang_kevlar.kv.replication.protocol import (
     ShadowCounters,
     ToStore,
 )
+from sglang_kevlar.kv.replication.sockets import receive_frames, send_frames
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import Incoming, Transport, TransportError
 
@@ -46,8 +47,8 @@ MAX_REPORTED_KEYS = 1 << 17
 MAX_BURST_MESSAGES = 256
 #: concurrent sources; a new session beyond this replaces the oldest
 MAX_SESSIONS = 64
-#: how often the thread checks its timers and whether to stop
-POLL_INTERVAL_MS = 200
+#: how often the thread publishes the counters, and checks its timers and whether to stop
+POLL_INTERVAL_MS = 500
 #: a session is closed if its source is silent for this long
 SESSION_TIMEOUT_S = 60.0
 
@@ -120,11 +121,10 @@ class ShadowServer:
         return [_source(session.hello) for session in list(self._sessions.values())]
 
     def _run(self) -> None:
-        poller = zmq.Poller()
-        for port in self._ports:
-            poller.register(port.socket, zmq.POLLIN)
+        sockets = [(port.socket, int(zmq.POLLIN)) for port in self._ports]
         while not self._stopping:
-            poller.poll(POLL_INTERVAL_MS)
+            timers_due_in_s = self._timers_run_at + POLL_INTERVAL_MS / 1000 - clock.monotonic()
+            zmq.zmq_poll(sockets, max(0, math.ceil(timers_due_in_s * 1000)))
             self._step()
         for session in self._sessions.values():
             session.window.close()
@@ -137,7 +137,7 @@ class ShadowServer:
             for _ in range(MAX_BURST_MESSAGES):
                 try:
                     # Zero-copy, so that KV is copied only once: into the store.
-                    name, *frames = port.socket.recv_multipart(zmq.NOBLOCK, copy=False)
+                    name, *frames = receive_frames(port.socket)
                 except zmq.Again:
                     break
                 try:
@@ -275,10 +275,7 @@ class ShadowServer:
         counts = [run.blocks for run in parcel.runs]
         if sum(counts) != len(keys) or min(counts) < 1:
             raise TransportError(f"parcel {parcel.sequence} is inconsistent")
-        if len(tokens) != len(keys) * width or not all(
-            belong(keys[end - run.blocks : end], run.parent, tokens[(end - run.blocks) * width : end * width])
-            for run, end in zip(parcel.runs, accumulate(counts), strict=True)
-        ):
+        if len(tokens) != len(keys) * width or not belong(keys, parcel.parents(), tokens):
             raise TransportError(f"the tokens of parcel {parcel.sequence} do not match its keys")
 
     def _resync(self, sender: _Peer, reason: str) -> None:
@@ -331,7 +328,7 @@ class ShadowServer:
     def _send(self, receiver: _Peer, message: FromStore) -> None:
         number, name = receiver
         try:
-            self._ports[number].socket.send_multipart([name, msgspec.msgpack.encode(message)], zmq.NOBLOCK)
+            send_frames(self._ports[number].socket, [name, msgspec.msgpack.encode(message)])
         except zmq.ZMQError:
             pass  # the source is not reading or is gone; it resyncs when it misses the reply
 

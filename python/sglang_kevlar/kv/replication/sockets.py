@@ -7,6 +7,7 @@ ends must have the cluster key.
 from __future__ import annotations
 
 import socket as network
+from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 import zmq
@@ -18,6 +19,8 @@ from sglang_kevlar.kv.transport import TransportError
 MAX_FRAME_BYTES = 16 << 20
 #: default limit of messages queued for a store that is not reading (ZMQ's high-water mark)
 SEND_QUEUE_MESSAGES = 1000
+#: Plain integers. The multipart methods of pyzmq compute with enums, while the scheduler's thread waits for the GIL.
+_NOBLOCK, _NOBLOCK_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
 def listen(endpoint: str, largest: int = 0) -> zmq.Socket[bytes]:
@@ -80,6 +83,21 @@ class Network:
     def _check(self, host: str) -> None:
         if self._key is None and not is_loopback(host):
             raise TransportError(f"without a cluster key there is no shadow to or from {host}")
+
+
+def send_frames(socket: zmq.Socket[bytes], frames: Sequence[bytes | memoryview]) -> None:
+    """Send one message without blocking, and without copying large frames. Raises zmq.Again if the queue is full."""
+    for frame in frames[:-1]:
+        socket.send(frame, _NOBLOCK_MORE, copy=False)
+    socket.send(frames[-1], _NOBLOCK, copy=False)
+
+
+def receive_frames(socket: zmq.Socket[bytes]) -> list[zmq.Frame]:
+    """Receive one message without blocking or copying. Raises zmq.Again if there is none."""
+    frames = [socket.recv(_NOBLOCK, copy=False)]
+    while frames[-1].more:
+        frames.append(socket.recv(_NOBLOCK, copy=False))
+    return frames
 
 
 def is_network(endpoint: str) -> bool:

@@ -17,7 +17,7 @@ import numpy as np
 from sglang_kevlar.kv.replication.index import Origin, StoreIndex
 from sglang_kevlar.kv.replication.keys import CHECKPOINT_SUFFIX, tokens_before
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
-from sglang_kevlar.kv.transport import TransportError, checksum, digest
+from sglang_kevlar.kv.transport import TransportError, checksum, checksums, digest
 
 #: KV that is written with one hold of the lock, for which a lookup may have to wait; at least one block
 WRITE_BYTES = 2 << 20
@@ -58,6 +58,8 @@ class ShadowStore:
             memory = mmap.mmap(self.descriptor, 0)
         #: uint8 (blocks, block bytes)
         self.memory = np.frombuffer(memory, np.uint8).reshape(capacity, block_bytes)
+        #: the same memory; a slice of this costs a third of a row of the array
+        self._bytes = memoryview(memory)
         self._lock = threading.Lock()
         #: keys of evicted or damaged blocks, not yet reported to the sources
         self._dropped: list[bytes] = []
@@ -88,11 +90,9 @@ class ShadowStore:
         ``source`` is put before the ids of running requests. Returns the keys that were not stored, for lack of
         capacity or of a parent block. Raises DamagedBlockError; blocks before the damaged one stay.
         """
-        runs = [run for run in parcel.runs for _ in range(run.blocks)]
-        parents: list[bytes | None] = [None, *parcel.keys]
-        first = 0
-        for run in parcel.runs:
-            parents[first], first = run.parent, first + run.blocks
+        runs, parents = parcel.runs, parcel.parents()
+        if len(runs) < len(parents):
+            runs = [run for run in runs for _ in range(run.blocks)]
         refused: list[bytes] = []
         step = max(1, WRITE_BYTES // data.shape[1])
         for first in range(0, len(runs), step):
@@ -116,9 +116,10 @@ class ShadowStore:
         ``runs`` and ``parents`` are those of each block of the parcel.
         """
         index, width, new = self._index, len(parcel.tokens) // len(parcel.keys), {}
+        held = index.keys()
         for at in positions:
             key, parent, run = parcel.keys[at], parents[at], runs[at]
-            if key not in index:
+            if key not in held:
                 tokens = parcel.tokens[at * width : (at + 1) * width]
                 slot, evicted = index.add(
                     key, parent, parcel.checksums[at], tokens, run.origin, run.request is not None
@@ -136,18 +137,16 @@ class ShadowStore:
 
     def _write(self, parcel: ParcelMessage, data: np.ndarray, new: dict[int, int]) -> None:
         """Copy blocks into the slots that `_add` has returned, in one call that releases the GIL."""
-        memory, slots = self.memory, sorted(new, key=new.__getitem__)
-        first, last = new[slots[0]], new[slots[-1]]
-        if last - first + 1 == len(slots):
-            memory[slots] = data[first : last + 1]
-        else:
-            memory[slots] = data[sorted(new.values())]
+        slots, positions = sorted(new, key=new.__getitem__), sorted(new.values())
+        first, last = positions[0], positions[-1]
+        self.memory[slots] = data[first : last + 1] if last - first + 1 == len(slots) else data[positions]
         # Verify the copy rather than the window, which the source could still modify.
-        for count, slot in enumerate(slots):
-            block, at = memory[slot].data, new[slot]
-            if checksum(block) != parcel.checksums[at] or (parcel.digests and digest(block) != parcel.digests[at]):
-                for unverified in reversed(slots[count:]):
-                    self._index.remove(parcel.keys[new[unverified]])
+        size = self.memory.shape[1]
+        blocks = [self._bytes[slot * size : (slot + 1) * size] for slot in slots]
+        for count, (at, block, found) in enumerate(zip(positions, blocks, checksums(blocks), strict=True)):
+            if found != parcel.checksums[at] or (parcel.digests and digest(block) != parcel.digests[at]):
+                for unverified in reversed(positions[count:]):
+                    self._index.remove(parcel.keys[unverified])
                 raise DamagedBlockError(f"a block of parcel {parcel.sequence} has a wrong checksum or digest")
 
     def newest(self, count: int) -> list[bytes]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from hashlib import blake2b
 
 import numpy as np
@@ -39,9 +40,9 @@ def checksum(block: memoryview) -> int:
     return xxh3_64_intdigest(block)
 
 
-def checksums(blocks: np.ndarray) -> list[int]:
-    """The `checksum` of each row of ``blocks``: uint8 (blocks, block bytes)."""
-    return list(map(checksum if blocks.shape[1] > _HOLDS_GIL_BYTES else xxh3_64_intdigest, blocks))  # type: ignore[arg-type]
+def checksums(blocks: np.ndarray | Sequence[memoryview]) -> list[int]:
+    """The `checksum` of each of some blocks of one size, such as the rows of a uint8 array."""
+    return list(map(checksum if len(blocks[0]) > _HOLDS_GIL_BYTES else xxh3_64_intdigest, blocks))  # type: ignore[arg-type]
 
 
 def digest(block: memoryview) -> bytes:

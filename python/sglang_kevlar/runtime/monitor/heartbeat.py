@@ -21,6 +21,7 @@ _SEQUENCE = struct.Struct("<I")
 _SEQUENCE_OFFSET = 4
 #: what follows the magic and the sequence number
 _BEAT, _BEAT_OFFSET = struct.Struct("<" + LAYOUT.format.removeprefix("<II")), 8
+_WAITS_OFFSET = LAYOUT.size - 1
 _READ_ATTEMPTS = 50
 _MAX_TOKENS = 2**32 - 1
 #: the time between two heartbeats of an idle loop
@@ -60,7 +61,7 @@ class HeartbeatWriter:
 
     def wait_for_device(self, is_waiting: bool) -> None:
         """Within the current phase, a wait for the GPU begins or ends."""
-        self._page[LAYOUT.size - 1] = is_waiting
+        self._page[_WAITS_OFFSET] = is_waiting
 
     def control(self) -> None:
         """A control request begins."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from sglang_kevlar.upstream import sampling_guard
+from sglang_kevlar.upstream import contract, sampling_guard
 from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, Hook, common_hooks
 from sglang_kevlar.upstream.logit_processors import GuardedProcessor
 
@@ -19,7 +19,7 @@ def hooks() -> list[Hook]:
     return [
         Hook(f"{_PROCESSOR}.from_str", _guard_processor, AFTER, "logit-processor-guard"),
         Hook(f"{_PENALTIES}._build_logit_penalties", _allow_stop_tokens, AFTER, "sampling-guard"),
-        Hook(f"{SAMPLER}.forward", _guard_and_sample, AROUND, "sampling-guard"),
+        Hook(f"{SAMPLER}.forward", _guard_and_sample, AROUND, "sampling-guard", stays=True),
         Hook(f"{RESULTS}._accept_grammar_tokens", _accept_possible, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._apply_prefill_grammar", _accept_first, AROUND, "sampling-guard"),
         Hook(f"{_REQ}.bind_multimodal_cache_namespace", _key_media_by_tokens, AROUND, "kv-reuse"),
@@ -43,10 +43,11 @@ def _guard_and_sample(
     original: Callable[..., Any], sampler: Any, logits_output: Any, info: Any, *args: Any, **options: Any
 ) -> Any:
     """The logits have passed every stage of the sampling pipeline by now."""
-    logits = logits_output.next_token_logits
-    if info.facts.custom_logit_processor:
-        logits.clamp_(max=sampling_guard.CERTAIN)
-    logits_output.kevlar_impossible = sampling_guard.guard(logits)
+    if contract.holds("sampling-guard"):
+        logits = logits_output.next_token_logits
+        if info.facts.custom_logit_processor:
+            logits.clamp_(max=sampling_guard.CERTAIN)
+        logits_output.kevlar_impossible = sampling_guard.guard(logits)
     return original(sampler, logits_output, info, *args, **options)
 
 
