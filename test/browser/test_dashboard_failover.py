@@ -16,8 +16,8 @@ import pytest
 
 from kevlar_testing.browser import chromium
 from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.closed_loop_clients import Repeated
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated
 
 pytestmark = pytest.mark.gate
 

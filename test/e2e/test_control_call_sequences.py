@@ -17,10 +17,10 @@ import httpx
 import pytest
 
 from kevlar_testing.e2e.cases import Answer, Case, native
+from kevlar_testing.e2e.closed_loop_clients import Repeated
 from kevlar_testing.e2e.control_calls import LEFT_OUT, Call, afterwards, epochs, every_call, sequences
 from kevlar_testing.e2e.field_values import GOOD
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated
 from kevlar_testing.plugins.tiers import SEED
 
 STREAM = native("stream", sampling_params={"temperature": 0, "max_new_tokens": 30, "ignore_eos": True})

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing.e2e.cases import PROMPT, Case, native
-from kevlar_testing.e2e.closed_loop_clients import ClosedLoopClients
+from kevlar_testing.e2e.closed_loop_clients import RandomRequests
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import USUAL, SglangWorker
 from kevlar_testing.plugins.tiers import short_and_soak
@@ -67,18 +67,17 @@ def test_responses_survive_repeated_worker_crashes_under_load(
     chance = random.Random(1)
     try:
         router.wait_ready()
-        clients = ClosedLoopClients(router.url, *asked())
-        for _ in range(kills):
-            clients.wait_for_tokens(chance.randint(*TOKENS_BETWEEN_KILLS))
-            # One worker must survive: when all are down, clients only wait.
-            router.wait(lambda status: sum(group["state"] == "ready" for group in status["groups"]) > 1, "a survivor")
-            serving = [server for server in servers if server.is_alive()]
-            killed = chance.choice(serving)
-            killed.kill()
-            for server in servers:
-                if not server.is_alive():
-                    server.start()
-        clients.end()
+        with RandomRequests(router.url, *asked()) as clients:
+            for _ in range(kills):
+                clients.wait_for_tokens(chance.randint(*TOKENS_BETWEEN_KILLS))
+                # One worker must survive: when all are down, clients only wait.
+                router.wait(lambda s: sum(group["state"] == "ready" for group in s["groups"]) > 1, "a survivor")
+                serving = [server for server in servers if server.is_alive()]
+                killed = chance.choice(serving)
+                killed.kill()
+                for server in servers:
+                    if not server.is_alive():
+                        server.start()
     finally:
         router.stop()
         for server in servers:

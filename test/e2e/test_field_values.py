@@ -13,10 +13,10 @@ import httpx
 import pytest
 
 from kevlar_testing.e2e.cases import answered, native
+from kevlar_testing.e2e.closed_loop_clients import Repeated
 from kevlar_testing.e2e.field_combinations import every_combination, some_of
 from kevlar_testing.e2e.field_values import CHAT, FieldValue, every_field, sample
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated
 from kevlar_testing.e2e.trace_collector import Collector
 from kevlar_testing.plugins.tiers import SEED
 from kevlar_testing.release_lines import IS_0_5

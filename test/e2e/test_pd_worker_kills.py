@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.e2e.cases import Case
-from kevlar_testing.e2e.closed_loop_clients import ClosedLoopClients
+from kevlar_testing.e2e.closed_loop_clients import RandomRequests
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.token_requests import request, tokens
@@ -88,20 +88,19 @@ def test_responses_survive_prefill_and_decode_worker_crashes(
             server.wait_ready()
         router.wait_ready(len(servers))
         router.wait(all_serve, "all servers")
-        clients = ClosedLoopClients(router.url, cases(), count=6, salted=True)
-        for turn in range(kills):
+        with RandomRequests(router.url, cases(), count=6, salted=True) as clients:
+            for turn in range(kills):
+                router.wait(all_serve, "all servers")
+                clients.wait_for_tokens(chance.randint(10, 300))
+                if turn % 2:
+                    victim = eventually(partial(busiest, router, halves["decode"]), 60)
+                else:  # the status counts a request at its decode worker only
+                    victim = chance.choice(halves["prefill"])
+                victim.kill()
+                victim.process.wait(30)
+                victim.start()
             router.wait(all_serve, "all servers")
-            clients.wait_for_tokens(chance.randint(10, 300))
-            if turn % 2:
-                victim = eventually(partial(busiest, router, halves["decode"]), 60)
-            else:  # the status counts a request at its decode worker only
-                victim = chance.choice(halves["prefill"])
-            victim.kill()
-            victim.process.wait(30)
-            victim.start()
-        router.wait(all_serve, "all servers")
-        clients.wait_for_tokens(600)
-        clients.end()
+            clients.wait_for_tokens(600)
         status = router.status()
     finally:
         router.stop()

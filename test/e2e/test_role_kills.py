@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kevlar_testing.e2e.closed_loop_clients import ClosedLoopClients
+from kevlar_testing.e2e.closed_loop_clients import RandomRequests
 from kevlar_testing.e2e.handoffs import TRANSFER
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.server import Server
@@ -30,7 +30,7 @@ FLAGS = (
 CASES = [request(tokens(length, length), 60) for length in (40, 300, 900, 1500)]
 
 
-def kill_one(server: Server, clients: ClosedLoopClients, role: str) -> bool:
+def kill_one(server: Server, clients: RandomRequests, role: str) -> bool:
     """Kill the rank of the busiest group with this role. Returns whether there was such a group."""
 
     def able(status: dict) -> list[dict]:
@@ -68,12 +68,10 @@ def test_responses_survive_random_crashes_of_either_role(
             other = cluster.join("other", private_shm=True)
             stack.callback(other.stop)
             other.wait_ready(server)
-        clients = ClosedLoopClients(server.url, CASES, count=12, salted=True)
-        stack.callback(clients.end)
-        dead = 0
-        while dead < kills:
-            dead += kill_one(server, clients, ("prefill", "decode")[dead % 2])
-        clients.end()
+        with RandomRequests(server.url, CASES, count=12, salted=True) as clients:
+            dead = 0
+            while dead < kills:
+                dead += kill_one(server, clients, ("prefill", "decode")[dead % 2])
         print(dict(clients.results), f"{clients.moved} moves", server.status()["hand_overs"])
         assert clients.results.keys() == {"right"}, "\n".join(clients.problems)
         assert clients.moved

@@ -12,9 +12,9 @@ import httpx
 import pytest
 
 from kevlar_testing.e2e.cases import Answer, Case, native
+from kevlar_testing.e2e.closed_loop_clients import Repeated
 from kevlar_testing.e2e.joined import Joined, cluster_key
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated
 from kevlar_testing.ports import free_port
 
 #: a flag that does not affect responses, which the server cannot know

@@ -6,7 +6,7 @@ A case runs without a failure, and again while its group crashes; `Answer.differ
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any
@@ -108,8 +108,10 @@ class Case:
             if response.status_code != 200:
                 answer.error = response.read().decode(errors="replace")
             elif self.body.get("stream"):
-                events = [] if events is None else events
-                answer.done = _read(response, events)
+                events, reader = [] if events is None else events, EventReader(response)
+                for event in reader:
+                    events.append(event)  # one by one, because another thread may watch the list
+                answer.done = reader.done
                 for event in events:
                     answer.take(self.path, event, True)
             else:
@@ -131,18 +133,24 @@ def answered(url: str, cases: Sequence[Case]) -> list[tuple[Case, Answer]]:
     return list(zip(cases, answers, strict=True))
 
 
-def _read(response: httpx.Response, events: list[dict[str, Any]]) -> bool:
-    """Add server-sent events, or JSON lines (Ollama), to ``events``. Returns whether the end marker arrived."""
-    done = False
-    for line in response.iter_lines():
-        assert not (done and line.strip()), f"something came after the end: {line}"
-        if line == "data: [DONE]":
-            done = True
-        elif line.startswith(("data: ", "{")):
-            event = json.loads(line.removeprefix("data: "))
-            events.append(event)
-            done = event.get("type") == "message_stop" or event.get("done") is True
-    return done
+class EventReader:
+    """Iterates over the server-sent events of a response, or over its JSON lines (Ollama)."""
+
+    def __init__(self, response: httpx.Response) -> None:
+        assert response.status_code == 200, f"{response.status_code}: {response.read()[:500]!r}"
+        self._response = response
+        #: whether the end marker has arrived
+        self.done = False
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        for line in self._response.iter_lines():
+            assert not (self.done and line.strip()), f"something came after the end: {line}"
+            if line == "data: [DONE]":
+                self.done = True
+            elif line.startswith(("data: ", "{")):
+                event = json.loads(line.removeprefix("data: "))
+                self.done = event.get("type") == "message_stop" or event.get("done") is True
+                yield event
 
 
 def _score(answer: wire.Answer, event: dict[str, Any], stream: bool) -> None:

@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from kevlar_testing.e2e.cases import Answer
+from kevlar_testing.e2e.closed_loop_clients import Repeated
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated, Streams
+from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import assert_same, request, tokens
 from sglang_cpu import pacing
 

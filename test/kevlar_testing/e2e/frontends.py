@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import httpx
 
-from kevlar_testing.e2e.cases import PROMPT
+from kevlar_testing.e2e.cases import PROMPT, EventReader
 
 
 def greedy(number: int, tokens: int) -> dict[str, Any]:
@@ -21,16 +20,8 @@ def greedy(number: int, tokens: int) -> dict[str, Any]:
 def outputs(client: httpx.Client, url: str, body: dict[str, Any], on_event: Any = None) -> dict[str, Any]:
     """Return the last output of a stream, and assert that each output continues the previous one."""
     last: dict[str, Any] = {"text": "", "output_ids": []}
-    ended = False
     with client.stream("POST", f"{url}/generate", json=body) as response:
-        assert response.status_code == 200, response.read()
-        for line in response.iter_lines():
-            if not line.startswith("data: "):
-                continue
-            if line == "data: [DONE]":
-                ended = True
-                continue
-            output = json.loads(line.removeprefix("data: "))
+        for output in (reader := EventReader(response)):
             assert "error" not in output, output
             assert output["output_ids"][: len(last["output_ids"])] == last["output_ids"], "another token"
             assert output["text"].startswith(last["text"]), "another text"
@@ -38,5 +29,5 @@ def outputs(client: httpx.Client, url: str, body: dict[str, Any], on_event: Any 
             last = output
             if on_event is not None:
                 on_event(last)
-    assert ended, "no end"
+    assert reader.done, "no end"
     return last

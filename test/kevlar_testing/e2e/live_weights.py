@@ -11,8 +11,8 @@ import httpx
 import torch
 
 from kevlar_testing.e2e.cases import native
+from kevlar_testing.e2e.closed_loop_clients import Repeated
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated
 
 CASE = native("greedy", stream=False, return_logprob=True, top_logprobs_num=3, sampling={"max_new_tokens": 12})
 

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 from dataclasses import dataclass, field
-from typing import Any
-
-import httpx
 
 from kevlar_testing.e2e.cases import Case
+from kevlar_testing.e2e.closed_loop_clients import Events, Repeated
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated
 
 
 @dataclass
@@ -55,23 +51,15 @@ class MeasuredLoad(Repeated):
             time.sleep(0.05)
 
     def ask(self, case: Case, answers: dict[str, list[list[int]]]) -> None:
-        last, pause = time.monotonic(), 0.0
+        events = Events()
+        answer = case.run(self.url, timeout=120, events=events)
+        assert answer.status == 200 and not answer.error, answer.error
         #: the last event of each part
-        parts: dict[int, dict[str, Any]] = {}
-        with httpx.stream("POST", self.url + case.path, json=case.body, timeout=120) as response:
-            assert response.status_code == 200, response.read()[:500]
-            for line in response.iter_lines():
-                if not line.startswith("data: {"):
-                    continue
-                now = time.monotonic()
-                pause, last = max(pause, now - last), now
-                event = json.loads(line.removeprefix("data: "))
-                assert "error" not in event, event
-                parts[event.get("index", 0)] = event
+        parts = {event.get("index", 0): event for event in events}
         (version,) = {event["meta_info"]["weight_version"] for event in parts.values()}
         tokens = [event["output_ids"] for _, event in sorted(parts.items())]
         assert tokens == answers[version], f"not the answer of weights {version}"
         with self._lock:
             self.versions[version] = self.versions.get(version, 0) + 1
-            self.phase.stalls.append(pause * 1e3)
+            self.phase.stalls.append(events.silence * 1e3)
             self.phase.moved += any("kevlar" in event["meta_info"] for event in parts.values())

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Self
 
 import httpx
 
-from kevlar_testing.e2e.cases import Answer, Case, answered, catalogue, native
+from kevlar_testing.e2e.cases import Answer, Case, EventReader, answered, catalogue, native
+from kevlar_testing.e2e.closed_loop_clients import Repeated
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.streams import Repeated
 
 #: baseline tokens of each stream. A stream requests far more (ENDLESS), so that no group finishes it by itself.
 KNOWN = 400
@@ -86,7 +85,8 @@ class SteadyLoad(Repeated):
         case, known = self._expected.streams[number]
         with httpx.stream("POST", self._server.url + case.path, json=case.body, timeout=TIMEOUT_S) as response:
             seen = 0
-            for event in _events(response):
+            for event in EventReader(response):
+                assert "error" not in event, event
                 tokens = event["output_ids"][:KNOWN]
                 assert len(tokens) >= seen, f"{len(tokens)} tokens after {seen}"
                 assert tokens == known[: len(tokens)], f"{tokens[seen:]} is not what comes after {seen} tokens"
@@ -104,13 +104,3 @@ class SteadyLoad(Repeated):
             difference = reference.difference(case.run(self._server.url))
             assert difference is None, f"{case.name}: {difference}"
             self.answered += 1
-
-
-def _events(response: httpx.Response) -> Iterator[dict]:
-    if response.status_code != 200:
-        raise AssertionError(f"{response.status_code}: {response.read()[:500]!r}")
-    for line in response.iter_lines():
-        if line.startswith("data: {"):
-            event = json.loads(line.removeprefix("data: "))
-            assert "error" not in event, event
-            yield event

@@ -6,11 +6,10 @@ The kill is timed by received tokens, and not by the clock, because the duration
 from __future__ import annotations
 
 import contextlib
-import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Protocol, Self
+from typing import Any, Protocol
 
 import httpx
 
@@ -23,50 +22,6 @@ BEFORE = 20
 TIMEOUT_S = 120.0
 #: Runs a case as `Case.run` does with ``events``.
 Client = Callable[[Case, list[dict[str, Any]]], Answer]
-
-
-class Repeated:
-    """Clients that each repeat one request until the context exits, and compare the responses with a baseline."""
-
-    def __init__(self, url: str, expected: Iterable[tuple[Any, Any]]) -> None:
-        """``expected``: for each client a case and its response."""
-        self.url = url
-        self.ending = threading.Event()
-        #: the number of responses, and the problems found in them
-        self.answers = 0
-        self.wrong: list[str] = []
-        self._threads = [threading.Thread(target=self._run, args=pair) for pair in expected]
-
-    def __enter__(self) -> Self:
-        for thread in self._threads:
-            thread.start()
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.ending.set()
-        for thread in self._threads:
-            thread.join()
-        if kind is None:
-            self.check()
-
-    def check(self) -> None:
-        assert not self.wrong, "\n".join(self.wrong)
-
-    def _run(self, case: Any, expected: Any) -> None:
-        while not self.ending.is_set():
-            try:
-                difference = self.ask(case, expected)
-            except Exception as error:
-                self.wrong.append(f"{getattr(case, 'name', case)}: {error!r}")
-                return
-            self.answers += 1
-            if difference is not None:
-                self.wrong.append(f"{getattr(case, 'name', case)}: {difference}")
-
-    def ask(self, case: Any, expected: Any) -> str | None:
-        """Send one request. Returns what is wrong with the response."""
-        difference: str | None = expected.difference(case.run(self.url))
-        return difference
 
 
 class Endpoint(Protocol):
