@@ -176,6 +176,8 @@ class SimulatedReplica:
             self._timed(self._exporter.before_result, batch)
             for req in running:
                 self._process_token(req)
+            if hasattr(self._exporter, "after_result"):  # an older version, with `--against`
+                self._timed(self._exporter.after_result, batch)
             running = [req for req in running if not req.finished()]
         shares = statistics.mean(coverage), statistics.mean(reported), self._wasted / max(1, self._sent)
         counts = (self._sent - sent_in_warm_up) * self._layout.block_bytes, streams * (steps - warm_up)

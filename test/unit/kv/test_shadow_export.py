@@ -293,6 +293,7 @@ def test_a_request_that_is_garbage_collected_is_reported_as_ended(world: World) 
     """After an abort in the queue (after a retraction) or between two chunks, no result of the request is processed."""
     req = world.request("a", list(range(64)), row=0)
     world.prefill(req)
+    req.kv.holds_kv = False
     del req
     gc.collect()
     world.exporter.idle()
@@ -486,3 +487,13 @@ def test_less_than_two_blocks_of_a_request_are_ever_left_unsent(world: World, ba
         world.decode(1, *reqs)
         unsent = [len(req.origin_input_ids + req.output_ids) - req.kevlar_sequence.sent * BLOCK for req in reqs]
         assert max(unsent) <= 2 * BLOCK - 4, "the rest is for the steps that pass during the transit"
+
+
+def test_a_request_is_completed_although_its_rank_has_waited_for_another_dp_rank(world: World) -> None:
+    req = world.request("a", [7] * 47, row=0)
+    world.prefill(req)
+    world.exporter.before_result(SimpleNamespace(reqs=[]))
+    world.tree.cached[(*[7] * 47, 1)] = world.table[0, :48].tolist()
+    world.decode(1, req, last=True)
+    assert world.sender.ended_requests == [b"a"]
+    world.assert_holds(req, 3)

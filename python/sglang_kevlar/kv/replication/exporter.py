@@ -162,7 +162,6 @@ class Exporter:
     def idle(self) -> None:
         started = time.thread_time()
         self._collect_finished()
-        self._running.clear()
         self._has_backlog = self._is_decoding = False
         self._counters.running_tokens = self._counters.covered_tokens = 0
         if (link := self._current_link()) is not None:
