@@ -33,7 +33,7 @@ from sglang_kevlar.core.queue_rules import NEVER_QUEUED
 from sglang_kevlar.core.routing import GroupLoad
 
 #: How long a request waits before it moves to a group that can run it. A stream that certainly has no place waits this
-#: long at most. Each further move without a start in between doubles the wait.
+#: long at most. `_due_s` has the wait before further moves.
 MIN_WAIT_S = 0.25
 #: How long a stream is first in its queue before it tries another full group, since the responses ahead of it may be
 #: endless. Each move doubles this wait.
