@@ -60,9 +60,15 @@ def largest_difference(expected: list[Answer], answers: list[Answer]) -> float:
     return max(abs(a - b) for a, b in zip(one, other, strict=True))
 
 
+def flush_and_relink(server: Server) -> None:
+    """The link of group 0 restarts after a flush, with its next KV at the latest, and loses that KV's checkpoint."""
+    flush(server)
+    start_on(server, 0, [scored(2 * interval_of(server), 20, 1000)], 1).answers()
+
+
 def through_a_kill(server: Server, cases: list[Case], generated: int) -> list[Answer]:
     wait_linked(server)
-    flush(server)
+    flush_and_relink(server)
     streams = start_on(server, 0, cases, generated)
     server.kill(0)
     answers = streams.answers()
@@ -144,7 +150,7 @@ def test_a_checkpoint_may_exceed_the_staging_memory_and_a_round(models: Path, tm
     with serving(models / f"{family}-f32", tmp_path, *flags, KEVLAR_TEST_BROKEN="large_checkpoints") as server:
         cases = [scored(4 * interval_of(server) + seed, 600, seed) for seed in range(2)]
         expected = run_all(server, cases)
-        flush(server)
+        flush_and_relink(server)
         streams = start_on(server, 0, cases, 200)
         server.kill(0)
         answers = streams.answers()
