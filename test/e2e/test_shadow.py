@@ -222,7 +222,7 @@ LAYOUTS = [
     pytest.param("mla-f32", ("--page-size", "16"), id="MLA, page 16"),
     pytest.param("mla-f32", ("--tp-size", "2"), id="MLA, tp 2", marks=pytest.mark.slow),
     pytest.param("llama-f32", ("--tp-size", "2", "--page-size", "16"), id="tp 2, page 16", marks=pytest.mark.slow),
-    pytest.param("llama-f32", ("--pp-size", "2"), id="pp 2"),
+    pytest.param("llama-f32", ("--pp-size", "2"), id="pp 2", marks=pytest.mark.slow),
     pytest.param("moe-f32", ("--page-size", "64", "--disable-overlap-schedule"), id="page 64", marks=pytest.mark.slow),
 ]
 

@@ -27,11 +27,13 @@ INSTALLED = tested_version()
 *OLDER_OTHERS, NEWEST_OTHER = sorted(set(pins.versions()) - {INSTALLED}, key=Version)
 VERSION = PROGRAMS / "print_tested_version.py"
 TEST = "test/e2e/test_failover.py::test_failover_is_exact_in_every_phase_of_a_request[in decode]"
+RELEASES = [
+    pytest.param(NEWEST_OTHER, marks=pytest.mark.feature_kill("releases")),
+    *(pytest.param(each, marks=pytest.mark.slow) for each in OLDER_OTHERS),
+]
 
 
-@pytest.fixture(
-    scope="module", params=[pytest.param(NEWEST_OTHER, marks=pytest.mark.feature_kill("releases")), *OLDER_OTHERS]
-)
+@pytest.fixture(scope="module", params=RELEASES)
 def environment(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Environment:
     version = request.param
     environment = Environment(tmp_path_factory.mktemp("other") / "venv", "--without-pip")
