@@ -3,8 +3,8 @@
 * A tiny model finishes a response in less than a second. If pytest stalled for that long between the token that it has
   waited for and its kill, the kill would hit no request. So pytest touches a heartbeat file while it runs, and
   schedulers slow down while that file is stale.
-* On a GPU, KV is replicated within about a decode step. Here a starved thread may take ten steps for that, which a
-  kill would recompute. So schedulers also slow down while KV is in transit, unless the link itself is slow or broken.
+* A tiny model may decode many tokens while the thread that replicates its KV waits for a CPU, and a kill would
+  recompute those. So schedulers also slow down while KV is in transit, unless the link itself is slow or broken.
 * A client such as an SDK does not show its tokens to the test. So schedulers count their steps.
 
 This applies to schedulers that are forked by `warm` or for an `SglangWorker`. What they compute is unchanged.

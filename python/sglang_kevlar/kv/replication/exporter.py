@@ -68,7 +68,7 @@ class Exporter:
         """
         self._rows = rows
         self._block = block
-        self._row_slots = req_to_token.shape[1]
+        self._table_width = req_to_token.shape[1]
         #: a view of ``req_to_token``: row i has the slots of the block that begins at position i of the flattened table
         self._blocks_at = req_to_token.view(-1).unfold(0, block, 1)
         self._tree = tree
@@ -202,7 +202,7 @@ class Exporter:
         starts: list[int] = []
         #: Blocks that an earlier request of this batch exports already.
         queued: set[bytes] = set()
-        free, wanted, block, width = self._free_blocks(), 0, self._block, self._row_slots
+        free, wanted, block, width = self._free_blocks(), 0, self._block, self._table_width
         # Longest first: they would cost most to recompute.
         for blocks, req, sequence in sorted(due, key=itemgetter(0), reverse=True):
             sequence.follow(link)

@@ -58,7 +58,7 @@ class ShadowStore:
             memory = mmap.mmap(self.descriptor, 0)
         #: uint8 (blocks, block bytes)
         self.memory = np.frombuffer(memory, np.uint8).reshape(capacity, block_bytes)
-        #: the same memory; a slice of this costs a third of a row of the array
+        #: the same memory; a slice of this is cheaper to make than a row of the array
         self._bytes = memoryview(memory)
         self._lock = threading.Lock()
         #: keys of evicted or damaged blocks, not yet reported to the sources
