@@ -20,6 +20,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import assert_same, run_all
 from kevlar_testing.net.hosts import Hosts, unavailable
 from kevlar_testing.ports import free_port
+from kevlar_testing.processes import command_line
 from kevlar_testing.waiting import gone
 from sglang_kevlar.config import keys
 
@@ -59,9 +60,7 @@ def world(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wo
 
 
 def a_rank_of(world: World, host: str) -> int:
-    ranks = [
-        pid for pid in world.hosts[host].pids() if b"sglang::scheduler" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    ]
+    ranks = [pid for pid in world.hosts[host].pids() if "sglang::scheduler" in command_line(pid)]
     assert len(ranks) == 1, "each host has one rank of the two"
     return ranks[0]
 

@@ -19,6 +19,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.worker_pool import WorkerPool
 from kevlar_testing.ports import free_port
+from kevlar_testing.processes import command_line
 from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
 from sglang_cpu import torchvision_shim
@@ -76,7 +77,7 @@ def router(running_router: Server) -> Server:
 
 
 def process_of(worker: SglangWorker, title: str) -> psutil.Process:
-    return next(child for child in worker.process.children(recursive=True) if title in " ".join(child.cmdline()))
+    return next(child for child in worker.process.children(recursive=True) if title in command_line(child.pid))
 
 
 def stream_through(router: Server, path: str, body: dict[str, Any], fault: Callable[[int], None]) -> list[str]:

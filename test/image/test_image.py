@@ -25,6 +25,7 @@ from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.image import image_container
 from kevlar_testing.image.image_container import Container
 from kevlar_testing.ports import free_port
+from kevlar_testing.processes import command_line
 
 DOCKERFILE = Path(__file__).parents[2] / "docker/Dockerfile.cpu"
 #: The SGLang version in the image.
@@ -65,8 +66,7 @@ class Served:
     def launcher(self) -> int:
         """Return the pid that a container runtime would signal."""
         for pid in self.container.pids():
-            arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-            if arguments[1:3] in ([b"-m", b"sglang_kevlar.launch_server"], [b"-m", b"sglang_kevlar"]):
+            if command_line(pid).split()[1:3] in (["-m", "sglang_kevlar.launch_server"], ["-m", "sglang_kevlar"]):
                 return pid
         raise AssertionError("no launcher")
 

@@ -17,6 +17,7 @@ import pytest
 from kevlar_testing.net import hosts as hosts_module
 from kevlar_testing.net.hosts import Host, Hosts, unavailable
 from kevlar_testing.net.link_faults import NONE, Faults
+from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -197,13 +198,6 @@ def test_unknown_and_duplicate_host_names_are_refused(pair: Hosts) -> None:
 def test_faults_are_refused_without_wire_mode() -> None:
     with Hosts("a", "b") as hosts, pytest.raises(ValueError, match="wire=True"):
         hosts.fault(Faults(drop=0.5))
-
-
-def alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 OTHER_TEST = PROGRAMS / "hold_hosts.py"

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from kevlar_testing.e2e.cases import native
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.processes import command_line
 from kevlar_testing.waiting import gone
 
 
@@ -46,12 +47,6 @@ class Leftovers:
         gone(lambda: self._left(pids, launch_id))
 
     def _left(self, pids: list[int], launch_id: str) -> list[object]:
-        alive: list[object] = [pid for pid in pids if _cmdline(pid)]
+        alive: list[object] = [pid for pid in pids if command_line(pid)]
         shared = [name for name in os.listdir("/dev/shm") if launch_id in name]
         return [*alive, *glob.glob(f"{self._run_dir}*"), *shared]
-
-
-def _cmdline(pid: int) -> bytes:
-    with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/cmdline").read_bytes()
-    return b""

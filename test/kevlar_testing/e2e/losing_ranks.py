@@ -12,6 +12,7 @@ import psutil
 from kevlar_testing.e2e.cases import LONG_PROMPT, Answer, answered, check, native
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import BEFORE, Streams, start_on
+from kevlar_testing.processes import command_line, name
 
 CASES = [
     native("greedy", sampling={"max_new_tokens": 100}),
@@ -81,7 +82,7 @@ class World:
             found = self.server.group(group)["pids"]
             serving = {found["supervisor"], found["detokenizer"], *found["ranks"]}
             children = psutil.Process(found["supervisor"]).children()
-            spares = [child.pid for child in children if child.pid not in serving and _is_rank(child)]
+            spares = [child.pid for child in children if child.pid not in serving and _is_rank(child.pid)]
             if len(spares) == 1:
                 return spares[0]
             assert time.monotonic() < deadline, spares
@@ -96,5 +97,5 @@ class World:
         self.server.wait_ready()
 
 
-def _is_rank(process: psutil.Process) -> bool:
-    return "scheduler" in " ".join(process.cmdline()) or "rank" in process.name()
+def _is_rank(pid: int) -> bool:
+    return "scheduler" in command_line(pid) or "rank" in name(pid)

@@ -20,6 +20,7 @@ import httpx
 from kevlar_testing import warm
 from kevlar_testing.net.hosts import Host
 from kevlar_testing.ports import free_port
+from kevlar_testing.processes import command_line
 
 START_TIMEOUT = 300.0
 #: Tests kill far more often than the default restart backoff, of up to 30 s, is meant for.
@@ -167,9 +168,7 @@ class Server:
 
     def frontend_pid(self) -> int:
         """The pid of the serving frontend, which is older than the standby frontend."""
-        found = [
-            pid for pid in self.descendants() if b"entrypoints.frontend" in Path(f"/proc/{pid}/cmdline").read_bytes()
-        ]
+        found = [pid for pid in self.descendants() if "entrypoints.frontend" in command_line(pid)]
         return min(found, key=lambda pid: int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]))
 
     def wait_idle(self) -> None:
@@ -191,10 +190,8 @@ class Server:
     def launch_id(self) -> str:
         """The id in the names of the server's shared memory files and of its default run directory."""
         for pid in self.descendants():
-            with contextlib.suppress(OSError):
-                command = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
-                if found := re.search(r"kevlar-\d+-([0-9a-f]{8})", command):
-                    return found[1]
+            if found := re.search(r"kevlar-\d+-([0-9a-f]{8})", command_line(pid)):
+                return found[1]
         raise AssertionError("no process of the server names its run directory")
 
     def descendants(self) -> list[int]:

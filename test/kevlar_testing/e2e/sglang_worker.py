@@ -6,6 +6,7 @@ Each server is forked from a process that has imported unmodified SGLang, and fo
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import json
 import os
@@ -21,6 +22,7 @@ import httpx
 import psutil
 
 from kevlar_testing import warm
+from kevlar_testing.processes import alive
 
 #: Upstream starts its processes with new interpreters, each of which would import SGLang again.
 _ORIGIN = Path(__file__).parent.with_name("programs") / "fork_stock_servers.py"
@@ -50,7 +52,7 @@ class SglangWorker:
         self.process = self._fork()
 
     def is_alive(self) -> bool:
-        return self.process.is_running() and self.process.status() != psutil.STATUS_ZOMBIE
+        return self.process.is_running() and alive(self.process.pid)
 
     def wait_ready(self, timeout: float = 300.0) -> None:
         deadline = time.monotonic() + timeout
@@ -66,13 +68,10 @@ class SglangWorker:
 
     def kill(self, sig: signal.Signals = signal.SIGKILL) -> None:
         """Signal all processes of the server at once, as in a host failure."""
-        if not self.is_alive():
-            return
-        for process in [self.process, *self.process.children(recursive=True)]:
-            try:
-                process.send_signal(sig)
-            except psutil.NoSuchProcess:
-                pass
+        with contextlib.suppress(psutil.NoSuchProcess):
+            for process in [self.process, *self.process.children(recursive=True)]:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.send_signal(sig)
 
     def stop(self) -> None:
         self.kill()

@@ -18,6 +18,7 @@ from kevlar_testing.conformance.features import Feature
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.ports import free_port
+from kevlar_testing.processes import command_line
 from kevlar_testing.waiting import eventually
 
 PARSERS = ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")
@@ -86,7 +87,7 @@ class WorkerPool:
         self._killed |= {(router, index): router.group(index)["epoch"] for router in self._routers}
         if only_scheduler:
             children = worker.process.children(recursive=True)
-            (scheduler,) = (child for child in children if "sglang::scheduler" in " ".join(child.cmdline()))
+            (scheduler,) = (child for child in children if "sglang::scheduler" in command_line(child.pid))
             scheduler.kill()
             worker.kill(signal.SIGCONT)
         else:

@@ -13,8 +13,8 @@ import msgspec
 
 from kevlar_testing import warm
 from kevlar_testing.fakes import behaviors, child_behaviors
-from kevlar_testing.fakes.supervised_group import alive
 from kevlar_testing.paths import UNIT_PROGRAMS
+from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 

@@ -18,6 +18,7 @@ import zmq
 from kevlar_testing import warm
 from kevlar_testing.fakes import behaviors
 from kevlar_testing.paths import UNIT_PROGRAMS
+from kevlar_testing.processes import alive
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage
 
@@ -138,13 +139,6 @@ class Group:
             for pid in map(int, noted.read_text().split()):
                 if alive(pid):
                     os.kill(pid, signal.SIGKILL)
-
-
-def alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
-        return False
 
 
 def first_free_file(pid: int) -> int:

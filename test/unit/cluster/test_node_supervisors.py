@@ -15,7 +15,8 @@ import zmq
 from kevlar_testing import warm
 from kevlar_testing.debugger import stopped_by_a_debugger
 from kevlar_testing.fakes import behaviors, member_behaviors
-from kevlar_testing.fakes.supervised_group import LAUNCH_ID, alive, pid_of, supervisor_environment
+from kevlar_testing.fakes.supervised_group import LAUNCH_ID, pid_of, supervisor_environment
+from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths

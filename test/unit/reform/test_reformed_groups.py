@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing.fakes import member_behaviors
-from kevlar_testing.fakes.supervised_group import Group, alive, first_free_file, pid_of
+from kevlar_testing.fakes.supervised_group import Group, first_free_file, pid_of
+from kevlar_testing.processes import alive, state
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.reform.controller import _SPARE_RETRY_S
@@ -243,8 +244,7 @@ def test_the_group_serves_again_after_any_crash(group: Group) -> None:
         while True:
             assert time.monotonic() < deadline
             report = group.report(lambda r: r.phase == "ready")
-            states = {pid: Path(f"/proc/{pid}/stat").read_text() for pid in pids(report).values() if alive(pid)}
-            if len(states) == 3 and not any(") T " in stat for stat in states.values()):
+            if len({pid for pid in pids(report).values() if state(pid) not in "TZX"}) == 3:
                 break
             group.kill_group(report.epoch)
     assert len(set(pids(report).values())) == 3

@@ -17,7 +17,8 @@ import pytest
 
 from kevlar_testing.fakes import member_behaviors, supervisor_behaviors, template_behaviors
 from kevlar_testing.fakes.behaviors import Behavior
-from kevlar_testing.fakes.supervised_group import Group, alive, first_free_file, pid_of
+from kevlar_testing.fakes.supervised_group import Group, first_free_file, pid_of
+from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.runtime.processes.process import children

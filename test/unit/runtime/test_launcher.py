@@ -18,8 +18,9 @@ import pytest
 
 from kevlar_testing.fakes import child_behaviors
 from kevlar_testing.fakes.launched_server import Server, plan_json
-from kevlar_testing.fakes.supervised_group import alive, first_free_file
+from kevlar_testing.fakes.supervised_group import first_free_file
 from kevlar_testing.paths import UNIT_PROGRAMS
+from kevlar_testing.processes import alive, command_line
 from kevlar_testing.small_disk import with_small_disk
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs
@@ -345,7 +346,9 @@ def test_shutdown_also_ends_a_stopped_child(server: Server, role: str) -> None:
     server.start()
     server.up()
     children = psutil.Process(server.process.pid).children()
-    (janitor,) = [child.pid for child in children if "sglang_kevlar.runtime.launcher.janitor" in child.cmdline()]
+    (janitor,) = [
+        child.pid for child in children if "sglang_kevlar.runtime.launcher.janitor" in command_line(child.pid)
+    ]
     os.kill(janitor if role == "janitor" else server.started(role)[0], signal.SIGSTOP)
     server.process.terminate()
     assert server.wait() == 0

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from kevlar_testing.processes import alive
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.runtime.processes import run_dir as rundir
 from sglang_kevlar.runtime.processes.process import ProcessId, identify, kill_recorded, open_pidfd, record, spawn
@@ -206,8 +207,7 @@ def test_kill_recorded_kills_the_orphans_of_an_exited_session_leader(tmp_path: P
     deadline = time.monotonic() + 10
     while identify(helper) is not None and time.monotonic() < deadline:
         time.sleep(0.02)  # until init has reaped it
-    stat_file = Path(f"/proc/{helper}/stat")
-    assert not stat_file.exists() or stat_file.read_text().rpartition(")")[2].split()[0] == "Z"
+    assert not alive(helper)
 
 
 def test_a_child_exits_if_its_parent_is_already_dead(tmp_path: Path) -> None:
@@ -216,10 +216,7 @@ def test_a_child_exits_if_its_parent_is_already_dead(tmp_path: Path) -> None:
     result = subprocess.run(command, stdout=subprocess.PIPE, check=True)
     pid = int(result.stdout)
     deadline = time.monotonic() + 20
-    while identify(pid) is not None and time.monotonic() < deadline:
-        status = Path(f"/proc/{pid}/stat").read_text()
-        if status.rpartition(")")[2].split()[0] == "Z":
-            break
+    while alive(pid) and time.monotonic() < deadline:
         time.sleep(0.05)
     assert not (tmp_path / "survived").exists() and time.monotonic() < deadline
 

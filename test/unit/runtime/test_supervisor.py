@@ -12,7 +12,8 @@ import pytest
 
 from kevlar_testing.cpu_limiter import little_cpu
 from kevlar_testing.fakes import member_behaviors, supervisor_behaviors
-from kevlar_testing.fakes.supervised_group import LAUNCH_ID, Group, alive, pid_of
+from kevlar_testing.fakes.supervised_group import LAUNCH_ID, Group, pid_of
+from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, Paths, instance_id
 from sglang_kevlar.runtime.processes.process import identify

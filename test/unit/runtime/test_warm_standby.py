@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing.fakes import member_behaviors, supervisor_behaviors
-from kevlar_testing.fakes.supervised_group import Group, alive, pid_of
+from kevlar_testing.fakes.supervised_group import Group, pid_of
+from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG
 from sglang_kevlar.core.group_messages import GroupReportMessage

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.chaos_world import FakeServer
+from kevlar_testing.processes import command_line
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos import faults
 from sglang_kevlar.chaos import run as run_module
@@ -244,7 +245,7 @@ def test_resource_hogs_exit_with_the_run(server: FakeServer, tmp_path: Path) -> 
     hogs = [{"at": 0.1, "do": "starve", "seconds": 600, "loops": 2}, {"at": 0.1, "do": "memory", "seconds": 600}]
     hogs[1]["leave"] = 100_000  # GiB, so nothing is allocated
     assert run(server, tmp_path, faults=hogs)[0] == 0
-    left = [pid for pid in children(os.getpid()) if b"chaos.resource_hog" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    left = [pid for pid in children(os.getpid()) if "chaos.resource_hog" in command_line(pid)]
     assert not left
 
 

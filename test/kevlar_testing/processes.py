@@ -1,0 +1,32 @@
+"""Reads /proc for processes that may exit at any moment, even between two reads."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+def _read(pid: int, name: str) -> bytes:
+    try:
+        return Path(f"/proc/{pid}/{name}").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return b""
+
+
+def state(pid: int) -> str:
+    """The state letter, such as "T" for a stopped process. "X" if there is no such process."""
+    return _read(pid, "stat").rpartition(b") ")[2][:1].decode() or "X"
+
+
+def alive(pid: int) -> bool:
+    """A zombie counts as exited."""
+    return state(pid) not in "ZX"
+
+
+def command_line(pid: int) -> str:
+    """The arguments, joined by spaces. Empty if the process has exited."""
+    return _read(pid, "cmdline").replace(b"\0", b" ").decode(errors="replace")
+
+
+def name(pid: int) -> str:
+    """Empty if there is no such process."""
+    return _read(pid, "comm").strip().decode(errors="replace")
