@@ -57,6 +57,7 @@ WRAPPED = {
 PROBE, RELAYS = "sitecustomize.py", (".probed", ".in_sglang")
 HOOK_REGISTRY = "sglang/srt/plugins/hook_registry.py"
 SGLANG, OURS, REPLICATION, THREADS, LOCK = "SGLang's loop", "ours", "ours: KV", "threads", "lock"
+STORE = "another process"
 
 
 def owner_of(stack: Sequence[str]) -> tuple[str, str] | None:
@@ -94,6 +95,7 @@ class Cost:
         for thread, ns in run["threads"].items():
             self.us[THREADS, thread] += ns / 1e3
         self.us[LOCK, "other threads"] += run["lock"] / 1e3
+        self.us[STORE, "the store"] += run["children"] / 1e3
 
     def per_step(self, *owners: str) -> float:
         return sum(us for (owner, _), us in self.us.items() if owner in owners) / self.steps
@@ -182,6 +184,7 @@ def table(results: dict[int, list[dict[str, Any]]]) -> str:
                 "**our code / SGLang's loop**": share(OURS, REPLICATION),
                 "other Python threads / SGLang's loop": share(THREADS),
                 "**their hold of the interpreter lock / SGLang's loop**": share(LOCK) if ours.per_step(LOCK) else "-",
+                "the store's process / SGLang's loop": share(STORE),
             }
         )
     rows = [[name, *(column[name] for column in columns)] for name in columns[0]]

@@ -42,7 +42,6 @@ from sglang_kevlar.kv.replication.link_state import SentSequence
 torchvision_shim.install()
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
-from sglang_kevlar.kv.replication.counters import CountersFile  # noqa: E402
 from sglang_kevlar.kv.replication.links import Links  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import Staged  # noqa: E402
 from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout, ShadowCounters, StoreAddress  # noqa: E402
@@ -75,15 +74,14 @@ def store(directory: str, transport_name: str, host: str) -> None:
     network = Network(keys.load(f"{directory}/key"))
     transport = choose(transport_name, host)
     ports = [Port(listen(f"ipc://{directory}/store"), [transport])]
-    socket, endpoint = network.listen(host, 1 << 20)
-    ports.append(Port(socket, [transport]))
+    tcp_port = network.bind(host)
+    ports.append(Port(network.listen(tcp_port, 1 << 20), [transport]))
     held = ShadowStore(STORE_BYTES // LAYOUT.block_bytes, LAYOUT.block_bytes)
     held.memory.fill(0)  # the first write to a page costs more than the copy itself
-    counters = ShadowCounters()
-    server = ShadowServer(ports, LAYOUT, held, counters, CountersFile(f"{directory}/counters", counters))
+    server = ShadowServer(ports, LAYOUT, held, ShadowCounters())
     server.start()
     used = cpu()
-    print(endpoint, flush=True)
+    print(tcp_port.endpoint, flush=True)
     sys.stdin.readline()
     print(cpu() - used, flush=True)
     os._exit(0)

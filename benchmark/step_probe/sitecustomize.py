@@ -38,6 +38,14 @@ def _thread_times() -> dict[str, int]:
     return times
 
 
+def _children_time() -> int:
+    """The CPU time of this process's children, in ns. The only one is the process of the KV replica store."""
+    import psutil  # not at the start of every interpreter
+
+    tasks = (task for child in psutil.Process().children() for task in Path(f"/proc/{child.pid}/task").iterdir())
+    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks)
+
+
 def _lock_time() -> int:
     """For how many ns the other threads have held the interpreter lock; 0 unless ``lock_time.c`` is preloaded."""
     if (held_ns := getattr(ctypes.PyDLL(None), "lock_held_ns", None)) is None:
@@ -56,7 +64,7 @@ class Probe:
         self._stacks: Counter[tuple[int, ...]] = Counter()
         self._codes: dict[tuple[int, ...], list[CodeType]] = {}
         self._threads: dict[str, int] = {}
-        self._lock_ns = 0
+        self._lock_ns = self._children_ns = 0
         #: the thread's CPU time at the end of the last sample; None while no sample may be taken
         self._sampled_at: int | None = None
         self.calls: Counter[str] = Counter()
@@ -76,7 +84,7 @@ class Probe:
         _file("running").touch()
         self._stacks.clear()
         self.calls.clear()
-        self._lock_ns = _lock_time()
+        self._children_ns, self._lock_ns = _children_time(), _lock_time()
         self._threads, self._sampled_at = _thread_times(), time.thread_time_ns()
         signal.signal(signal.SIGALRM, self._sample)
         signal.setitimer(signal.ITIMER_REAL, INTERVAL_S, INTERVAL_S)
@@ -107,6 +115,7 @@ class Probe:
             "steps": self._steps - SETTLING_STEPS,
             "threads": {name: ns - self._threads.get(name, 0) for name, ns in _thread_times().items()},
             "lock": _lock_time() - self._lock_ns,
+            "children": _children_time() - self._children_ns,
             "calls": self.calls,
             "stacks": [([*map(names.get, reversed(key))], ns) for key, ns in self._stacks.items()],
         }

@@ -23,7 +23,6 @@ from sglang_kevlar.kv.replication.sockets import Network, listen
 torchvision_shim.install()
 
 from sglang_kevlar.config.plan import window_name  # noqa: E402
-from sglang_kevlar.kv.replication.counters import CountersFile  # noqa: E402
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key  # noqa: E402
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import Staged  # noqa: E402
@@ -198,11 +197,11 @@ class Store:
         self.file = self.endpoint = f"ipc://{directory}/{name}"
         ports = [Port(listen(self.file), [transport])]
         if network is not None:
-            socket, self.endpoint = network.listen("127.0.0.1", 1 << 20)
-            ports.append(Port(socket, [transport]))
+            tcp_port = network.bind("127.0.0.1")
+            self.endpoint = tcp_port.endpoint
+            ports.append(Port(network.listen(tcp_port, 1 << 20), [transport]))
         self.store = ShadowStore(capacity, LAYOUT.block_bytes)
-        self.report = CountersFile(f"{directory}/{name}.counters", self.counters)
-        self.server = ShadowServer(ports, LAYOUT, self.store, self.counters, self.report)
+        self.server = ShadowServer(ports, LAYOUT, self.store, self.counters)
         self._started = False
         if start:
             self.start()

@@ -14,7 +14,7 @@ import zmq
 from kevlar_testing.forged import BYTES, with_the_same_crc
 from kevlar_testing.sim.faults import Faults
 from kevlar_testing.sim.shadow_pool import LAYOUT
-from sglang_kevlar.kv.replication.sockets import is_network
+from sglang_kevlar.kv.replication.sockets import TcpPort, is_network
 from sglang_kevlar.kv.transport import Incoming, Outgoing, TransportError
 
 #: messages that a socket queues for a stalled reader
@@ -199,9 +199,11 @@ class Ends:
     def __init__(self, listen: Callable[[str], StoreSocket], dial: Callable[[str], SourceSocket], place: str) -> None:
         self._listen, self._dial, self._place = listen, dial, place
 
-    def listen(self, host: str, largest: int) -> tuple[StoreSocket, str]:
-        endpoint = over_tcp(self._place)
-        return self._listen(endpoint), endpoint
+    def bind(self, host: str) -> TcpPort:
+        return TcpPort(over_tcp(self._place), -1)
+
+    def listen(self, port: TcpPort, largest: int) -> StoreSocket:
+        return self._listen(port.endpoint)
 
     def dial(self, endpoint: str, unread: int) -> SourceSocket:
         return self._dial(endpoint)

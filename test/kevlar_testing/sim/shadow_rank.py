@@ -96,7 +96,11 @@ class SimRank:
 
     @property
     def store(self) -> Any:
-        return self.shadow.store
+        return self.shadow.store.service.store
+
+    @property
+    def server(self) -> Any:
+        return self.shadow.store.service.server
 
     def end(self) -> None:
         """The process is dead."""

@@ -8,6 +8,8 @@ target lacks.
 
 from __future__ import annotations
 
+import operator
+import threading
 import time
 import zlib
 from array import array
@@ -27,10 +29,11 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv import transport
 from sglang_kevlar.kv.persistent import insertion
-from sglang_kevlar.kv.replication import exporter, links, sender, server
+from sglang_kevlar.kv.replication import exporter, links, sender, store_service
 from sglang_kevlar.kv.replication import rank as rank_module
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.plans import ShadowPlans
+from sglang_kevlar.kv.replication.store_client import StoreClient
 from sglang_kevlar.kv.transport import choose
 
 GROUPS = 3
@@ -47,9 +50,18 @@ class Stepped(sender.ShadowSender):
         """No thread: the world calls `_step`."""
 
 
-class SteppedServer(server.ShadowServer):
+class SteppedStore(StoreClient):
+    """No process and no thread: a call is direct, and the world calls the server's `_step`."""
+
+    def __init__(self, spec: store_service.StoreSpec, *_: Any) -> None:
+        self.service = store_service.StoreService(spec)
+        self.memory, self._lock, self._pinned_blocks = self.service.store.memory, threading.RLock(), 0
+
     def start(self) -> None:
-        """No thread: the world calls `_step`."""
+        pass
+
+    def _call(self, when_empty: Any, method: str, *arguments: Any) -> Any:
+        return operator.attrgetter(method)(self.service)(*arguments)
 
 
 class ShadowWorld:
@@ -258,7 +270,7 @@ class ShadowWorld:
         if rank.store_hung:
             rank.store_hung -= 1
         else:
-            rank.shadow._server._step()
+            rank.server._step()
 
     # -- invariants
 
@@ -270,7 +282,7 @@ class ShadowWorld:
             if link is not None:
                 assert link.used <= outgoing.window_bytes
                 assert 0 <= link.in_flight_tokens * LAYOUT.token_bytes <= outgoing.window_bytes
-            assert len(rank.shadow._server._sessions) < GROUPS, "sessions of what is gone"
+            assert len(rank.server._sessions) < GROUPS, "sessions of what is gone"
             assert len(rank.store) <= self.capacity
         if self.faults.step % CHECK_INTERVAL_STEPS == 0:
             self.look()
@@ -341,13 +353,14 @@ def simulate(seed: int, only: frozenset[str] | None = None, steps: int = STEPS) 
             (clock, "monotonic", world.clock.monotonic),
             (time, "thread_time", world.clock.thread_time),
             (rank_module, "Network", world.ends),
-            (rank_module, "listen", world.listen),
+            (store_service, "Network", world.ends),
+            (store_service, "listen", world.listen),
             (sender, "WINDOW_BYTES", 0),
             (sender, "STAGED_TOKENS", 0),
             (exporter, "DECODE_INTERVAL_STEPS", 1),
             (insertion, "evict_from_tree_cache", lambda tree, tokens: tree.evict(tokens)),
             (rank_module, "ShadowSender", Stepped),
-            (rank_module, "ShadowServer", SteppedServer),
+            (rank_module, "StoreClient", SteppedStore),
             (links, "choose", world.transport),
             (transport, "xxh3_64_intdigest", zlib.crc32),  # which `shadow_network` can forge
             (rank_module, "min_over_dp_rank", lambda numbers: numbers),

@@ -53,8 +53,8 @@ def test_frame_limit_applies_to_shadow_blocks(
     network: shadow_sockets.Network, block: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shadow_sockets, "MAX_FRAME_BYTES", LIMIT)
-    store, endpoint = network.listen("127.0.0.1", block)
-    check(store, network.dial(endpoint), max(LIMIT, block))
+    port = network.bind("127.0.0.1")
+    check(network.listen(port, block), network.dial(port.endpoint), max(LIMIT, block))
 
 
 @pytest.mark.parametrize("over", ["tcp", "ipc"])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -34,6 +36,14 @@ class Ranks:
         return found
 
 
+def shared_store(capacity: int) -> ShadowStore:
+    descriptor = os.memfd_create("store")
+    os.ftruncate(descriptor, capacity * BLOCK)
+    store = ShadowStore(capacity, BLOCK, descriptor)
+    weakref.finalize(store, os.close, descriptor)
+    return store
+
+
 def read(blocks: CommonBlocks, pause: float) -> list[bytes]:
     with blocks.held(KEYS) as there:
         time.sleep(pause)
@@ -50,7 +60,7 @@ def all_read(ranks: list[CommonBlocks]) -> list[list[bytes]]:
 
 
 def test_ranks_use_only_the_blocks_that_all_of_them_have() -> None:
-    stores = [ShadowStore(8, BLOCK, shared=True) for _ in range(3)]
+    stores = [shared_store(8) for _ in range(3)]
     least = Ranks(3).least
     for store, count in zip(stores, (6, 2, 4), strict=True):
         put(store, KEYS[:count])
@@ -65,7 +75,7 @@ def test_ranks_use_only_the_blocks_that_all_of_them_have() -> None:
 @pytest.mark.parametrize("stages", [1, 2])
 def test_ranks_with_the_same_kv_share_one_store(stages: int) -> None:
     """The first rank of each stage owns the store, and blocks stay pinned until the other ranks have read them."""
-    stores = [ShadowStore(6, BLOCK, shared=True) for _ in range(stages)]
+    stores = [shared_store(6) for _ in range(stages)]
     least = Ranks(3 * stages).least
     ranks = [
         CommonBlocks(store if rank == 0 else None, BLOCK, True, stage, stages, least)
@@ -81,7 +91,6 @@ def test_ranks_with_the_same_kv_share_one_store(stages: int) -> None:
     assert all_read(ranks) == [[]] * 3 * stages
     for store in stores:
         check_invariants(store)
-        store.close()
 
 
 @pytest.mark.parametrize("shared", [False, True])
@@ -90,7 +99,7 @@ def test_a_round_ends_at_a_block_that_one_rank_finds_damaged(shared: bool) -> No
         reserved, out = blocks.reserve(KEYS), np.empty((len(KEYS), BLOCK), np.uint8)
         return [block.tobytes() for block in out[: blocks.release(reserved, blocks.copy(reserved, 0, out))]]
 
-    stores, least = [ShadowStore(8, BLOCK, shared=True), None if shared else ShadowStore(8, BLOCK)], Ranks(2).least
+    stores, least = [shared_store(8), None if shared else ShadowStore(8, BLOCK)], Ranks(2).least
     for store in [each for each in stores if each is not None]:
         put(store, KEYS)
     stores[0].memory[4, 0] ^= 1
@@ -99,4 +108,3 @@ def test_a_round_ends_at_a_block_that_one_rank_finds_damaged(shared: bool) -> No
     assert found == [[content(key).tobytes() for key in KEYS[:4]]] * 2 and stores[0].count(KEYS) == 4
     stores[0].clear()
     assert len(stores[0]) == 0, "a block is still pinned"
-    stores[0].close()

@@ -98,13 +98,13 @@ def test_only_loopback_is_allowed_without_a_cluster_key():
     network = Network(None)
     for host in ("0.0.0.0", "192.0.2.1", "a.host.invalid"):
         with pytest.raises(TransportError, match="without a cluster key"):
-            network.listen(host, 1)
+            network.bind(host)
         with pytest.raises(TransportError, match="without a cluster key"):
             network.dial(f"tcp://{host}:1")
     for host in ("127.0.0.1", "localhost", "::1"):
         with contextlib.suppress(TransportError):  # there may be no IPv6
-            listening, endpoint = network.listen(host, 1)
-            network.dial(endpoint).close()
+            listening = network.listen(port := network.bind(host), 1)
+            network.dial(port.endpoint).close()
             listening.close()
     network.close()
 
@@ -113,7 +113,7 @@ def test_listening_on_a_foreign_address_reports_an_error():
     network = Network(new_key())
     for host in ("192.0.2.1", "a.host.invalid"):
         with pytest.raises(TransportError, match=f"cannot listen on {host}"):
-            network.listen(host, 1)
+            network.bind(host)
     network.close()
 
 

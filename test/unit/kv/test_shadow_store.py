@@ -15,7 +15,7 @@ from kevlar_testing.fakes.shadow_blocks import BLOCK, ORIGIN, content, names, pa
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.kv.replication import store as store_module
 from sglang_kevlar.kv.replication.protocol import Run
-from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore, take_large_pages
+from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore
 
 
 def holds(store: ShadowStore, keys: list[bytes]) -> int:
@@ -64,13 +64,10 @@ def test_blocks_without_capacity_or_parent_are_reported_missing():
 
 
 def test_store_works_without_huge_pages(monkeypatch):
-    """As when the kernel has no huge pages, or refuses to overcommit."""
-    monkeypatch.setattr(store_module, "take_large_pages", lambda size: take_large_pages(1 << 60))
+    monkeypatch.setattr(store_module.mmap, "MADV_HUGEPAGE", -1)  # which the kernel does not know
     store = ShadowStore(8, BLOCK)
-    assert store.descriptor != -1
     put(store, names("a", 3))
     assert holds(store, names("a", 3)) == 3
-    store.close()
 
 
 @pytest.mark.parametrize("damaged", [0, 1, 2])
@@ -147,9 +144,9 @@ def test_blocks_are_not_evicted_while_they_are_verified(monkeypatch):
     put(store, keys)
     check = store.count_intact
 
-    def other_comes(blocks):
+    def other_comes(*blocks):
         assert put(store, [b"x"]) == [b"x"]
-        return check(blocks)
+        return check(*blocks)
 
     monkeypatch.setattr(store, "count_intact", other_comes)
     assert len(store.pin(keys)) == 4

@@ -10,9 +10,8 @@ import msgspec
 import pytest
 
 from kevlar_testing.fakes.shadow_transports import TRANSPORTS, WINDOW, make_world
-from kevlar_testing.fakes.shadow_world import LAYOUT, TOKENS, Store, sequence
+from kevlar_testing.fakes.shadow_world import LAYOUT, TOKENS, sequence
 from kevlar_testing.waiting import eventually
-from sglang_kevlar.config.files import read_json
 from sglang_kevlar.kv.replication import sender as sender_module
 from sglang_kevlar.kv.replication import server as server_module
 from sglang_kevlar.kv.replication.protocol import (
@@ -23,7 +22,6 @@ from sglang_kevlar.kv.replication.protocol import (
     ParcelMessage,
     RefuseMessage,
     ResyncMessage,
-    ShadowCounters,
 )
 
 pytestmark = pytest.mark.gate
@@ -32,10 +30,6 @@ pytestmark = pytest.mark.gate
 @pytest.fixture(params=TRANSPORTS)
 def world(request, tmp_path, monkeypatch):
     yield from make_world(request.param, tmp_path, monkeypatch)
-
-
-def written(store: Store) -> ShadowCounters:
-    return read_json(store.report.path, ShadowCounters)
 
 
 # -- what arrives
@@ -52,7 +46,7 @@ def test_blocks_arrive_intact_and_shared_blocks_are_sent_once(world):
     assert source.counters.shadowed_tokens == source.counters.sent_tokens == 26 * LAYOUT.block_tokens
     assert (source.counters.to, source.counters.linked, source.counters.resyncs) == (("9", 1), True, 0)
     assert store.counters.rejected_frames == 0
-    eventually(lambda: os.path.exists(store.report.path) and written(store).store_tokens == 26 * LAYOUT.block_tokens)
+    eventually(lambda: store.counters.store_tokens == 26 * LAYOUT.block_tokens)
     assert [store.live(other[block]) for block in (0, 5, 11)] == [1, 1, 1] and store.live(one[19]) == 0
     source.sender.ended(b"request")
     eventually(lambda: store.live(other[0]) == 0)
@@ -231,16 +225,6 @@ def test_replication_starts_once_shared_memory_is_available(world, monkeypatch):
         assert source.sender.link is None
     source.linked().send(sequence(1, 3))
     assert store.has(sequence(1, 3)) == 3
-
-
-def test_unwritable_counters_file_does_not_affect_replication(world):
-    store, source = world.store(start=False), world.source()
-    store.report.path = str(world.directory / "gone" / "file")
-    store.start()
-    source.to(store).linked().send(sequence(1, 3))
-    time.sleep(0.1)
-    source.send(sequence(2, 3))
-    assert store.has(sequence(2, 3)) == 3
 
 
 # -- several sources

@@ -14,7 +14,7 @@ import numpy as np
 
 if TYPE_CHECKING:
     from sglang_kevlar.kv.persistent.allocation import Least
-    from sglang_kevlar.kv.replication.store import ShadowStore
+    from sglang_kevlar.kv.replication.store import Store
 
 #: the neutral element of the all-reduce (minimum)
 _NO_VALUE = np.iinfo(np.int64).max
@@ -32,13 +32,15 @@ class Reserved(NamedTuple):
     #: the keys that this rank has pinned; none unless it owns the store
     pinned: Sequence[bytes]
     slots: list[int]
+    #: of the pinned blocks
+    checksums: list[int]
 
 
 class CommonBlocks:
     """One per rank. `held` is a collective call: all ranks make it in the same step."""
 
     def __init__(
-        self, store: ShadowStore | None, block_bytes: int, shared: bool, stage: int, stages: int, least: Least
+        self, store: Store | None, block_bytes: int, shared: bool, stage: int, stages: int, least: Least
     ) -> None:
         """With ``shared``, the first rank of each pipeline ``stage`` owns the store, and ``store`` is None on others.
 
@@ -80,15 +82,18 @@ class CommonBlocks:
 
     def reserve(self, keys: Sequence[bytes]) -> Reserved:
         """A collective call. The blocks stay pinned until `release`."""
-        own = [] if self._store is None else self._store.pin_unverified(keys)
-        return Reserved(keys[: len(own)], self._exchange_slots(own, len(keys)) if self._shared else own)
+        own, sums = ([], []) if self._store is None else self._store.pin_unverified(keys)
+        return Reserved(keys[: len(own)], self._exchange_slots(own, len(keys)) if self._shared else own, sums)
 
     def copy(self, reserved: Reserved, first: int, out: np.ndarray) -> int:
         """Fill ``out`` with the blocks from ``first`` on. Returns how many leading ones are intact."""
         assert self._memory is not None
         part = slice(first, first + len(out))
         self._memory.take(reserved.slots[part], 0, out, "clip")  # the default mode would copy twice
-        return len(out) if self._store is None else self._store.count_intact(reserved.pinned[part])
+        if self._store is None:
+            return len(out)
+        slots = reserved.slots[part]
+        return self._store.count_intact(slots, reserved.checksums[first : first + len(slots)])
 
     def release(self, reserved: Reserved, intact: int) -> int:
         """A collective call, after all copies. Returns how many leading blocks every rank has intact."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from sglang_kevlar.kv.replication.index import Origin
@@ -164,3 +164,18 @@ def contents_of(spans: Iterable[Span], block: int, are_running: bool) -> Content
         tokens += sequence.tokens[first * block : last * block]
         counted += 0 if sequence.is_checkpoint else last - first
     return Contents(runs, keys, tokens.tobytes(), counted * block)
+
+
+def in_parcels(spans: Sequence[Span], limit: int) -> Iterator[tuple[list[Span], int]]:
+    """Cut ``spans`` into parts of at most ``limit`` blocks. Each part comes with its number of blocks."""
+    part: list[Span] = []
+    free = limit
+    for sequence, first, last in spans:
+        while last - first >= free:
+            yield [*part, (sequence, first, first + free)], limit
+            part, first, free = [], first + free, limit
+        if first < last:
+            part.append((sequence, first, last))
+            free -= last - first
+    if part:
+        yield part, limit - free

@@ -24,7 +24,7 @@ from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS
 from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.kv.replication.keys import KeyChain, checkpoint_keys, keys_behind, root_key
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
-from sglang_kevlar.kv.replication.store import ShadowStore
+from sglang_kevlar.kv.replication.store import Store
 
 #: bytes of KV that each rank promotes ahead in one step
 AHEAD_BYTES = 64 << 20
@@ -77,7 +77,7 @@ class Lookups:
 
     def __init__(
         self,
-        store: ShadowStore,
+        store: Store,
         block: int,
         block_bytes: int,
         tree: Any,
@@ -106,7 +106,7 @@ class Lookups:
 
     def find(self, message: Any, content: str, audits: bool = True) -> PromoteReq | None:
         """What to promote for a request that has just arrived; None for most."""
-        if not len(self._store) or not content or (context := context_of(message)) is None:
+        if not content or (context := context_of(message)) is None:
             return None
         origin, tokens = context
         if self._checkpoint is None:
@@ -156,7 +156,7 @@ class Lookups:
 
     def stored_tokens(self, message: Any, content: str) -> int:
         """How much of a request's context the store has."""
-        if not len(self._store) or (context := context_of(message)) is None:
+        if (context := context_of(message)) is None:
             return 0
         return self._store.count(self.names_of(content, *context)) * self._block
 

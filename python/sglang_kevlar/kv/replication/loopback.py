@@ -1,4 +1,4 @@
-"""A sender whose target is a store in the same process. The self-check uses it, since no other group is ready yet."""
+"""A sender whose target is the rank's own store. The self-check uses it, since no other group is ready yet."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ from collections.abc import Sequence
 import numpy as np
 
 from sglang_kevlar.kv.replication.blocks import Rows, pack
-from sglang_kevlar.kv.replication.link_state import ShadowLink, Span, contents_of
+from sglang_kevlar.kv.replication.link_state import ShadowLink, Span, contents_of, in_parcels
 from sglang_kevlar.kv.replication.protocol import Layout, ParcelMessage
-from sglang_kevlar.kv.replication.store import ShadowStore
+from sglang_kevlar.kv.replication.store import Store
 from sglang_kevlar.kv.transport import checksums
+
+#: of one call to the store, which has a timeout
+PARCEL_BYTES = 8 << 20
 
 
 class LoopbackSender:
@@ -19,7 +22,7 @@ class LoopbackSender:
     min_free_blocks = 1
     waiting_tokens = 0
 
-    def __init__(self, store: ShadowStore, layout: Layout) -> None:
+    def __init__(self, store: Store, layout: Layout) -> None:
         self._store, self._layout = store, layout
         self.link = ShadowLink(layout.block_bytes, [])
 
@@ -27,10 +30,16 @@ class LoopbackSender:
         return len(self._store.memory)
 
     def queue(self, spans: Sequence[Span], rows: Rows) -> None:
+        done = 0
+        for part, blocks in in_parcels(spans, max(1, PARCEL_BYTES // self._layout.block_bytes)):
+            self._put(part, rows, done)
+            done += blocks
+
+    def _put(self, spans: Sequence[Span], rows: Rows, first_block: int) -> None:
         width = self._layout.block_tokens
         runs, keys, tokens, _ = contents_of(spans, width, are_running=False)
         blocks = np.empty((len(keys), self._layout.block_bytes), np.uint8)
-        pack(rows.read(0, len(blocks) * width), width, blocks)
+        pack(rows.read(first_block * width, len(blocks) * width), width, blocks)
         sums = checksums(blocks)
         self._store.put(
             ParcelMessage(session="", sequence=0, offset=0, runs=runs, keys=keys, checksums=sums, tokens=tokens), blocks

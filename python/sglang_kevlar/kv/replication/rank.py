@@ -25,7 +25,6 @@ from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS, CheckpointSender
 from sglang_kevlar.kv.replication.checkpoints import Checkpoints
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
-from sglang_kevlar.kv.replication.counters import CountersFile
 from sglang_kevlar.kv.replication.description import Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.keys import block_tokens
@@ -38,9 +37,9 @@ from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
 from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout, ShadowCounters, ShadowTarget, StoreAddress
 from sglang_kevlar.kv.replication.sender import FaultInjector, ShadowSender
-from sglang_kevlar.kv.replication.server import Port, ShadowServer
-from sglang_kevlar.kv.replication.sockets import Network, listen
-from sglang_kevlar.kv.replication.store import ShadowStore
+from sglang_kevlar.kv.replication.sockets import Network
+from sglang_kevlar.kv.replication.store_client import StoreClient
+from sglang_kevlar.kv.replication.store_service import StoreSpec
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
 from sglang_kevlar.worker.collectives import min_over_dp_rank, min_over_ranks
@@ -134,21 +133,19 @@ class RankShadow:
             token_bytes=layout.token_bytes,
             store_capacity_tokens=capacity * layout.block_tokens,
         )
-        network = self._network = Network(keys.load(args.cluster_key_file))
-        #: where ranks of other hosts reach the store; empty if they cannot
-        self.endpoint = ""
-        ports: list[Port] = []
+        key, tcp_port = keys.load(args.cluster_key_file), None
+        network = self._network = Network(key)
         try:
             links = Links(args, network)
             if args.advertise is not None or args.shadow_transport == "tcp":
-                largest = max(layout.block_bytes, links.tcp.push_bytes)
-                socket, self.endpoint = network.listen(args.advertise or LOOPBACK, largest)
-                ports.append(Port(socket, {links.far, links.tcp}))
+                tcp_port = network.bind(args.advertise or LOOPBACK)
         except TransportError:
             network.close()  # this process continues without replication
             raise
-        self.store = ShadowStore(capacity, layout.block_bytes, shared=place.sharers > 1 and has_rows)
-        ports.append(Port(listen(paths.channel(group, epoch, f"shadow{rank}")), [links.near]))
+        #: where ranks of other hosts reach the store; empty if they cannot
+        self.endpoint = "" if tcp_port is None else tcp_port.endpoint
+        spec = StoreSpec(args, key, layout, capacity, paths.channel(group, epoch, f"shadow{rank}"), tcp_port)
+        self.store = StoreClient(spec, self.counters, paths.shadow_counters(group, epoch, rank))
         #: the name of the weights; empty while they change
         self.content = ""
         #: whether other groups may still have KV from before a flush, and whether this one was flushed since the plan
@@ -173,8 +170,6 @@ class RankShadow:
             sent = CheckpointSender(checkpoints, layout.block_tokens, self._sender)
             shape = CheckpointShape(checkpoints.blocks, checkpoints.window_tokens, checkpoints.min_tail_tokens)
         self.exporter = self._make_exporter(self._sender, args.shadow_min_context, self.counters, checkpoints=sent)
-        report = CountersFile(paths.shadow_counters(group, epoch, rank), self.counters)
-        self._server = ShadowServer(ports, layout, self.store, self.counters, report)
         self.promoter = _promoter(scheduler, place, self.store, self.counters)
         self.lookups = Lookups(
             self.store,
@@ -198,18 +193,19 @@ class RankShadow:
         self._ahead_at = math.inf if args.shadow_audit or place.plan.attn_dp_size > 1 else 0.0
         if checkpoints is not None:
             self.counters.checkpoint_bytes = checkpoints.blocks * layout.block_bytes
-        self._server.start()
+        self.store.start()
         self._sender.start()
 
     def stop(self) -> None:
-        """Stop the threads in the background. The stored KV is lost, as in a crash."""
+        """Stop the threads and the store in the background. The stored KV is lost, as in a crash."""
         # The thread must not reference `self`, which would keep the scheduler's pools and process groups alive.
-        parts = (self._sender, self._server, self.store, self._network)
+        parts = (self._sender, self.store, self._network)
         threading.Thread(target=_end, args=parts, name="kevlar-shadow-end", daemon=True).start()
 
     @contextmanager
     def replicating_to_itself(self, content: str) -> Iterator[None]:
         """For the self-check. Contexts of any length are replicated, with checkpoints at the shortest interval."""
+        self.store.wait_until_started()
         sender, sent = LoopbackSender(self.store, self._layout), None
         if (checkpoints := self._checkpoints) is not None:
             sent = CheckpointSender(checkpoints, self._layout.block_tokens, sender, checkpoints.grid_tokens)
@@ -238,7 +234,7 @@ class RankShadow:
 
     def local_sources(self) -> set[int]:
         """The groups of this launch that replicate to this rank, or did until they crashed."""
-        return {int(group) for launch, group in self._server.sources() if launch == self._launch}
+        return {int(group) for launch, group in self.store.sources() if launch == self._launch}
 
     def flushed(self) -> None:
         """The cache was flushed: clear this rank's store, and the replica of this rank's KV."""
@@ -292,7 +288,7 @@ class RankShadow:
 
     def promotions_ahead(self) -> list[PromoteReq]:
         """First rank only, when the group has nothing else to do."""
-        if clock.monotonic() < self._ahead_at or not len(self.store) or not self.content or self._flushing:
+        if clock.monotonic() < self._ahead_at or not self.content or self._flushing:
             return []
         promotions = self.lookups.ahead(self.content, self.promoter.spare_tokens())
         self._ahead_at = clock.monotonic() + AHEAD_INTERVAL_S
@@ -306,10 +302,9 @@ class RankShadow:
         return isinstance(message, FlushCacheReqInput)
 
 
-def _end(sender: ShadowSender, server: ShadowServer, store: ShadowStore, network: Network) -> None:
+def _end(sender: ShadowSender, store: StoreClient, network: Network) -> None:
     sender.stop()
-    server.stop()
-    store.close()
+    store.stop()
     network.close()
 
 
@@ -378,7 +373,7 @@ def _stream_of_passes(scheduler: Scheduler, pp_size: int) -> Any:
     return scheduler.forward_stream if scheduler_api.overlaps(scheduler) or pp_size > 1 else scheduler.schedule_stream
 
 
-def _promoter(scheduler: Scheduler, place: Place, store: ShadowStore | None, counters: ShadowCounters) -> Promoter:
+def _promoter(scheduler: Scheduler, place: Place, store: StoreClient | None, counters: ShadowCounters) -> Promoter:
     args, plan = place.plan.kevlar, place.plan
     size, ranks = place.layout.block_bytes, (place.stage, plan.pp_size, min_over_dp_rank)
     return Promoter(

@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import NamedTuple, Protocol
 
@@ -22,7 +22,7 @@ import zmq
 from sglang_kevlar.config.plan import window_name
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication.blocks import Rows, pack
-from sglang_kevlar.kv.replication.link_state import ShadowLink, Span, contents_of
+from sglang_kevlar.kv.replication.link_state import ShadowLink, Span, contents_of, in_parcels
 from sglang_kevlar.kv.replication.links import Links
 from sglang_kevlar.kv.replication.protocol import (
     AcceptMessage,
@@ -195,7 +195,7 @@ class ShadowSender:
             if runs:
                 link.running.add(sequence.request)
         items, done = [], 0
-        for part, blocks in _in_parcels(spans, self._parcel_blocks):
+        for part, blocks in in_parcels(spans, self._parcel_blocks):
             items.append((link, _Piece(part, blocks, rows, done * self._layout.block_tokens, runs, now)))
             done += blocks
         with self._staged_lock:
@@ -465,18 +465,3 @@ class ShadowSender:
             self._progress_at = self._last_sent_at  # no reply was due until now
         self._sent_sequence += 1
         return self._sent_sequence - 1
-
-
-def _in_parcels(spans: Sequence[Span], limit: int) -> Iterator[tuple[list[Span], int]]:
-    """Cut ``spans`` into parts of at most ``limit`` blocks. Each part comes with its number of blocks."""
-    part: list[Span] = []
-    free = limit
-    for sequence, first, last in spans:
-        while last - first >= free:
-            yield [*part, (sequence, first, first + free)], limit
-            part, first, free = [], first + free, limit
-        if first < last:
-            part.append((sequence, first, last))
-            free -= last - first
-    if part:
-        yield part, limit - free

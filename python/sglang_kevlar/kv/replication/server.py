@@ -17,7 +17,6 @@ import msgspec
 import zmq
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.kv.replication.counters import CountersFile
 from sglang_kevlar.kv.replication.keys import belong
 from sglang_kevlar.kv.replication.protocol import (
     SHADOW_VERSION,
@@ -47,7 +46,7 @@ MAX_REPORTED_KEYS = 1 << 17
 MAX_BURST_MESSAGES = 256
 #: concurrent sources; a new session beyond this replaces the oldest
 MAX_SESSIONS = 64
-#: how often the thread publishes the counters, and checks its timers and whether to stop
+#: how often the thread checks its timers and whether to stop
 POLL_INTERVAL_MS = 500
 #: a session is closed if its source is silent for this long
 SESSION_TIMEOUT_S = 60.0
@@ -89,25 +88,17 @@ _Peer = tuple[int, bytes]
 class ShadowServer:
     """Serves a shadow store on its own thread, from `start` until `stop`."""
 
-    def __init__(
-        self,
-        ports: Sequence[Port],
-        layout: Layout,
-        store: ShadowStore,
-        counters: ShadowCounters,
-        report: CountersFile,
-    ) -> None:
-        """``layout`` is what sources must match. ``report`` is the file to which ``counters`` are written."""
+    def __init__(self, ports: Sequence[Port], layout: Layout, store: ShadowStore, counters: ShadowCounters) -> None:
+        """``layout`` is what sources must match."""
         self._ports = ports
         self._layout = layout
         self._store = store
         self._counters = counters
-        self._report = report
         self._decoder = msgspec.msgpack.Decoder(ToStore)
         self._sessions: dict[_Peer, _Session] = {}
         self._timers_run_at = 0.0
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name="kevlar-shadow-store", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="kevlar-shadow-server", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
@@ -319,7 +310,6 @@ class ShadowServer:
         if now - self._timers_run_at < POLL_INTERVAL_MS / 1000:
             return
         self._timers_run_at = now
-        self._report.write()
         for sender, session in list(self._sessions.items()):
             if now - session.last_message_at > SESSION_TIMEOUT_S:
                 # The source has crashed or changed its target. If it was only slow, its next message triggers a resync.

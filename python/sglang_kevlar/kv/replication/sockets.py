@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket as network
 from collections.abc import Sequence
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import zmq
@@ -30,6 +31,13 @@ def listen(endpoint: str, largest: int = 0) -> zmq.Socket[bytes]:
     return socket
 
 
+class TcpPort(NamedTuple):
+    """A listening socket. The rank holds it, so that the store keeps its address when its process is restarted."""
+
+    endpoint: str
+    descriptor: int
+
+
 class Network:
     """A rank's sockets to and from ranks of other hosts."""
 
@@ -39,23 +47,26 @@ class Network:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._admission = admit_only(self._context, key)
 
-    def listen(self, host: str, largest: int) -> tuple[zmq.Socket[bytes], str]:
-        """Bind the store's TCP socket, and return it with its endpoint. Raises TransportError.
-
-        ``largest`` is the largest payload of a message, in bytes.
-        """
+    def bind(self, host: str) -> TcpPort:
+        """Bind a free port for the store. Raises TransportError."""
         self._check(host)
+        try:
+            family, *_, address = network.getaddrinfo(host, 0, type=network.SOCK_STREAM)[0]
+            listener = network.create_server(address, family=family)
+        except OSError as error:
+            raise TransportError(f"cannot listen on {host}: {error}") from None
+        listener.setblocking(False)
+        where = f"[{address[0]}]" if family == network.AF_INET6 else address[0]
+        return TcpPort(f"tcp://{where}:{listener.getsockname()[1]}", listener.detach())
+
+    def listen(self, port: TcpPort, largest: int) -> zmq.Socket[bytes]:
+        """The store's socket on ``port``, whose descriptor it takes over. ``largest``: bytes of a message's payload."""
         socket = _router(self._context, largest, self._key)
         secure_server(socket, self._key)
-        try:
-            family, *_, address = network.getaddrinfo(host, None, type=network.SOCK_STREAM)[0]
-            where = f"[{address[0]}]" if family == network.AF_INET6 else address[0]
-            socket.setsockopt(zmq.IPV6, family == network.AF_INET6)
-            port = socket.bind_to_random_port(f"tcp://{where}")
-        except (OSError, zmq.ZMQError, zmq.ZMQBindError) as error:
-            socket.close()
-            raise TransportError(f"cannot listen on {host}: {error}") from None
-        return socket, f"tcp://{where}:{port}"
+        socket.setsockopt(zmq.IPV6, "[" in port.endpoint)
+        socket.setsockopt(zmq.USE_FD, port.descriptor)
+        socket.bind(port.endpoint)
+        return socket
 
     def dial(self, endpoint: str, unread: int = SEND_QUEUE_MESSAGES) -> zmq.Socket[bytes]:
         """Connect to a rank's store, which need not be listening yet. Raises TransportError.

@@ -1,16 +1,18 @@
 """A rank's shadow store: KV blocks replicated from other groups, in host memory, indexed by key.
 
-The server thread (`kv.replication.server`) writes the store, and the scheduler thread reads it. Pinned blocks are
-neither evicted nor moved, so their bytes are read without the lock.
+In the store's process, one thread writes it (`kv.replication.server`), and another one answers the rank's calls. Pinned
+blocks are neither evicted nor moved, so the rank reads their bytes directly.
 """
 
 from __future__ import annotations
 
+import abc
+import contextlib
 import mmap
-import os
 import threading
 from array import array
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -23,40 +25,88 @@ from sglang_kevlar.kv.transport import TransportError, checksum, checksums, dige
 WRITE_BYTES = 2 << 20
 
 
-def take_large_pages(size: int) -> mmap.mmap | None:
-    """Map ``size`` private bytes in 2 MiB huge pages, which Linux allocates on first write.
-
-    On virtual machines, the first write to 4 KiB pages takes eight times as long. Returns None if the kernel has no
-    huge pages or refuses to overcommit.
-    """
-    try:
-        memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        memory.madvise(mmap.MADV_HUGEPAGE)
-        memory.madvise(mmap.MADV_DONTFORK)  # after a fork, each write would copy a page
-    except OSError:
-        return None
-    return memory
-
-
 class DamagedBlockError(TransportError):
     """The bytes of a block do not have the checksum or digest that they were sent with."""
 
 
-class ShadowStore:
-    def __init__(self, capacity: int, block_bytes: int, shared: bool = False) -> None:
-        """``capacity`` is in blocks; memory is allocated on first write.
+class Pinned(NamedTuple):
+    """Consecutive blocks that stay in their slots until they are unpinned."""
 
-        With ``shared``, other ranks of this host can map the store through `descriptor`.
+    slots: list[int]
+    checksums: list[int]
+
+
+class Store(abc.ABC):
+    """What a rank does with its store. `ShadowStore` is the store itself, and `StoreClient` reaches its process."""
+
+    #: uint8 (blocks, block bytes)
+    memory: np.ndarray
+    #: the memfd of `memory`, which other ranks of this host can map; or -1
+    descriptor: int
+
+    @abc.abstractmethod
+    def __contains__(self, key: bytes) -> bool: ...
+
+    @abc.abstractmethod
+    def count(self, keys: Sequence[bytes]) -> int:
+        """The length of the longest prefix of ``keys`` that the store holds."""
+
+    @abc.abstractmethod
+    def checkpoints(self, keys: Sequence[bytes], block: int) -> list[int]:
+        """The positions within the blocks ``keys`` whose checkpoints have begun to arrive, the last first."""
+
+    @abc.abstractmethod
+    def running(self) -> list[tuple[bytes, bytes, int]]:
+        """The sources' running requests as (id, last block, block count), the longest first."""
+
+    @abc.abstractmethod
+    def sequence(self, key: bytes) -> tuple[list[bytes], array[int], Origin] | None:
+        """Keys and tokens of all blocks up to ``key``; None when it is not held any more."""
+
+    @abc.abstractmethod
+    def put(self, parcel: ParcelMessage, data: np.ndarray, source: bytes = b"") -> list[bytes]:
+        """Store the blocks of ``parcel``, whose KV is ``data``: uint8 (blocks, block bytes).
+
+        ``source`` is put before the ids of running requests. Returns the keys that were not stored, for lack of
+        capacity or of a parent block.
         """
+
+    @abc.abstractmethod
+    def clear(self) -> None: ...
+
+    @abc.abstractmethod
+    def pin_unverified(self, keys: Sequence[bytes]) -> Pinned:
+        """Like `pin`, for a caller that runs `count_intact` in another thread."""
+
+    @abc.abstractmethod
+    def unpin(self, keys: Sequence[bytes]) -> None: ...
+
+    @abc.abstractmethod
+    def remove_damaged(self, key: bytes) -> None: ...
+
+    def pin(self, keys: Sequence[bytes]) -> list[int]:
+        """Pin the longest intact prefix of ``keys`` until `unpin`, and return its slots."""
+        slots, sums = self.pin_unverified(keys)
+        if (intact := self.count_intact(slots, sums)) < len(slots):
+            self.unpin(keys[intact : len(slots)])
+            self.remove_damaged(keys[intact])
+        return slots[:intact]
+
+    def count_intact(self, slots: Sequence[int], sums: Sequence[int]) -> int:
+        """The number of leading blocks that still have these checksums. All must be pinned."""
+        intact = (checksum(self.memory[slot].data) == expected for slot, expected in zip(slots, sums, strict=True))
+        return next((i for i, good in enumerate(intact) if not good), len(slots))
+
+
+class ShadowStore(Store):
+    def __init__(self, capacity: int, block_bytes: int, descriptor: int = -1) -> None:
+        """``capacity`` is in blocks. ``descriptor``: a memfd of that size; without one, no other process can read."""
         self._index = StoreIndex(capacity)
-        #: The memfd that other ranks map, or -1. The memory has no name, so a crash cannot leak it.
-        self.descriptor = -1
-        memory = None if shared else take_large_pages(capacity * block_bytes)
-        if memory is None:
-            self.descriptor = os.memfd_create("kevlar-shadow")
-            os.ftruncate(self.descriptor, capacity * block_bytes)
-            memory = mmap.mmap(self.descriptor, 0)
-        #: uint8 (blocks, block bytes)
+        self.descriptor = descriptor
+        memory = mmap.mmap(descriptor, capacity * block_bytes)
+        # On virtual machines, the first write to small pages is slower. Most hosts allow no others in shared memory.
+        with contextlib.suppress(OSError):
+            memory.madvise(mmap.MADV_HUGEPAGE)
         self.memory = np.frombuffer(memory, np.uint8).reshape(capacity, block_bytes)
         #: the same memory; a slice of this is cheaper to make than a row of the array
         self._bytes = memoryview(memory)
@@ -67,11 +117,6 @@ class ShadowStore:
         self._damaged: set[bytes] = set()
         #: how often the store was cleared
         self.clears = 0
-
-    def close(self) -> None:
-        """Close the descriptor. The store must not be in use any more."""
-        if self.descriptor != -1:
-            os.close(self.descriptor)
 
     @property
     def evicted(self) -> int:
@@ -85,11 +130,7 @@ class ShadowStore:
         return key in self._index
 
     def put(self, parcel: ParcelMessage, data: np.ndarray, source: bytes = b"") -> list[bytes]:
-        """Store the blocks of ``parcel``, whose KV is ``data``: uint8 (blocks, block bytes).
-
-        ``source`` is put before the ids of running requests. Returns the keys that were not stored, for lack of
-        capacity or of a parent block. Raises DamagedBlockError; blocks before the damaged one stay.
-        """
+        """Raises DamagedBlockError; blocks before the damaged one stay."""
         runs, parents = parcel.runs, parcel.parents()
         if len(runs) < len(parents):
             runs = [run for run in runs for _ in range(run.blocks)]
@@ -155,12 +196,10 @@ class ShadowStore:
             return self._index.newest(count)
 
     def running(self) -> list[tuple[bytes, bytes, int]]:
-        """The sources' running requests as (id, last block, block count), the longest first."""
         with self._lock:
             return [each for each in self._index.running() if not each[0].endswith(CHECKPOINT_SUFFIX)]
 
     def sequence(self, key: bytes) -> tuple[list[bytes], array[int], Origin] | None:
-        """Keys and tokens of all blocks up to ``key``; None when it is not held any more."""
         with self._lock:
             if key not in self._index:
                 return None
@@ -192,31 +231,21 @@ class ShadowStore:
             self.clears += 1
 
     def count(self, keys: Sequence[bytes]) -> int:
-        """The length of the longest prefix of ``keys`` that the store holds."""
         with self._lock:
             return self._index.longest(keys)
 
     def checkpoints(self, keys: Sequence[bytes], block: int) -> list[int]:
-        """The positions within the blocks ``keys`` whose checkpoints have begun to arrive, the last first."""
         with self._lock:
             roots = [(number, root) for number, key in enumerate(keys) for root in self._index.roots_like(key)]
         offsets = [(number, tokens_before(root, keys[number])) for number, root in roots]
         return sorted((number * block + offset for number, offset in offsets if 0 < offset <= block), reverse=True)
 
-    def pin(self, keys: Sequence[bytes]) -> list[int]:
-        """Pin the longest intact prefix of ``keys`` until `unpin`, and return its slots."""
-        slots = self.pin_unverified(keys)
-        if (intact := self.count_intact(keys[: len(slots)])) < len(slots):
-            self.unpin(keys[intact : len(slots)])
-            self.remove_damaged(keys[intact])
-        return slots[:intact]
-
-    def pin_unverified(self, keys: Sequence[bytes]) -> list[int]:
-        """Like `pin`, for a caller that runs `count_intact` in another thread."""
+    def pin_unverified(self, keys: Sequence[bytes]) -> Pinned:
         with self._lock:
             keys = keys[: self._index.longest(keys)]
             self._index.pin(keys)
-            return [self._index.get(key).slot for key in keys]
+            blocks = [self._index.get(key) for key in keys]
+        return Pinned([block.slot for block in blocks], [block.checksum for block in blocks])
 
     def remove_damaged(self, key: bytes) -> None:
         with self._lock:
@@ -230,9 +259,3 @@ class ShadowStore:
                 self._dropped += self._index.remove(key) if key in self._index else []
                 if key not in self._index:
                     self._damaged.remove(key)
-
-    def count_intact(self, keys: Sequence[bytes]) -> int:
-        """The number of leading blocks that still match their checksums. All must be pinned."""
-        blocks = [self._index.get(key) for key in keys]
-        intact = (checksum(self.memory[block.slot].data) == block.checksum for block in blocks)
-        return next((i for i, good in enumerate(intact) if not good), len(blocks))

@@ -251,7 +251,7 @@ class Child:
                 pass
 
     def ended(self) -> bool:
-        return self._status is not None or bool(select.select([self.pidfd], [], [], 0)[0])
+        return self._status is not None or _is_readable(self.pidfd)
 
     def reap(self) -> int | None:
         """The exit status, or None while the process runs. A negative status is the number of a signal."""
@@ -260,6 +260,19 @@ class Child:
             self._status = self._wait()
             os.close(self.pidfd)
         return self._status
+
+    def wait(self) -> int:
+        """Like `reap`, but blocks until the process has exited."""
+        while (status := self.reap()) is None:
+            _is_readable(self.pidfd, None)
+        return status
+
+
+def _is_readable(descriptor: int, timeout_ms: int | None = 0) -> bool:
+    """`select` cannot take the high descriptors of a process with many open files."""
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(timeout_ms))
 
 
 @contextlib.contextmanager
@@ -283,7 +296,7 @@ def spawn(
 ) -> Child:
     """Start ``command``.
 
-    Call this only in the main thread: the kernel kills the child when the thread that started it exits.
+    Call this only in a thread that outlives the child: the kernel kills the child when that thread exits.
     """
     with blocking_reload_signals():
         popen = subprocess.Popen(

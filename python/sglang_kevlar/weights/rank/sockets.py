@@ -36,7 +36,8 @@ def listen(network: Network, address: str) -> tuple[zmq.Socket[bytes], str]:
     Returns the socket, and the endpoint to connect to.
     """
     if not address.startswith("ipc://"):
-        return network.listen(address, MAX_MESSAGE_BYTES)
+        port = network.bind(address)
+        return network.listen(port, MAX_MESSAGE_BYTES), port.endpoint
     try:
         return sockets.listen(address, MAX_MESSAGE_BYTES), address
     except zmq.ZMQError as error:
