@@ -154,7 +154,7 @@ class ForcedOutputStreamer(scheduler_api.OutputStreamer):  # type: ignore[misc]
             reqs = [req for req in reqs if not _suppress_forced_output(req)]
             if not reqs:
                 return
-        super().stream_output(reqs, return_logprob, skip_req)
+        scheduler_api.OutputStreamer.stream_output(self, reqs, return_logprob, skip_req)
 
 
 def _suppress_forced_output(req: Req) -> bool:

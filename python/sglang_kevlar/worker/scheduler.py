@@ -94,7 +94,12 @@ class _NoHeartbeat:
     def idle(self) -> None: ...
 
 
-class KevlarScheduler(scheduler_api.Scheduler):
+#: The methods that run in every step call this class by name. `super()` has no cache in Python 3.11, and searches the
+#: dictionaries of SGLang's many mixins, which the forward pass has just evicted from the CPU's caches.
+_Base = scheduler_api.Scheduler
+
+
+class KevlarScheduler(_Base):
     heartbeat: HeartbeatWriter | _NoHeartbeat = _NoHeartbeat()
     #: Not None during warm-up and poison bisection. The scheduler then runs the trial's requests and receives nothing.
     trial: Trial | None = None
@@ -442,7 +447,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
             return messages
         if self._later_stage:
             self.heartbeat.wait()
-        received: list[Any] = super().ingest_requests(*args, **kwargs)
+        received: list[Any] = _Base.ingest_requests(self, *args, **kwargs)
         more_follow = received and _has_any(received, self._followed_by_requests)
         if more_follow and self._dp_size == 1 and get_parallel().pp_size == 1:
             received += super().ingest_requests(*args, **kwargs)
@@ -472,7 +477,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def process_input_requests(self, recv_reqs: list[Any]) -> None:
         if self.is_quiet and not recv_reqs:
-            super().process_input_requests(recv_reqs)
+            _Base.process_input_requests(self, recv_reqs)
         else:
             self._steady_until = 0.0
             recv_reqs = self._with_self_check(recv_reqs)
@@ -648,7 +653,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
 
     def _poll_timeout_aborts(self) -> list[AbortReq]:
         # SGLANG_REQ_WAITING_TIMEOUT sheds load, and must not end a response that has begun.
-        aborts: list[AbortReq] = super()._poll_timeout_aborts()
+        aborts: list[AbortReq] = _Base._poll_timeout_aborts(self)
         if not aborts:
             return aborts
         begun = {req.rid for req in self.waiting_queue if req.retracted_stain}
@@ -691,7 +696,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
             with self._forced.in_step(batch):
                 result = super().run_batch(batch, *args, **kwargs)
         else:
-            result = super().run_batch(batch, *args, **kwargs)
+            result = _Base.run_batch(self, batch, *args, **kwargs)
         for hook in self._hooks.after_forward:
             hook(batch, result)
         return result
@@ -778,7 +783,7 @@ class KevlarScheduler(scheduler_api.Scheduler):
             with self._probe_metrics.around_result(batch, result):
                 super().process_batch_result(batch, result)
         else:
-            super().process_batch_result(batch, result)
+            _Base.process_batch_result(self, batch, result)
         if self._forced.is_active:
             self._forced.check(batch)
 

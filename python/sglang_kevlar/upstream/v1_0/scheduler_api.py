@@ -52,7 +52,7 @@ class Scheduler(scheduler.Scheduler):  # type: ignore[misc]
     def should_process_last_batch_early(self, last_batch: Any) -> bool:
         if self.wants_result_early and last_batch is not None and len(self.inflight_steps):
             return True
-        return bool(super().should_process_last_batch_early(last_batch))
+        return bool(scheduler.Scheduler.should_process_last_batch_early(self, last_batch))
 
     def maybe_init_draft_worker(self) -> None:
         if not self.spec_algorithm.is_none():
