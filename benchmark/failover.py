@@ -27,8 +27,9 @@ import aiohttp
 import report
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.chaos.client import client_session, request_body
 from sglang_kevlar.verify.launch import START_TIMEOUT
-from sglang_kevlar.verify.load.streams import Load, Stream, client_session, random_prompt, request_body
+from sglang_kevlar.verify.load.streams import Load, Stream, random_prompt
 
 #: The process and the signal of each fault.
 FAULTS = {

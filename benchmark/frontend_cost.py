@@ -26,7 +26,8 @@ import report
 import token_cost
 from options import parse_with_quick
 from servers import Server, cpu_seconds, exit_on_sigterm, make_model, vocabulary
-from sglang_kevlar.verify.load.streams import Stream, client_session, random_prompt, request_body
+from sglang_kevlar.chaos.client import client_session, request_body
+from sglang_kevlar.verify.load.streams import Stream, random_prompt
 
 CONCURRENCIES = (1, 8)
 ROLES = ("frontend", "detokenizer", "scheduler")

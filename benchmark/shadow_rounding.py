@@ -27,7 +27,8 @@ import aiohttp
 import report
 from options import parse_with_quick
 from servers import ROOT, Server, exit_on_sigterm
-from sglang_kevlar.verify.load.streams import Load, Stream, client_session
+from sglang_kevlar.chaos.client import client_session
+from sglang_kevlar.verify.load.streams import Load, Stream
 
 NEW_TOKENS = 200
 #: The kill comes when a stream has this many tokens.

@@ -24,6 +24,7 @@ import report
 from servers import ROOT, exit_on_sigterm
 
 # isort: split
+from kevlar_testing.conformance.client import EventReader
 from kevlar_testing.e2e import paced_copies
 from kevlar_testing.e2e.paced_copies import CONTEXT_TOKENS, PLACES, SLOWDOWN
 from kevlar_testing.e2e.server import Server
@@ -43,10 +44,9 @@ def measure(server: Server, streams: int, context: int, start: threading.Barrier
     def read(number: int) -> None:
         body = request(tokens(context, number), OUTPUT_TOKENS).body
         with httpx.stream("POST", f"{server.url}/generate", json=body, timeout=TIMEOUT_S) as response:
-            for line in response.iter_lines():
-                assert '"error"' not in line, line
-                if line.startswith("data: {"):
-                    times[number].append(time.monotonic() / SLOWDOWN)
+            for event in EventReader(response):
+                assert "error" not in event, event
+                times[number].append(time.monotonic() / SLOWDOWN)
 
     with server, ThreadPoolExecutor(streams) as clients:
         start.wait(TIMEOUT_S)

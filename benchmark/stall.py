@@ -27,7 +27,8 @@ import numpy as np
 import report
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
-from sglang_kevlar.verify.load.streams import Load, Stream, client_session, random_prompt, request_body
+from sglang_kevlar.chaos.client import client_session, request_body
+from sglang_kevlar.verify.load.streams import Load, Stream, random_prompt
 
 CONTEXTS = (512, 2048, 8192, 16384)
 #: The tokens that a stream has before the kill, and has to receive after it.

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import json
 import re
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -143,9 +142,7 @@ def started(args: argparse.Namespace, directory: Path) -> Iterator[dict[str, tup
         if args.router is not None:
             server_port, port = args.port + 2, args.port + 3
             command = [sys.executable, str(ROOT / "benchmark/plain_stand_in.py"), str(server_port), str(args.model)]
-            stand_in = subprocess.Popen(command)
-            stack.callback(stand_in.wait)
-            stack.callback(stand_in.terminate)
+            stack.enter_context(Launch(command, directory / "stand-in"))
             for name, mode in (("sglang-router", ""), ("relay mode", "relay"), ("token mode", "token")):
                 router = stack.enter_context(Router(port, server_port, directory / name, mode, args.router))
                 ways[name] = port, router.frontends

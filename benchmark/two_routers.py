@@ -16,7 +16,6 @@ import asyncio
 import random
 import shutil
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -27,9 +26,10 @@ import aiohttp
 
 import report
 from options import ROUTER_PYTHON, parse_with_quick
-from servers import ROOT, Server, exit_on_sigterm, make_model
-from sglang_kevlar.verify.launch import Restarted
-from sglang_kevlar.verify.load.streams import Stream, client_session
+from servers import Server, exit_on_sigterm, make_model
+from sglang_kevlar.chaos.client import client_session
+from sglang_kevlar.verify.launch import Launch, Restarted
+from sglang_kevlar.verify.load.streams import Stream
 
 SERVERS = 4
 #: Concurrent conversations per router, and documents per router.
@@ -158,8 +158,7 @@ def main() -> None:
             asyncio.run(measure(bench, [*routers]))
         finally:
             for router in routers.values():
-                router.terminate()
-                router.wait()
+                router.__exit__()
             bench.close()
     print(report.describe(before))
     print(f"{bench.kills} kills\n\n{table(bench.results)}")
@@ -168,8 +167,8 @@ def main() -> None:
             print(f"{name}, {after:.1f} s after a kill: {error[:200]}", file=sys.stderr)
 
 
-def start(args: argparse.Namespace, logs: Path) -> dict[str, subprocess.Popen[bytes]]:
-    """Start both routers, and return their processes by URL, ours first."""
+def start(args: argparse.Namespace, logs: Path) -> dict[str, Launch]:
+    """Start both routers, and return them by URL, ours first."""
     servers = [
         "--worker-urls",
         *(f"http://127.0.0.1:{args.port + 10 * (number + 1)}" for number in range(args.servers)),
@@ -178,9 +177,8 @@ def start(args: argparse.Namespace, logs: Path) -> dict[str, subprocess.Popen[by
     theirs = [args.router, "-m", "sglang_router.launch_router", "--prometheus-port", str(args.port + 3)]
     started = {}
     for port, command in ((args.port, ours), (args.port + 1, theirs)):
-        with (logs / str(port)).open("wb") as log:
-            command += ["--host", "127.0.0.1", "--port", str(port), *servers]
-            started[f"http://127.0.0.1:{port}"] = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT)
+        command += ["--host", "127.0.0.1", "--port", str(port), *servers]
+        started[f"http://127.0.0.1:{port}"] = Launch(command, logs / str(port))
     return started
 
 

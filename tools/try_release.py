@@ -15,6 +15,7 @@ the end of its log is shown. It also lists how the router's responses differ fro
 from __future__ import annotations
 
 import argparse
+import asyncio
 import itertools
 import json
 import os
@@ -23,16 +24,17 @@ import subprocess
 import sys
 import tempfile
 import time
-import urllib.error
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import differential
+from sglang_kevlar.chaos.client import client_session, request_body
 from sglang_kevlar.install_engine import host, pins
 from sglang_kevlar.runtime.supervisor.free_port import free_port
+from sglang_kevlar.verify.launch import Launch
+from sglang_kevlar.verify.load.streams import Load
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILT_IN = ROOT / "python/sglang_kevlar/demo/model"
@@ -63,17 +65,13 @@ def install(version: str, folder: Path) -> str:
     return python
 
 
-class Running:
-    """A server with a process group and a log of its own."""
+class Running(Launch):
+    """A server or a router on a free port."""
 
     def __init__(self, name: str, command: list[str], folder: str) -> None:
-        self.name = name
-        self.port = free_port(0, 1)
-        self.url = f"http://127.0.0.1:{self.port}"
-        self._log = Path(folder, name)
-        with self._log.open("wb") as log:
-            command = [*command, "--port", str(self.port)]
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
+        self.name, port = name, free_port(0, 1)
+        self.url = f"http://127.0.0.1:{port}"
+        super().__init__([*command, "--port", str(port)], Path(folder, name))
 
     def wait(self) -> None:
         deadline = time.monotonic() + START_TIMEOUT_S
@@ -81,50 +79,27 @@ class Running:
             try:
                 urllib.request.urlopen(f"{self.url}/health", timeout=30).close()
                 return
-            except (OSError, urllib.error.URLError):
+            except OSError:
                 time.sleep(0.5)
-        last = "\n".join(self._log.read_text(errors="replace").splitlines()[-15:])
-        raise TrialError(f"the {self.name} does not start here:\n{last}")
-
-    def end(self, sig: signal.Signals = signal.SIGKILL) -> None:
-        if self.process.poll() is None:
-            os.killpg(self.process.pid, sig)
-            self.process.wait()
+        raise TrialError(f"the {self.name} does not start here:\n{self._log_end()}")
 
 
-def ask(url: str, number: int, started: list[int]) -> tuple[list[int], float]:
-    """Return a greedy response's tokens, and its longest stall in seconds."""
-    body = {"text": f"{number}. Once upon a time", "stream": True}
-    body["sampling_params"] = {"temperature": 0, "max_new_tokens": TOKENS, "ignore_eos": True}
-    request = urllib.request.Request(
-        f"{url}/generate", json.dumps(body).encode(), headers={"Content-Type": "application/json"}
-    )
-    event: dict[str, Any] = {}
-    pause, last = 0.0, time.monotonic()
-    with urllib.request.urlopen(request, timeout=RESPONSE_TIMEOUT_S) as response:
-        for line in response:
-            if not line.startswith(b"data: {"):
-                continue
-            event, now = json.loads(line[6:]), time.monotonic()
-            if "error" in event:
-                raise TrialError(f"a response ended with an error: {event['error']}")
-            if started[number]:
-                pause = max(pause, now - last)
-            last = now
-            started[number] = event["meta_info"]["completion_tokens"]
-    return event["output_ids"], pause
-
-
-def responses(url: str, kill: Running | None = None) -> list[tuple[list[int], float]]:
-    """Send all requests at once, and kill a server when each has a quarter of its tokens."""
-    started = [0] * REQUESTS
-    with ThreadPoolExecutor(REQUESTS) as pool:
-        asked = [pool.submit(ask, url, number, started) for number in range(REQUESTS)]
+async def responses(url: str, kill: Running | None = None) -> list[tuple[list[int], float]]:
+    """Each greedy response's tokens, and its longest stall in seconds. ``kill`` crashes after a quarter of them."""
+    async with client_session(read_timeout=RESPONSE_TIMEOUT_S) as session, Load(session, url) as load:
+        for number in range(REQUESTS):
+            load.start(request_body(f"{number}. Once upon a time", TOKENS))
         if kill is not None:
-            while min(started) < TOKENS // 4 and not any(each.done() for each in asked):
-                time.sleep(0.01)
-            kill.end()
-        return [each.result() for each in asked]
+            while any(len(each.token_times()) < TOKENS // 4 and not each.error for each in load.streams):
+                await asyncio.sleep(0.01)
+            os.killpg(kill.process.pid, signal.SIGKILL)
+        await load.finished(START_TIMEOUT_S)
+    if errors := [each.error for each in load.streams if each.error]:
+        raise TrialError(f"a response ended with an error: {errors[0]}")
+    return [
+        (each.event(-1)["output_ids"], max(b - a for a, b in itertools.pairwise(each.token_times())))
+        for each in load.streams
+    ]
 
 
 def get(url: str) -> Any:
@@ -137,16 +112,14 @@ def try_release(python: str, model: str, flags: list[str], mode: str, ended: Exi
     command = [python, "-m", module, "--model-path", model, *flags]
     servers = []
     for place in (1, 2):  # one after the other, because each measures how much memory is free
-        server = Running(f"server {place}", command, folder)
-        ended.callback(server.end)
+        server = ended.enter_context(Running(f"server {place}", command, folder))
         server.wait()
         servers.append(server)
     router = [sys.executable, "-m", "sglang_kevlar.launch_router", "--worker-urls", *(one.url for one in servers)]
-    front = Running("router", [*router, "--router-mode", mode], folder)
-    ended.callback(front.end, signal.SIGTERM)
+    front = ended.enter_context(Running("router", [*router, "--router-mode", mode], folder))
     front.wait()
     version = get(f"{servers[0].url}/server_info")["version"]
-    baseline, got = responses(servers[0].url), responses(front.url, kill=servers[1])
+    baseline, got = asyncio.run(responses(servers[0].url)), asyncio.run(responses(front.url, kill=servers[1]))
     same = sum(one[0] == other[0] for one, other in zip(baseline, got, strict=True))
     migrated = sum(failover["redirected"] for failover in get(f"{front.url}/kevlar/status")["failovers"])
     pause = max(each[1] for each in got)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from urllib.request import urlopen
 
 from servers import TINY_MODEL_FLAGS, Server
 from sglang_kevlar.verify import systems
+from sglang_kevlar.verify.launch import Launch
 from sglang_kevlar.verify.systems import RestartedSglang, System, wait_until
 
 
@@ -34,19 +34,18 @@ class Routed(System):
         self._command = [*command, "--host", "127.0.0.1", "--port", str(deployment.port)]
         self._command += ["--prometheus-port", str(deployment.router_metrics_port)]
         self._command += ["--worker-urls", *(worker.url for worker in self.workers)]
-        self._router: subprocess.Popen[bytes] | None = None
+        self._router: Launch | None = None
 
     def wait_ready(self) -> None:
         if self._router is None:
             for worker in self.workers:
                 worker.wait_ready()
             # Start the router last: sglang-router polls workers that are not ready only every 30 s.
-            with self._log.open("wb") as log:
-                self._router = subprocess.Popen(self._command, stdout=log, stderr=subprocess.STDOUT)
+            self._router = Launch(self._command, self._log)
         wait_until(self._routes_to_all_workers, self._timeout_s)
 
     def _routes_to_all_workers(self) -> bool:
-        if self._router is not None and self._router.poll() is not None:
+        if self._router is not None and self._router.process.poll() is not None:
             raise RuntimeError(f"the router exited; the end of {self._log}:\n{self._log.read_text()[-2000:]}")
         with contextlib.suppress(OSError), urlopen(f"{self.url}/workers", timeout=5) as response:
             return sum(worker["is_healthy"] for worker in json.load(response)["workers"]) >= len(self.workers)
@@ -61,11 +60,7 @@ class Routed(System):
 
     def close(self) -> None:
         if self._router is not None:
-            self._router.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._router.wait(10)
-            self._router.kill()
-            self._router.wait()
+            self._router.__exit__()
         for worker in self.workers:
             worker.close()
 

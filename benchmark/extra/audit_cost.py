@@ -27,7 +27,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import report
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
-from sglang_kevlar.verify.load.streams import Stream, client_session, random_prompt, request_body
+from sglang_kevlar.chaos.client import client_session, request_body
+from sglang_kevlar.verify.load.streams import Stream, random_prompt
 
 SIDES = {"on": (), "off": ("--audit-share", "0")}
 UNIQUE_TOKENS, NEW_TOKENS = 64, 32

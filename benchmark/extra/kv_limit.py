@@ -35,6 +35,9 @@ import report
 from options import parse_with_quick
 from servers import exit_on_sigterm, make_model
 from sglang_cpu import pacing
+from sglang_kevlar.chaos.client import DONE, event_batches, request_body
+from sglang_kevlar.chaos.load import BrokenResponseError, process_event
+from sglang_kevlar.chaos.responses import RequestResult
 
 POOL_TOKENS, PREFIXES, PREFIX_TOKENS, OWN_TOKENS, MAX_NEW_TOKENS = 1400, 6, 128, 32, 200
 FLAGS = ("--max-total-tokens", str(POOL_TOKENS), "--max-running-requests", "64", "--context-length", "1024")
@@ -80,25 +83,24 @@ def make_requests(chance: random.Random) -> Iterator[Request]:
 
 
 async def run_request(http: aiohttp.ClientSession, request: Request) -> None:
-    sampling = {"max_new_tokens": MAX_NEW_TOKENS, "temperature": 0}
-    request.arrived, tokens = time.monotonic(), []
+    body = request_body(request.prompt, MAX_NEW_TOKENS)
+    del body["sampling_params"]["ignore_eos"]  # SGLang would reserve all of its tokens
+    request.arrived, result = time.monotonic(), RequestResult(prompt=0, asked=request.wanted, started=0.0)
     try:
-        async with http.post(
-            "/generate", json={"input_ids": request.prompt, "sampling_params": sampling, "stream": True}
-        ) as response:
-            async for line in response.content:
-                if not line.startswith(b"data: {"):
-                    continue
-                event = json.loads(line[6:])
-                before, tokens = tokens, event["output_ids"]
-                if tokens[: len(before)] != before:
-                    raise ValueError("the output has changed")
-                request.token_times += [time.monotonic()] * (min(len(tokens), request.wanted) - len(before))
-                request.cached_tokens = request.cached_tokens if before else event["meta_info"]["cached_tokens"]
-                if len(tokens) >= request.wanted or (event["meta_info"]["finish_reason"] or {}).get("type") == "stop":
+        async with http.post("/generate", json=body) as response:
+            async for events in event_batches(response):
+                for event in events:
+                    if event == DONE:
+                        return
+                    process_event(event := event.removeprefix(b"data: "), result)
+                    if not request.token_times:
+                        request.cached_tokens = json.loads(event)["meta_info"]["cached_tokens"]
+                    new_tokens = min(len(result.output), request.wanted) - len(request.token_times)
+                    request.token_times += [time.monotonic()] * new_tokens
+                if len(result.output) >= request.wanted:
                     return
-            raise ValueError(f"the response has ended early, with status {response.status}")
-    except (aiohttp.ClientError, KeyError, ValueError) as error:
+            request.error = f"the response has ended early, with status {response.status}"
+    except (aiohttp.ClientError, BrokenResponseError) as error:
         request.error = repr(error)
     finally:
         request.ended = time.monotonic()

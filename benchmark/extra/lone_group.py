@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import argparse
 import bisect
-import http.client
-import json
 import os
 import random
 import signal
@@ -24,6 +22,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import httpx
 import numpy as np
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
@@ -31,7 +30,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import report
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model
+from sglang_kevlar.chaos.client import request_body
 from sglang_kevlar.verify.launch import START_TIMEOUT
+
+# isort: split
+from kevlar_testing.conformance.client import EventReader
 
 CONTEXT, TOKENS = 64, 160
 #: Each stream cycles through this many prompts.
@@ -50,7 +53,7 @@ class StreamThread(threading.Thread):
         """``expected``: the failure-free outputs. Without them, the thread runs each prompt once to record them."""
         super().__init__(daemon=True)
         chance = random.Random(number)
-        self._port = port
+        self._client = httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=START_TIMEOUT, trust_env=False)
         self._prompts = [[chance.randrange(100, 2000) for _ in range(CONTEXT)] for _ in range(PROMPTS)]
         self._expected = expected
         self.answers: list[list[int]] = []
@@ -63,25 +66,25 @@ class StreamThread(threading.Thread):
     def run(self) -> None:
         while not self.ends and (self._expected or len(self.answers) < PROMPTS):
             number = len(self.answers) % PROMPTS
-            answer = self._ask(self._prompts[number])
+            try:
+                answer = self._ask(self._prompts[number])
+            except (AssertionError, httpx.HTTPError) as error:
+                self.error = f"prompt {number} failed: {error!r}"
+                return
             if self._expected and answer != self._expected[number]:
                 self.error = f"prompt {number} got {answer} instead of {self._expected[number]}"
                 return
             self.answers.append(answer)
 
     def _ask(self, prompt: list[int]) -> list[int]:
-        sampling = {"temperature": 0, "max_new_tokens": TOKENS, "ignore_eos": True}
-        body = {"input_ids": prompt, "stream": True, "sampling_params": sampling}
-        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=START_TIMEOUT)
-        connection.request("POST", "/generate", json.dumps(body), {"Content-Type": "application/json"})
-        last, event = 0.0, b"{}"
-        for line in connection.getresponse():
-            if line.startswith(b"data: {"):
+        last, event = 0.0, {}
+        with self._client.stream("POST", "/generate", json=request_body(prompt, TOKENS)) as response:
+            for event in EventReader(response):  # noqa: B007
                 now = time.monotonic()
                 if last and now - last > SHORT:
                     self.gaps.append((last, now - last))
-                last, event = now, line[6:]
-        answer: list[int] = json.loads(event).get("output_ids", [event.decode()])
+                last = now
+        answer: list[int] = event.get("output_ids", [event])
         return answer
 
 

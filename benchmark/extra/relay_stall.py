@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
-import json
 import os
 import random
 import signal
@@ -23,35 +22,34 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from urllib.request import Request, urlopen
+
+import httpx
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from options import parse_with_quick
 from servers import Launch, Server, exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.chaos.client import request_body
 from sglang_kevlar.verify.launch import START_TIMEOUT
 from sglang_kevlar.verify.load.streams import random_prompt
+
+# isort: split
+from kevlar_testing.conformance.client import EventReader
 
 #: how many tokens the chat has left at the kill
 REMAINING_TOKENS = 200
 TARGET_PREFILLS, TARGET_EXTRA_S = 1.5, 1.0
 
 
-def call(url: str, body: dict[str, Any] | None = None) -> Any:
-    data = None if body is None else json.dumps(body).encode()
-    return urlopen(Request(url, data, {"Content-Type": "application/json"}), timeout=START_TIMEOUT)
-
-
 def groups(router: str) -> list[dict[str, Any]]:
-    with call(f"{router}/kevlar/status") as response:
-        return json.load(response)["groups"]
+    return httpx.get(f"{router}/kevlar/status", timeout=START_TIMEOUT).raise_for_status().json()["groups"]
 
 
 def wait_ready(router: str, workers: list[Server]) -> None:
     deadline = time.monotonic() + START_TIMEOUT
     while time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(httpx.HTTPError):
             if all(one.ready() for one in workers) and all(one["state"] == "ready" for one in groups(router)):
                 return
         time.sleep(0.5)
@@ -64,9 +62,9 @@ def chat_usages(url: str, tokens: int) -> Iterator[dict[str, int]]:
     body |= {"max_tokens": tokens, "ignore_eos": True, "temperature": 0.7}
     body["stream_options"] = {"include_usage": True, "continuous_usage_stats": True}
     event: dict[str, Any] = {}
-    with call(f"{url}/v1/chat/completions", body) as response:
-        for line in response:
-            if line.startswith(b"data: {") and (event := json.loads(line[6:])).get("usage"):
+    with httpx.stream("POST", f"{url}/v1/chat/completions", json=body, timeout=START_TIMEOUT) as response:
+        for event in EventReader(response):
+            if event.get("usage"):
                 yield event["usage"]
     if event.get("usage", {}).get("completion_tokens") != tokens:
         raise RuntimeError(f"the chat is incomplete: {event}")
@@ -74,8 +72,7 @@ def chat_usages(url: str, tokens: int) -> Iterator[dict[str, int]]:
 
 def prefill_seconds(url: str, prompt: list[int]) -> float:
     started = time.monotonic()
-    with call(f"{url}/generate", {"input_ids": prompt, "sampling_params": {"max_new_tokens": 1}}) as response:
-        response.read()
+    httpx.post(f"{url}/generate", json=request_body(prompt, 1, stream=False), timeout=START_TIMEOUT).raise_for_status()
     return time.monotonic() - started
 
 

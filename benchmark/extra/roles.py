@@ -32,10 +32,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import report
 from options import parse_with_quick
 from servers import Launch, Server, WorkerGroup, exit_on_sigterm, make_model, vocabulary
+from sglang_kevlar.chaos.client import client_session
 from sglang_kevlar.kv import transport
 from sglang_kevlar.verify.launch import START_TIMEOUT
 from sglang_kevlar.verify.load.retrying_client import RequestRecord, RequestSpec, send_with_retries
-from sglang_kevlar.verify.load.streams import Stream, client_session, random_prompt
+from sglang_kevlar.verify.load.streams import Stream, random_prompt
 from stock_pair import StockPair
 
 #: Input tokens of a chat, output tokens of a chat, and output tokens of a long prompt (which has --long input tokens).

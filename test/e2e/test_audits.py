@@ -14,6 +14,7 @@ import httpx
 import pytest
 import torch
 
+from kevlar_testing.conformance.client import EventReader
 from kevlar_testing.e2e.audits import ctl, flush, one_of_three_workers_is_named
 from kevlar_testing.e2e.chaos import run_chaos
 from kevlar_testing.e2e.corruption import (
@@ -126,7 +127,7 @@ def test_a_running_request_is_marked_and_survives_the_discard(two_groups: Server
     body = {"rid": "long", "input_ids": PROMPTS[0], "stream": True}
     body["sampling_params"] = {"max_new_tokens": LONG_RESPONSE, "temperature": 0, "ignore_eos": True}
     with httpx.stream("POST", f"{server.url}/generate", json=body, timeout=300) as stream:
-        lines = (json.loads(line[6:]) for line in stream.iter_lines() if line.startswith("data: {"))
+        lines = iter(EventReader(stream))
         assert "kevlar" not in next(lines)["meta_info"]
         group = server.serving_group()
         CachedKv(server, group, PREFIX, torch.float32).fill_with_noise()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import httpx
 import pytest
 
 from kevlar_testing.clients.kills import Watched
+from kevlar_testing.conformance.client import EventReader
 from kevlar_testing.e2e.server import Server
 from sglang_kevlar import demo
 
@@ -26,13 +26,12 @@ QUESTION = {
 def ask(server: Server, kill: bool) -> str:
     text = ""
     with httpx.stream("POST", f"{server.url}/v1/chat/completions", json=QUESTION, timeout=120) as answer:
-        for line in answer.iter_lines():
-            if line.startswith("data: {"):
-                piece = json.loads(line.removeprefix("data: "))["choices"][0]["delta"].get("content") or ""
-                if piece and kill:
-                    server.kill(server.serving_group())
-                    kill = False
-                text += piece
+        for event in EventReader(answer):
+            piece = event["choices"][0]["delta"].get("content") or ""
+            if piece and kill:
+                server.kill(server.serving_group())
+                kill = False
+            text += piece
     return text
 
 

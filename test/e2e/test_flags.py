@@ -20,6 +20,7 @@ import httpx
 import pytest
 import zmq
 
+from kevlar_testing.conformance.client import EventReader
 from kevlar_testing.e2e.cases import PROMPT, native
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams, through_a_kill
@@ -90,7 +91,7 @@ def lose_the_groups_under(server: Server, **fields: Any) -> str:
     sampling = {"temperature": 0, "max_new_tokens": 5000, "ignore_eos": True}
     body = {"text": PROMPT, "stream": True, "sampling_params": sampling, **fields}
     with httpx.stream("POST", f"{server.url}/generate", json=body, timeout=60) as response:
-        events = (json.loads(line[6:]) for line in response.iter_lines() if line.startswith("data: {"))
+        events = iter(EventReader(response))
         assert "error" not in next(events)
         for pid in pids:
             os.kill(pid, signal.SIGKILL)

@@ -6,7 +6,6 @@ The engines are paced (`sglang_cpu.pacing`), so the streams outlast a restart.
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -15,6 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from kevlar_testing.conformance.client import EventReader
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import request, tokens
 from kevlar_testing.e2e.worker_pool import WorkerPool
@@ -47,8 +47,8 @@ class Stream:
     def _read(self, url: str) -> None:
         body = request(self.prompt, ENDLESS, priority=self.priority).body
         with httpx.stream("POST", f"{url}/generate", json=body, timeout=600) as response:
-            for line in filter(lambda line: line.startswith("data: "), response.iter_lines()):
-                self.token_ids = json.loads(line.removeprefix("data: "))["output_ids"]
+            for event in EventReader(response):
+                self.token_ids = event["output_ids"]
                 self.last_token_at = time.monotonic()
                 if self._is_closed:
                     return
@@ -70,8 +70,8 @@ class Chat(Stream):
     def _read(self, url: str) -> None:
         body = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": ENDLESS, "ignore_eos": True}
         with httpx.stream("POST", f"{url}/v1/chat/completions", json=body | {"stream": True}, timeout=600) as response:
-            for line in filter(lambda line: line.startswith("data: "), response.iter_lines()):
-                self.token_ids += json.loads(line.removeprefix("data: "))["choices"]
+            for event in EventReader(response):
+                self.token_ids += event["choices"]
                 if self._is_closed:
                     return
         raise AssertionError(f"the chat has ended with status {response.status_code}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import json
 import os
 import re
 import shutil
@@ -19,6 +18,7 @@ import httpx
 import pytest
 
 from kevlar_testing import monitoring, warm
+from kevlar_testing.conformance.client import EventReader
 from kevlar_testing.cpu_limiter import little_cpu
 from kevlar_testing.e2e.cases import LONG_PROMPT, PROMPT, Answer, native
 from kevlar_testing.e2e.leftovers import Leftovers
@@ -339,10 +339,8 @@ def test_a_large_batch_is_returned_in_order(server: Server) -> None:
         ((name, values),) = batch.items()
         assert post(server, "/generate", **{name: values[77]}, sampling_params=greedy).json()["output_ids"] == ids[77]
         streamed: dict[int, list[int]] = {}
-        for line in post(server, "/generate", **batch, sampling_params=greedy, stream=True).text.split("\n\n"):
-            if line.startswith("data: {"):
-                output = json.loads(line.removeprefix("data: "))
-                streamed[output["index"]] = output["output_ids"]
+        for output in EventReader(post(server, "/generate", **batch, sampling_params=greedy, stream=True)):
+            streamed[output["index"]] = output["output_ids"]
         assert [streamed[number] for number in range(150)] == ids
     several = post(server, "/generate", text="a", sampling_params={"n": 150, "max_new_tokens": 1}).json()
     assert len({answer["meta_info"]["id"] for answer in several}) == 150

@@ -21,7 +21,8 @@ from typing import TextIO
 import aiohttp
 import msgspec
 
-from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
+from sglang_kevlar.chaos.client import client_session
+from sglang_kevlar.chaos.load import Clients, make_prompts, reference
 from sglang_kevlar.chaos.report import Report
 from sglang_kevlar.chaos.responses import Reference, RequestResult
 from sglang_kevlar.chaos.scenario import Load
@@ -47,7 +48,7 @@ async def run(url: str, folder: Path, streams: int, longest: int, out: TextIO) -
     """``longest``: the maximum response length in tokens. A fifth of the clients request long responses."""
     few = Load(clients=streams // 5, prompts=8, prompt_tokens=(20, 200), output_tokens=(longest // 2, longest))
     most = msgspec.structs.replace(few, clients=streams - few.clients, output_tokens=(20, max(21, longest // 10)))
-    async with session(os.environ.get("SGLANG_KEVLAR_API_KEY") or None, READ_TIMEOUT_S) as http:
+    async with client_session(os.environ.get("SGLANG_KEVLAR_API_KEY") or None, READ_TIMEOUT_S) as http:
         known = await baselines(http, url, folder / "undisturbed.json", few)
         prompts = make_prompts(few, SEED)
         with Report(folder) as report:

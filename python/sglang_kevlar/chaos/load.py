@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from sglang_kevlar.chaos.client import DONE, event_batches, request_body
 from sglang_kevlar.chaos.responses import End, Reference, RequestResult, judge
 from sglang_kevlar.chaos.scenario import Load
 from sglang_kevlar.config.files import text_of
@@ -19,9 +20,6 @@ from sglang_kevlar.config.files import text_of
 #: Delay before a client sends its next request after a rejection or a connection error.
 RETRY_DELAY_S = 0.2
 MAX_ERROR_CHARS = 300
-#: Keep-alive timeout of idle connections. SGLang closes them after 5 s, and loses a request sent at that moment.
-KEEPALIVE_TIMEOUT_S = 2
-MAX_EVENT_BYTES = 64 << 20
 
 
 class _KevlarMeta(msgspec.Struct):
@@ -77,27 +75,11 @@ def make_prompts(load: Load, seed: int) -> list[list[int] | str]:
     return prompts
 
 
-def body(prompt: list[int] | str, tokens: int, temperature: float) -> dict[str, Any]:
-    sampling = {"temperature": temperature, "max_new_tokens": tokens, "ignore_eos": True}
-    return {"text" if isinstance(prompt, str) else "input_ids": prompt, "sampling_params": sampling, "stream": False}
-
-
-def session(api_key: str | None, read_timeout: float) -> aiohttp.ClientSession:
-    """``read_timeout``: read timeout in seconds, after which a request raises TimeoutError."""
-    headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
-    return aiohttp.ClientSession(
-        headers=headers,
-        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_TIMEOUT_S),
-        timeout=aiohttp.ClientTimeout(total=None, sock_connect=10, sock_read=read_timeout),
-        read_bufsize=1 << 20,
-    )
-
-
 async def reference(
     http: aiohttp.ClientSession, url: str, prompt: list[int] | str, tokens: int, **fields: str
 ) -> Reference:
     """Fetch the failure-free baseline of a prompt. Raises aiohttp.ClientError, TimeoutError or ValueError."""
-    request = body(prompt, tokens, 0.0) | {"return_logprob": True, "top_logprobs_num": 2, **fields}
+    request = request_body(prompt, tokens, stream=False) | {"return_logprob": True, "top_logprobs_num": 2, **fields}
     async with http.post(f"{url}/generate", json=request) as response:
         content = await response.read()
     if response.status != 200:
@@ -240,12 +222,11 @@ class Clients:
         tokens = rng.randint(*self._load.output_tokens)
         stream, leave, salted, opted_out = (rng.random() for _ in range(4))
         leave_at, tenant = rng.randint(1, tokens), rng.randrange(3)
-        request = body(self._prompts[number], tokens, self._load.temperature)
+        request = request_body(self._prompts[number], tokens, self._load.temperature, stream < self._load.stream)
         if salted < self._load.cache_salt:
             request["cache_salt"] = f"tenant {tenant}"
         if opted_out < self._load.no_shadow:
             request["sampling_params"]["custom_params"] = {"kevlar_shadow": False}
-        request["stream"] = stream < self._load.stream
         result = RequestResult(prompt=number, asked=tokens, started=time.monotonic(), streamed=request["stream"])
         leaves = request["stream"] and leave < self._load.leave
         try:
@@ -273,13 +254,10 @@ class Clients:
                 process_event(content, result)
                 self._finish(result)
                 return
-            last, partial = 0.0, b""
-            async for chunk in response.content.iter_any():
-                *events, partial = (partial + chunk).split(b"\n\n")
-                if len(partial) > MAX_EVENT_BYTES:
-                    raise BrokenResponseError("cut", "an SSE event exceeds the size limit")
+            last = 0.0
+            async for events in event_batches(response):
                 for event in events:
-                    if event == b"data: [DONE]":
+                    if event == DONE:
                         self._finish(result)
                         return
                     before = len(result.output)

@@ -12,8 +12,9 @@ import aiohttp
 import msgspec
 
 from sglang_kevlar.chaos import repeatability, verdict
+from sglang_kevlar.chaos.client import client_session
 from sglang_kevlar.chaos.faults import READY_TIMEOUT_S, Faults
-from sglang_kevlar.chaos.load import Clients, make_prompts, reference, session
+from sglang_kevlar.chaos.load import Clients, make_prompts, reference
 from sglang_kevlar.chaos.processes import NotLocalError, Processes
 from sglang_kevlar.chaos.report import Report
 from sglang_kevlar.chaos.responses import Reference
@@ -75,7 +76,7 @@ class Run:
     async def execute(self) -> str:
         """Run the scenario and return its `verdict.outcome`. Raises CannotRunError."""
         load = self._scenario.load
-        async with session(self._api_key, load.hung_after) as http:
+        async with client_session(self._api_key, load.hung_after) as http:
             watch = Watch(http, self._admin_url, self._report.record)
             try:
                 await watch.start()

@@ -7,8 +7,9 @@ exception: the failure is recorded in the `Answer`.
 from __future__ import annotations
 
 import json
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,6 +18,7 @@ import httpx
 Event = dict[str, Any]
 #: Shared, because creating a client is slow. Connections are not reused: the last fault may have broken them.
 _CLIENT = httpx.Client(limits=httpx.Limits(max_keepalive_connections=0))
+_LAST_EVENTS = ("message_stop", "response.completed", "response.incomplete")
 
 
 @dataclass
@@ -74,6 +76,42 @@ class Answer:
         return self.choices[index]
 
 
+class AfterEndError(AssertionError):
+    def __init__(self, line: str) -> None:
+        super().__init__(f"something came after the end: {line}")
+        self.line = line
+
+
+class EventReader:
+    """Iterates over the server-sent events of a response, or over its JSON lines (Ollama)."""
+
+    def __init__(self, response: httpx.Response, deadline: float = math.inf) -> None:
+        """``deadline``: the monotonic time at which a stream counts as hung, even if it sends keep-alives."""
+        assert response.status_code == 200, f"{response.status_code}: {response.read()[:500]!r}"
+        self._response, self._deadline = response, deadline
+        #: whether the end marker has arrived
+        self.done = False
+
+    def __iter__(self) -> Iterator[Event]:
+        for line in map(str.strip, self._response.iter_lines()):
+            if time.monotonic() > self._deadline:
+                raise httpx.ReadTimeout("the stream does not end")
+            if not line or line.startswith((":", "event:", "id:", "retry:")):
+                continue
+            # The Responses API sends `response.completed`, and some servers then `[DONE]` too.
+            if line == "data: [DONE]":
+                self.done = True
+                continue
+            if self.done:
+                raise AfterEndError(line)
+            try:
+                event = json.loads(line.removeprefix("data:"))
+            except ValueError:
+                event = {"error": f"not JSON: {line[:500]}"}
+            self.done = event.get("type") in _LAST_EVENTS or event.get("done") is True
+            yield event
+
+
 def send_always(header: str) -> None:
     """Send ``header`` ("NAME: VALUE") with all later requests."""
     name, _, value = header.partition(":")
@@ -118,30 +156,17 @@ def ask(
 def _read_stream(
     answer: Answer, response: httpx.Response, path: str, deadline: float, on_event: Callable[[int], None]
 ) -> None:
-    """Server-sent events, or the JSON lines of Ollama."""
-    for line in response.iter_lines():
-        line = line.strip()
-        if time.monotonic() > deadline:
-            answer.hung = True
-            return
-        if not line or line.startswith((":", "event:", "id:", "retry:")):
-            continue
-        if answer.done:
-            # The Responses API sends `response.completed`, and some servers then `[DONE]` too.
-            answer.after_end += "" if line == "data: [DONE]" else line[:200]
-            continue
-        if line == "data: [DONE]":
-            answer.done = True
-            continue
-        answer.first_event = answer.first_event or time.monotonic()
-        try:
-            event = json.loads(line.removeprefix("data:"))
-        except ValueError:
-            answer.error = answer.error or f"not JSON: {line[:500]}"
-            continue
-        answer.events += 1
-        read_event(answer, event, path, True)
-        on_event(answer.events // max(1, len(answer.choices)))
+    reader = EventReader(response, deadline)
+    try:
+        for event in reader:
+            answer.first_event = answer.first_event or time.monotonic()
+            answer.events += 1
+            read_event(answer, event, path, True)
+            on_event(answer.events // max(1, len(answer.choices)))
+    except AfterEndError as error:
+        answer.after_end = error.line[:200]
+    finally:
+        answer.done |= reader.done
 
 
 def _read_whole(answer: Answer, response: httpx.Response, path: str) -> None:

@@ -5,8 +5,7 @@ A case runs without a failure, and again while its group crashes; `Answer.differ
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any
@@ -108,7 +107,7 @@ class Case:
             if response.status_code != 200:
                 answer.error = response.read().decode(errors="replace")
             elif self.body.get("stream"):
-                events, reader = [] if events is None else events, EventReader(response)
+                events, reader = [] if events is None else events, wire.EventReader(response)
                 for event in reader:
                     events.append(event)  # one by one, because another thread may watch the list
                 answer.done = reader.done
@@ -131,26 +130,6 @@ def answered(url: str, cases: Sequence[Case]) -> list[tuple[Case, Answer]]:
     for case, answer in zip(cases, answers, strict=True):
         assert answer.status == 200 and not answer.error and answer.done, f"{case.name}: {answer}"
     return list(zip(cases, answers, strict=True))
-
-
-class EventReader:
-    """Iterates over the server-sent events of a response, or over its JSON lines (Ollama)."""
-
-    def __init__(self, response: httpx.Response) -> None:
-        assert response.status_code == 200, f"{response.status_code}: {response.read()[:500]!r}"
-        self._response = response
-        #: whether the end marker has arrived
-        self.done = False
-
-    def __iter__(self) -> Iterator[dict[str, Any]]:
-        for line in self._response.iter_lines():
-            assert not (self.done and line.strip()), f"something came after the end: {line}"
-            if line == "data: [DONE]":
-                self.done = True
-            elif line.startswith(("data: ", "{")):
-                event = json.loads(line.removeprefix("data: "))
-                self.done = event.get("type") == "message_stop" or event.get("done") is True
-                yield event
 
 
 def _score(answer: wire.Answer, event: dict[str, Any], stream: bool) -> None:

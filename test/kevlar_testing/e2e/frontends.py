@@ -6,7 +6,8 @@ from typing import Any
 
 import httpx
 
-from kevlar_testing.e2e.cases import PROMPT, EventReader
+from kevlar_testing.conformance.client import EventReader
+from kevlar_testing.e2e.cases import PROMPT
 
 
 def greedy(number: int, tokens: int) -> dict[str, Any]:

@@ -10,7 +10,8 @@ from typing import Self
 
 import httpx
 
-from kevlar_testing.e2e.cases import Answer, Case, EventReader, answered, catalogue, native
+from kevlar_testing.conformance.client import EventReader
+from kevlar_testing.e2e.cases import Answer, Case, answered, catalogue, native
 from kevlar_testing.e2e.closed_loop_clients import Repeated
 from kevlar_testing.e2e.server import Server
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 import signal
@@ -12,6 +11,8 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import httpx
+
+from kevlar_testing.fakes.typed_events import parse
 
 TIMEOUT_S = 120
 
@@ -66,7 +67,7 @@ def client(url: str = "", **options) -> httpx.AsyncClient:
 
 
 def events_of(stream: str) -> list[dict]:
-    return [json.loads(line[6:]) for line in stream.splitlines() if line.startswith("data: {")]
+    return parse(stream.encode())
 
 
 def token_ids(stream: str) -> list[int]:

@@ -13,8 +13,9 @@ _TEXT_FIELDS = ("delta", "text", "thinking", "partial_json", "content", "respons
 
 
 def parse(stream: bytes) -> list[dict[str, Any]]:
+    """The JSON events of a stream that has been read."""
     lines = stream.split(b"\n")
-    return [json.loads(line.removeprefix(b"data: ")) for line in lines if line.startswith((b"data: ", b"{"))]
+    return [json.loads(line.removeprefix(b"data: ")) for line in lines if line.startswith((b"data: {", b"{"))]
 
 
 def normalized(stream: bytes) -> list[dict[str, Any]]:

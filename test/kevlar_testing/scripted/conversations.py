@@ -120,7 +120,7 @@ def message_of(path: str, stream: bytes) -> Message:
     calls: list[list[str]] = []
     ending = ""
     read = _READERS[path]
-    for kind, text in (part for event in parse(stream.removesuffix(b"data: [DONE]\n\n")) for part in read(event)):
+    for kind, text in (part for event in parse(stream) for part in read(event)):
         if kind == "ending":
             assert not ending, stream
             ending = text
@@ -143,7 +143,7 @@ def _value_or_text(arguments: str) -> Any:
 
 def kinds_of(path: str, event: bytes) -> list[str]:
     """What an event adds to: "reasoning", "content", a call's "name" or "arguments", or the "ending"."""
-    events = [] if event.startswith(b"data: [DONE]") else parse(event)
+    events = parse(event)
     return [kind for each in events for kind, _ in _READERS[path](each)]
 
 

@@ -16,10 +16,10 @@ import msgspec
 import pytest
 
 from kevlar_testing.paths import TESTS
+from sglang_kevlar.chaos.client import request_body
 from sglang_kevlar.verify import hardware, systems
 from sglang_kevlar.verify.launch import ROLES, Launch
 from sglang_kevlar.verify.load import plots
-from sglang_kevlar.verify.load.streams import request_body
 from sglang_kevlar.verify.load.timeline import LatencyTarget, RequestTimeline, SystemResult
 from sglang_kevlar.verify.server import checks, command, duration, experiment, flags, render, shared_memory, tables
 from sglang_kevlar.verify.server.results import Audit, Failover, Feature, Load, Report, Round, Run, Trial

@@ -7,8 +7,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from sglang_kevlar.chaos.client import client_session, request_body
 from sglang_kevlar.verify.load.retrying_client import IDLE_TIMEOUT_S, RequestRecord, RequestSpec, send_with_retries
-from sglang_kevlar.verify.load.streams import Load, Stream, client_session, request_body
+from sglang_kevlar.verify.load.streams import Load, Stream
 from sglang_kevlar.verify.systems import System
 
 POLL_INTERVAL_S = 0.1

@@ -11,7 +11,8 @@ from typing import Any
 
 import aiohttp
 
-from sglang_kevlar.verify.load.streams import Stream, request_body
+from sglang_kevlar.chaos.client import request_body
+from sglang_kevlar.verify.load.streams import Stream
 
 #: The client abandons a stream that has had no event for this long.
 IDLE_TIMEOUT_S = 30.0

@@ -12,6 +12,8 @@ from typing import Any
 
 import aiohttp
 
+from sglang_kevlar.chaos.client import DONE, event_batches
+
 #: Lower ids may be special tokens.
 FIRST_ORDINARY_TOKEN = 64
 _COMPLETION_TOKENS = re.compile(rb'"completion_tokens": ?(\d+)')
@@ -20,12 +22,6 @@ _COMPLETION_TOKENS = re.compile(rb'"completion_tokens": ?(\d+)')
 def random_prompt(chance: random.Random, tokens: int, vocabulary: int) -> list[int]:
     """Token ids that share no prefix with any other prompt, so that they never hit the prefix cache."""
     return [chance.randrange(FIRST_ORDINARY_TOKEN, vocabulary) for _ in range(tokens)]
-
-
-def request_body(prompt: list[int] | list[list[int]], new_tokens: int) -> dict[str, Any]:
-    """A greedy streaming ``/generate`` that runs to ``new_tokens``. A list of prompts is a batch in one request."""
-    sampling = {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}
-    return {"input_ids": prompt, "sampling_params": sampling, "stream": True}
 
 
 class Stream:
@@ -48,11 +44,8 @@ class Stream:
                 if response.status != 200:
                     self.error = f"{response.status}: {await response.text()}"
                     return self
-                partial = b""
-                async for chunk in response.content.iter_any():
-                    now = time.monotonic()
-                    *events, partial = (partial + chunk).split(b"\n\n")
-                    self._record([event for event in events if event], now)  # an empty event is a keep-alive
+                async for events in event_batches(response):
+                    self._record([event for event in events if event], time.monotonic())  # an empty one is a keep-alive
         except (aiohttp.ClientError, TimeoutError) as error:
             self.error = repr(error)
         self._finish()
@@ -68,7 +61,7 @@ class Stream:
         return session.post(f"{url}/generate", json=self.body)
 
     def _finish(self) -> None:
-        if self._raw and self._raw[-1] == b"data: [DONE]":
+        if self._raw and self._raw[-1] == DONE:
             self.done = True
             del self._raw[-1], self.times[-1]
         elif not self.error:
@@ -165,9 +158,3 @@ class Load:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-
-
-def client_session() -> aiohttp.ClientSession:
-    return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(total=None), read_bufsize=1 << 20
-    )

@@ -20,7 +20,8 @@ import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
 from sglang_kevlar.chaos import repeatability
-from sglang_kevlar.chaos.load import reference, session
+from sglang_kevlar.chaos.client import client_session
+from sglang_kevlar.chaos.load import reference
 from sglang_kevlar.chaos.processes import InjectionError, NotLocalError, Processes
 from sglang_kevlar.chaos.verdict import stale_shared_memory
 from sglang_kevlar.config import cli
@@ -164,14 +165,14 @@ class Experiment:
     async def _disagreement(self, url: str) -> str:
         prompts = [spec.prompt for spec in self._workload("repeatability", repeatability.PROMPTS).specs]
         tokens = min(self._load.output_len, 2 * repeatability.TOKENS)
-        async with session(None, self._timeout_s) as http:
+        async with client_session(None, self._timeout_s) as http:
             firsts = [await reference(http, url, prompt, tokens) for prompt in prompts]
             return await repeatability.measure(http, url, prompts, firsts, tie=0.0)
 
     async def _deviation(self, system: System, records: Sequence[RequestRecord]) -> float:
         self._progress.begin("scoring the responses")
         responses = [(record.spec.prompt, result_of(record).output) for record in records[:MAX_SCORED_RESPONSES]]
-        async with session(None, self._timeout_s) as http:
+        async with client_session(None, self._timeout_s) as http:
             return max([await scoring.deviation(http, system.next_url(), *each) for each in responses], default=0.0)
 
     def _audit(self, system: Kevlar, run: Run) -> None:

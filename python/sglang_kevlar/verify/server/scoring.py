@@ -12,7 +12,8 @@ from typing import Any
 
 import aiohttp
 
-from sglang_kevlar.chaos.load import MAX_ERROR_CHARS, BrokenResponseError, body, process_event
+from sglang_kevlar.chaos.client import request_body
+from sglang_kevlar.chaos.load import MAX_ERROR_CHARS, BrokenResponseError, process_event
 from sglang_kevlar.chaos.responses import RequestResult
 from sglang_kevlar.verify.load.retrying_client import RequestRecord
 from sglang_kevlar.verify.load.streams import CompactStream
@@ -56,7 +57,7 @@ def failure_of(record: RequestRecord) -> str:
 async def deviation(http: aiohttp.ClientSession, url: str, prompt: list[int], output: list[int]) -> float:
     """By how many nats the worst token of ``output`` is less likely than the best one. Raises RuntimeError."""
     # Without its last token, the response fits wherever it was generated. That token's logprob is not checked.
-    request = body(prompt + output[:-1], 1, 0.0) | {"return_logprob": True, "top_logprobs_num": 1}
+    request = request_body(prompt + output[:-1], 1, stream=False) | {"return_logprob": True, "top_logprobs_num": 1}
     request |= {"logprob_start_len": len(prompt) - 1, "cache_salt": secrets.token_hex(8)}
     async with http.post(f"{url}/generate", json=request) as response:
         if response.status != 200:

@@ -6,19 +6,13 @@ from collections.abc import AsyncIterator
 
 import aiohttp
 
+from sglang_kevlar.chaos.client import event_batches
 from sglang_kevlar.verify.workers.cases import OLLAMA_APIS
-
-MAX_EVENT_BYTES = 1 << 20
 
 
 async def events_of(response: aiohttp.ClientResponse, api: str) -> AsyncIterator[bytes]:
     """Raises aiohttp.ClientError."""
-    end, rest = b"\n" if api in OLLAMA_APIS else b"\n\n", b""
-    async for chunk in response.content.iter_any():
-        *events, rest = (rest + chunk).split(end)
+    end = b"\n" if api in OLLAMA_APIS else b"\n\n"
+    async for events in event_batches(response, end, verbatim=True):
         for event in events:
-            yield event + end
-        if len(rest) > MAX_EVENT_BYTES:
-            raise aiohttp.ClientPayloadError(f"an event is longer than {MAX_EVENT_BYTES} bytes")
-    if rest:
-        yield rest
+            yield event

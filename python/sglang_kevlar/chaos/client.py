@@ -1,0 +1,51 @@
+"""The HTTP client of `chaos`, `verify` and the benchmarks: its session, its requests, and the events of a stream."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import aiohttp
+
+#: Keep-alive timeout of idle connections. SGLang closes them after 5 s, and loses a request sent at that moment.
+KEEPALIVE_TIMEOUT_S = 2
+CONNECT_TIMEOUT_S = 10
+MAX_EVENT_BYTES = 64 << 20
+#: the last event of a complete stream
+DONE = b"data: [DONE]"
+
+
+def client_session(api_key: str | None = None, read_timeout: float | None = None) -> aiohttp.ClientSession:
+    """``read_timeout``: seconds of silence after which a request raises TimeoutError. None waits for ever."""
+    connect_timeout = None if read_timeout is None else CONNECT_TIMEOUT_S
+    return aiohttp.ClientSession(
+        headers={"Authorization": f"Bearer {api_key}"} if api_key else {},
+        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_TIMEOUT_S),
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_timeout, sock_read=read_timeout),
+        read_bufsize=1 << 20,
+    )
+
+
+def request_body(
+    prompt: str | list[int] | list[list[int]], new_tokens: int, temperature: float = 0, stream: bool = True
+) -> dict[str, Any]:
+    """A ``/generate`` that runs to ``new_tokens``. A list of prompts is a batch in one request."""
+    sampling = {"temperature": temperature, "max_new_tokens": new_tokens, "ignore_eos": True}
+    return {"text" if isinstance(prompt, str) else "input_ids": prompt, "sampling_params": sampling, "stream": stream}
+
+
+async def event_batches(
+    response: aiohttp.ClientResponse, end: bytes = b"\n\n", verbatim: bool = False
+) -> AsyncIterator[list[bytes]]:
+    """The complete events that arrive together, each without its ``end``. Raises aiohttp.ClientError.
+
+    ``verbatim``: keep each ``end``, and whatever follows the last one.
+    """
+    partial = b""
+    async for chunk in response.content.iter_any():
+        *events, partial = (partial + chunk).split(end)
+        yield [event + end for event in events] if verbatim else events
+        if len(partial) > MAX_EVENT_BYTES:
+            raise aiohttp.ClientPayloadError(f"an event is longer than {MAX_EVENT_BYTES >> 20} MiB")
+    if partial and verbatim:
+        yield [partial]
