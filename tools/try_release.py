@@ -85,7 +85,7 @@ class Running(Launch):
 
 
 async def responses(url: str, kill: Running | None = None) -> list[tuple[list[int], float]]:
-    """Each greedy response's tokens, and its longest stall in seconds. ``kill`` crashes after a quarter of them."""
+    """Each greedy response's tokens, and its longest stall in seconds. ``kill`` is killed in mid-stream."""
     async with client_session(read_timeout=RESPONSE_TIMEOUT_S) as session, Load(session, url) as load:
         for number in range(REQUESTS):
             load.start(request_body(f"{number}. Once upon a time", TOKENS))

@@ -9,11 +9,12 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 import pytest
 
 from kevlar_testing import monitoring
@@ -33,6 +34,7 @@ from kevlar_testing.e2e.token_requests import (
     update,
     wait_linked,
 )
+from kevlar_testing.processes import command_line
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport
 
@@ -319,16 +321,28 @@ def test_the_last_tokens_are_decoded_again_in_low_precision(models: Path, tmp_pa
             assert count == ANSWER or answer.finish[0]["type"] == "stop"
 
 
+def store_pid(server: Server, group: int) -> int:
+    children = psutil.Process(server.pid(group, "rank")).children()
+    (pid,) = (child.pid for child in children if "store_process" in command_line(child.pid))
+    return pid
+
+
+def signal_all(pids: list[int], number: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):  # a rank replaces a store that seems to hang
+            os.kill(pid, number)
+
+
 @contextmanager
-def crawling(pid: int) -> Iterator[None]:
-    """The process runs for a twentieth of the time."""
+def crawling(pids: list[int]) -> Iterator[None]:
+    """The processes run for a twentieth of the time."""
     ended = threading.Event()
 
     def crawl() -> None:
         while not ended.wait(0.01):
-            os.kill(pid, signal.SIGSTOP)
+            signal_all(pids, signal.SIGSTOP)
             ended.wait(0.19)
-            os.kill(pid, signal.SIGCONT)
+            signal_all(pids, signal.SIGCONT)
 
     thread = threading.Thread(target=crawl)
     thread.start()
@@ -390,6 +404,24 @@ def test_a_standby_promotes_the_kv_of_two_groups_before_both_crash(models: Path,
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_crashed_or_hung_store_costs_no_rank_and_is_filled_again(models: Path, tmp_path: Path) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", *COPIES, env=CHECKS) as server:
+        wait_linked(server)
+        cases = [request(tokens(300, seed), ANSWER) for seed in range(4)]
+        expected = run_all(server, cases)
+        for number in (signal.SIGKILL, signal.SIGSTOP):
+            before = [group["shadow"]["resyncs"] for group in server.status()["groups"]]
+            signal_all([store_pid(server, group) for group in range(2)], number)
+            assert_same(expected, run_all(server, cases))
+            for group, resyncs in enumerate(before):
+                server.wait(lambda s: s["groups"][group]["shadow"]["resyncs"] > resyncs, "a new session", 60)  # noqa: B023
+            wait_linked(server)
+        assert not server.status()["failovers"]
+        check_little_is_recomputed(server, cases, rounds=1, generated=60, moved=1)
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_serving_is_unaffected_by_a_stalled_or_slow_standby(models: Path, tmp_path: Path) -> None:
     """Serving is unaffected while the target accepts no KV. When the target recovers, its shadow is completed."""
@@ -400,13 +432,14 @@ def test_serving_is_unaffected_by_a_stalled_or_slow_standby(models: Path, tmp_pa
         later = [request(tokens(700, seed), ANSWER) for seed in range(10, 16)]
         expected, expected_later = run_all(server, cases), run_all(server, later)
         flush(server)
-        stopped = server.kill(1, "rank", signal.SIGSTOP)
+        stopped = [store_pid(server, 1), server.pid(1, "rank")]
+        signal_all(stopped, signal.SIGSTOP)
         try:
             assert_same(expected, run_all(server, cases))
             # Longer than the sender waits for a reply before it begins a new session.
             assert_same(expected, run_all(server, cases))
         finally:
-            os.kill(stopped, signal.SIGCONT)
+            signal_all(stopped, signal.SIGCONT)
         with crawling(stopped):
             assert_same(expected, run_all(server, cases))
         wait_shadowed(server, 0, shadowed=6 * 700)

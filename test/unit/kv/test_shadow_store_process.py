@@ -8,6 +8,7 @@ import os
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.files import read_json_if_exists
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import MIN_STALL_S
 from sglang_kevlar.kv.replication import store_client
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.sockets import Network
@@ -117,8 +119,8 @@ def test_a_killed_process_is_replaced_at_the_same_address_once_no_block_is_read(
         assert pair.is_intact(pair.store.pin(KEYS))
 
 
-def test_a_hung_process_is_replaced(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(store_client, "CALL_TIMEOUT_S", 2.0)
+def test_a_hung_process_is_replaced(tmp_path, caplog):
+    assert store_client.CALL_TIMEOUT_S < MIN_STALL_S
     with Pair(tmp_path) as pair:
         pair.fill()
         pid = pair.signal(signal.SIGSTOP)
@@ -140,6 +142,40 @@ def test_a_process_that_cannot_start_is_retried_with_backoff_and_the_store_is_em
 
         eventually(lambda: len(delays()) >= 3)
         assert delays()[:3] == [0.02, 0.04, 0.08]
+
+
+def test_the_self_check_waits_for_a_second_process_and_no_lookup_waits_for_a_start(tmp_path, monkeypatch):
+    go = tmp_path / "go"
+    script = f'mkdir {tmp_path}/first 2>/dev/null && exit 1; until [ -e {go} ]; do sleep 0.02; done; exec "$@"'
+    monkeypatch.setattr(store_client, "_COMMAND", ("sh", "-c", script, "sh", *store_client._COMMAND))
+    with Pair(tmp_path) as pair, ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(pair.store.wait_until_started)
+        is_waiting = bool(wait([waiting], 0.3).not_done)
+        assert KEYS[0] not in pair.store
+        go.touch()
+        waiting.result()
+        assert is_waiting and pair.store._channel is not None
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_to_all_processes_leaves_the_store_for_the_drain(tmp_path, number):
+    with Pair(tmp_path) as pair:
+        pair.fill()
+        pid = pair.signal(number)
+        assert [pair.store.count(KEYS) for _ in range(3)] == [len(KEYS)] * 3 and alive(pid)
+
+
+def test_no_call_takes_the_reply_to_an_interrupted_one(tmp_path, monkeypatch):
+    def interrupted(channel):
+        raise KeyboardInterrupt
+
+    with Pair(tmp_path) as pair:
+        pair.fill()
+        with pair.store._lock:
+            with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+                patch.setattr(store_client.pickle, "load", interrupted)
+                pair.store.count(KEYS)
+            assert pair.store.running() == []
 
 
 def test_a_stopped_store_leaves_no_process_file_or_thread(tmp_path):

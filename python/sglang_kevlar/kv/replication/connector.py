@@ -145,7 +145,7 @@ class ReplicationConnector(KVConnector):
         self.shadow.exporter.idle()
         if not (self.shadow.awaited or self.shadow.promotions):
             return False
-        # The threads that receive and stage KV need the GIL meanwhile.
+        # The threads that stage KV need the GIL meanwhile.
         time.sleep(POLL_INTERVAL_S / 10 if self.shadow.promotions else POLL_INTERVAL_S)
         return True
 

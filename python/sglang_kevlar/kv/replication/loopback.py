@@ -12,7 +12,7 @@ from sglang_kevlar.kv.replication.protocol import Layout, ParcelMessage
 from sglang_kevlar.kv.replication.store import Store
 from sglang_kevlar.kv.transport import checksums
 
-#: of one call to the store, which has a timeout
+#: the most KV in one call to the store, because a call has a timeout
 PARCEL_BYTES = 8 << 20
 
 

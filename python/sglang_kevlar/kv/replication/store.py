@@ -104,7 +104,7 @@ class ShadowStore(Store):
         self._index = StoreIndex(capacity)
         self.descriptor = descriptor
         memory = mmap.mmap(descriptor, capacity * block_bytes)
-        # On virtual machines, the first write to small pages is slower. Most hosts allow no others in shared memory.
+        # On virtual machines, the first write to small pages is slower. By default, Linux ignores this for a memfd.
         with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_HUGEPAGE)
         self.memory = np.frombuffer(memory, np.uint8).reshape(capacity, block_bytes)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import logging
 import mmap
 import os
@@ -35,10 +36,13 @@ from sglang_kevlar.runtime.processes.process import Child, describe_exit, spawn
 
 logger = logging.getLogger(__name__)
 
-#: how long the process may take for its imports
+#: how long the process may take for its imports and its transports
 START_TIMEOUT_S = 120.0
-#: A process that does not reply for this long is killed. The scheduler waits meanwhile.
-CALL_TIMEOUT_S = 5.0
+#: A process that does not reply for this long is killed. The scheduler waits meanwhile, and must not count as stalled
+#: (`core.failure_detection.MIN_STALL_S`).
+CALL_TIMEOUT_S = 2.0
+#: `wait_until_started` gives up after so many processes have failed
+MAX_AWAITED_STARTS = 3
 #: how often the counters are fetched and published
 POLL_INTERVAL_S = 0.5
 #: The delay before a restart doubles with each failure, unless the process has run for the longest delay.
@@ -60,15 +64,17 @@ class StoreClient(Store):
         mapped = mmap.mmap(self.descriptor, 0, prot=mmap.PROT_READ)
         self.memory = np.frombuffer(mapped, np.uint8).reshape(spec.capacity, -1)
         self._spec = dataclasses.replace(spec, descriptor=self.descriptor)
+        port = spec.tcp_port
+        self._close_port = (lambda: None) if port is None else weakref.finalize(self, os.close, port.descriptor)
         self._counters, self._report = counters, CountersFile(counters_path, counters)
         #: held for a whole call; guards the next three fields
         self._lock = threading.RLock()
         #: None unless the process is ready. No KV arrives while this is None, so the store need not be cleared then.
         self._channel: BufferedRWPair | None = None
         self._process: Child | None = None
-        #: The rank may be reading so many blocks. A new process would overwrite them, so it waits.
+        #: The rank may be reading these blocks, which a new process would overwrite. So a restart waits for 0.
         self._pinned_blocks = 0
-        #: set when the first process is ready or has failed
+        #: set when a process is ready, or `MAX_AWAITED_STARTS` have failed
         self._has_started = threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kevlar-shadow-store", daemon=True)
@@ -82,8 +88,7 @@ class StoreClient(Store):
     def stop(self) -> None:
         self._stopping.set()
         self._thread.join()
-        if self._spec.tcp_port is not None:
-            os.close(self._spec.tcp_port.descriptor)
+        self._close_port()
 
     # -- calls; see `ShadowStore` and `ShadowServer`
 
@@ -138,6 +143,9 @@ class StoreClient(Store):
             except _CHANNEL_ERRORS as error:
                 self._kill(error)
                 return when_empty
+            except BaseException:
+                self._kill()  # a signal has ended the epoch, and the next call would take the reply to this one
+                raise
             return result
 
     def _kill(self, error: Exception | None = None) -> None:
@@ -153,9 +161,10 @@ class StoreClient(Store):
     def _run(self) -> None:
         self._report.write()
         delay_s = MIN_RESTART_DELAY_S
-        while True:
+        for starts in itertools.count(1):
             started_at, outcome = clock.monotonic(), self._run_process()
-            self._has_started.set()
+            if starts == MAX_AWAITED_STARTS:
+                self._has_started.set()
             if self._stopping.is_set():
                 return
             if clock.monotonic() - started_at > MAX_RESTART_DELAY_S:
@@ -180,14 +189,14 @@ class StoreClient(Store):
         with contextlib.suppress(OSError), connection, connection.makefile("rwb") as channel:
             try:
                 connection.settimeout(START_TIMEOUT_S)
-                pickle.load(channel)
+                _exchange(channel, self._spec)
+                connection.settimeout(CALL_TIMEOUT_S)
                 with self._lock:
-                    connection.settimeout(CALL_TIMEOUT_S)
-                    _exchange(channel, self._spec)
+                    _exchange(channel, ("server.start", ()))
                     self._channel = channel
+                self._has_started.set()
             except _CHANNEL_ERRORS as error:
                 self._kill(error)
-            self._has_started.set()
             self._follow()
             self._kill()
         with self._lock:

@@ -6,10 +6,15 @@ the methods of `StoreService` and of its store over a socket pair that only the 
 
 from __future__ import annotations
 
+import signal
+
 from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
 
 if __name__ == "__main__":
     die_with_parent()  # before the other imports, which take a while
+    # A service manager may signal all processes, and the drain that follows needs the store. The rank ends it.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 import contextlib
 import logging
@@ -57,9 +62,7 @@ def main() -> None:
         channel.flush()
 
     with contextlib.suppress(EOFError, ConnectionError):  # the rank has ended
-        reply(None)  # the imports are done
         service = StoreService(pickle.load(channel))
-        service.server.start()
         reply(None)
         while True:
             method, arguments = pickle.load(channel)
