@@ -36,9 +36,11 @@ __all__ = [
 
 #: the name under which SGLang's parallel context has the number of data-parallel replicas
 REPLICA_COUNT = "num_dp_ranks"
+#: Faster than `super()` in each step. The module's attribute may be replaced by a subclass later.
+_Upstream = scheduler.Scheduler
 
 
-class Scheduler(scheduler.Scheduler):  # type: ignore[misc]
+class Scheduler(_Upstream):  # type: ignore[misc, valid-type]
     """SGLang's scheduler, whose sampling depends on nothing but the tokens of a request."""
 
     #: how many tokens of each request a decode step computes at most
@@ -52,7 +54,7 @@ class Scheduler(scheduler.Scheduler):  # type: ignore[misc]
     def should_process_last_batch_early(self, last_batch: Any) -> bool:
         if self.wants_result_early and last_batch is not None and len(self.inflight_steps):
             return True
-        return bool(scheduler.Scheduler.should_process_last_batch_early(self, last_batch))
+        return bool(_Upstream.should_process_last_batch_early(self, last_batch))
 
     def maybe_init_draft_worker(self) -> None:
         if not self.spec_algorithm.is_none():
