@@ -35,9 +35,10 @@ def test_no_request_waits_beside_a_free_place_and_streams_and_priorities_go_firs
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_no_request_waits_beside_free_kv_of_the_server_in_many_runs():
+@pytest.mark.parametrize("is_external", [False, True], ids=["server", "router"])
+def test_no_request_waits_beside_free_kv_in_many_runs(is_external):
     for seed in range(6, 200):
-        simulate(seed, is_external=False, limit="kv")
+        simulate(seed, is_external, limit="kv")
 
 
 def never(*_: object) -> bool:

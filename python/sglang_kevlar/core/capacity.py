@@ -31,6 +31,8 @@ class Capacity:
             is_polled: whether the group is an external worker.
         """
         self._load, self._waiting, self._threshold, self._is_polled = load, waiting, threshold, is_polled
+        #: whether requests count with all their output, for which an external worker will reserve less once they run
+        self.is_estimate = False
         lifecycle = load.lifecycle
         #: those that the report includes, and those that were sent too late for it
         self._running: list[InFlight] = []
@@ -58,7 +60,7 @@ class Capacity:
         for each in self._running:
             self._note_prompt(each)
         for each in late:
-            self.add(each)
+            self.add(each, has_started=each.entry.had_token)
 
     def _deduct_ended(self, reported: int) -> None:
         """An external worker's report may be seconds old. The requests that have ended since have freed their share."""
@@ -66,16 +68,15 @@ class Capacity:
             self._free_tokens += (self._pool_tokens - self._free_tokens) * (reported - running) // reported
             self._rank_requests *= running / reported
 
-    @property
-    def is_estimate(self) -> bool:
-        """Whether requests count with all their output, for which an external worker will reserve less."""
-        return self._is_polled and self._arriving > 0
-
-    def add(self, request: InFlight) -> None:
+    def add(self, request: InFlight, has_started: bool = False) -> None:
+        """``has_started``: whether the request already runs on this group."""
         self._free_tokens -= self._needed_by(request)
-        if not self._is_polled:
-            # If a moved request does not fit beside this one, our scheduler tries again as soon as this one runs.
+        # SGLang reserves a request's whole output only in the batch that admits the request. If a moved request does
+        # not fit into that batch, our scheduler tries again with the next one.
+        if has_started or not self._is_polled:
             self._free_tokens += int(self._output_tokens(request) - self._reserved_for(request))
+        else:
+            self.is_estimate = True
         self._arriving += 1
         self._note_prompt(request)
 

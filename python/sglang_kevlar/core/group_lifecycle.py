@@ -70,6 +70,8 @@ class GroupLifecycle:
         self.foreign_requests = 0
         #: of an external worker: whether it reports that its KV cache is nearly full
         self.is_kv_full = False
+        #: of an external worker: the wire ids of the unstarted requests that were evidently queued at the last poll
+        self.passed_over: set[str] = set()
         #: how many requests wait in its queue, or for a place in that queue; moves since its last report are deducted
         self.queued_requests = 0
         #: the last report of each DP rank, and when one came (monotonic time)

@@ -101,8 +101,11 @@ class InFlight(ABC):
         self.cached_tokens_on_group = 0
         #: whether that group was full when the attempt began; if not, the request has probably started
         self.found_group_full = False
-        #: The queues that it has left since it last ran, each with the `GroupLoad.ended_requests` of that time.
-        self.left_queues: list[tuple[GroupLifecycle, int]] = []
+        #: how often it has moved from one group's queue to another's since it last ran
+        self.queue_moves = 0
+        #: The queues that it has left since it last ran, also for the hold queue. Each has the latest
+        #: `GroupLoad.ended_requests` at which the request left, and how often it left at that count.
+        self.left_queues: dict[GroupLifecycle, tuple[int, int]] = {}
         #: whether the output ends only at its limit
         self.ignores_eos = False
         #: whether the last output has come; from then on the client may reuse the request's id

@@ -313,6 +313,7 @@ class Rebalancer:
         if target is not None:
             self._send(queued, target.lifecycle.group)
         elif source is not None and not queued.is_retracted and self._dispatcher.must_give_way(request, source):
+            _count_try(request, source)
             self._dispatcher.hold_back(request)
         else:
             return 0
@@ -325,8 +326,9 @@ class Rebalancer:
         if queued.load is None:
             return self._dispatcher.dispatch_held(request, group)
         if queued.is_retracted:
-            request.left_queues.clear()
-        request.left_queues.append((queued.load.lifecycle, queued.load.ended_requests))
+            request.queue_moves, request.left_queues = 0, {}
+        request.queue_moves += 1
+        _count_try(request, queued.load)
         if queued.is_retracted:
             self._dispatcher.move_retracted(request, group)
         else:
@@ -356,15 +358,12 @@ class Rebalancer:
 
     def _able_to_run(self, queued: Queued, loads: list[GroupLoad]) -> list[GroupLoad]:
         request = queued.request
+        # What kept a request waiting may be a limit that no report shows. It holds until a request ends there.
+        untried = [load for load in loads if queued.is_retracted or _tries(request, load) < MAX_TRIES]
         if queued.load is None:
             candidates = self._dispatcher.candidates_in_role(request.entry)
-            able = [load for load in loads if load.lifecycle.group in candidates]
+            able = [load for load in untried if load.lifecycle.group in candidates]
         else:
-            # What kept a request waiting may be a limit that no report shows. It holds until a request ends there.
-            left = Counter(() if queued.is_retracted else request.left_queues)
-            untried = [
-                load for load in loads if not load.requests or left[load.lifecycle, load.ended_requests] < MAX_TRIES
-            ]
             able = self._dispatcher.able_to_take(request, untried)
         return [
             load
@@ -375,7 +374,7 @@ class Rebalancer:
     def _shorter_queue_for(self, queued: Queued, source: GroupLoad, streams: Counter[int]) -> GroupLoad | None:
         """A group at which fewer ``streams`` wait, and which would give its next place to an unstarted request."""
         request, here = queued.request, streams[source.lifecycle.group]
-        backoff = _backoff(len(request.left_queues))
+        backoff = _backoff(request.queue_moves)
         if queued.waited_s < backoff * (MIN_WAIT_S if here > 1 else STUCK_WAIT_S):
             return None
         loads: Iterable[GroupLoad] = self._groups.router.groups.values()
@@ -404,9 +403,15 @@ def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> 
     # worker's other clients cannot account for the queue. For some seconds those include the requests that have left.
     uncertain = len(silent) - (waiting - load.lifecycle.foreign_requests)
     queue = [each for at, each in enumerate(silent) if at >= uncertain or each.shows_progress]
-    queue.sort(key=lambda request: (request.found_group_full, -request.priority))
+    # The count lacks the latest arrivals, which must not hide a request that has evidently waited for longer.
+    queue.sort(key=lambda request: (_was_passed_over(request, load), request.found_group_full, -request.priority))
     our_share = -(-waiting * load.requests // (load.all_requests or 1))
     return queue[max(0, len(queue) - our_share) :]
+
+
+def _was_passed_over(request: InFlight, load: GroupLoad) -> bool:
+    assert request.entry.attempt is not None
+    return request.entry.attempt.wire_rid in load.lifecycle.passed_over
 
 
 def _has_queue(load: GroupLoad) -> bool:
@@ -420,9 +425,11 @@ def _head_of(load: GroupLoad, queue: list[Queued]) -> Precedence:
     return max(((each.request.priority, _is_resuming(each)) for each in queue), default=(-math.inf, False))
 
 
-def _preference(load: GroupLoad, request: InFlight) -> tuple[float, int, float]:
-    """The smallest is the best target. The emptiest group is the least likely to have filled since its report."""
-    return load.lifecycle.slowdown, -(BLOCK * load.prompts.matched(request.blocks) // LONG_PREFIX_TOKENS), load.kv_share
+def _preference(load: GroupLoad, request: InFlight) -> tuple[float, int, int, float]:
+    """The smallest is the best target. A group that has kept the request waiting will probably do so again, and the
+    emptiest group is the least likely to have filled since its report."""
+    cached_steps = BLOCK * load.prompts.matched(request.blocks) // LONG_PREFIX_TOKENS
+    return load.lifecycle.slowdown, _tries(request, load), -cached_steps, load.kv_share
 
 
 def _precedence(request: InFlight) -> Precedence:
@@ -445,9 +452,19 @@ def _sent_at(request: InFlight) -> float:
 
 def _waits_since(request: InFlight) -> float:
     """For an unstarted request, the time in the frontend's queue counts too. Only a move begins a new wait."""
-    if request.left_queues or request.delivered_tokens or request.waits_since is None:
+    if request.queue_moves or request.delivered_tokens or request.waits_since is None:
         return _sent_at(request)
     return request.waits_since
+
+
+def _tries(request: InFlight, load: GroupLoad) -> int:
+    """How often the request has left a busy group's queue since another request last ended there."""
+    ended_requests, tries = request.left_queues.get(load.lifecycle, (0, 0))
+    return tries if load.requests and ended_requests == load.ended_requests else 0
+
+
+def _count_try(request: InFlight, load: GroupLoad) -> None:
+    request.left_queues[load.lifecycle] = load.ended_requests, _tries(request, load) + 1
 
 
 def _backoff(moves: int) -> float:
@@ -459,7 +476,7 @@ def _due_s(queued: Queued, target: GroupLoad) -> float:
     if queued.load is None:
         return 0.0
     request = queued.request
-    moves = 0 if queued.is_retracted else len(request.left_queues)
+    moves = 0 if queued.is_retracted else request.queue_moves
     # Once the wait has cost as much as the prefill would, waiting on risks more than it can save.
     prefill_s = _lost_prefill_s(request, queued.load, target)
     if request.delivered_tokens and queued.lacks_place:

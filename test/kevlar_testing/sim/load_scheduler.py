@@ -258,3 +258,4 @@ class Scheduler:
             lifecycle.foreign_requests = signs.count_foreign([self._load], len(self._watches))
             lifecycle.is_kv_full = self._load.num_used_tokens > FULL_KV_SHARE * self.engine.pool_tokens
             lifecycle.report_queues(signs.update([self._load], self._watches.values(), now), now)
+            lifecycle.passed_over = signs.passed_over

@@ -17,7 +17,7 @@ from sglang_kevlar.core.failover import POLL_INTERVAL_S
 from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.queue_rules import QueueRules
-from sglang_kevlar.core.rebalance import EXAMINED_REQUESTS, MIN_WAIT_S, SHORT_QUEUES_S, STUCK_WAIT_S
+from sglang_kevlar.core.rebalance import EXAMINED_REQUESTS, MAX_TRIES, MIN_WAIT_S, SHORT_QUEUES_S, STUCK_WAIT_S
 from sglang_kevlar.core.reservations import SHORT_QUEUE_REQUESTS
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput
@@ -166,6 +166,29 @@ def test_the_kv_of_requests_that_have_ended_since_an_external_workers_report_cou
     play(script)
 
 
+def test_an_external_worker_gets_the_next_request_as_soon_as_the_last_one_runs():
+    """The pool has KV for one whole output beside the reserves of running requests. No further poll comes."""
+
+    async def script(w: World) -> None:
+        await w.ready(0, 1, capacity=20_000)
+        await run_on(w, 0, "a")
+        await run_on(w, 1, "b")
+        for rid in "cd":
+            submit_to(w, 0, rid, max_new_tokens=8000)
+        await report(w, 0, "cd")
+        w.actor.groups.channels[1].reports_progress = False
+        w.known[1].lifecycle.report_queues({0: RankReport(1, 0, 6000, new_token_ratio=0.1)}, w.loop.now)
+        await asyncio.sleep(1)
+        await start(w, "c")  # which only says that the worker has accepted the request
+        await asyncio.sleep(1)
+        assert on_group(w, 1) == "bc"
+        await w.output(1, (w.wire("c"), [1], "x", None))
+        await asyncio.sleep(POLL_INTERVAL_S)
+        assert on_group(w, 1) == "bcd"
+
+    play(script)
+
+
 @pytest.mark.parametrize(("free_tokens", "moves"), [(850, True), (750, False)])
 def test_requests_of_known_length_count_the_kv_that_they_free_for_each_other(free_tokens, moves):
     async def script(w: World) -> None:
@@ -219,6 +242,21 @@ def test_a_request_returns_to_a_queue_only_once_before_a_request_has_ended_there
     play(script)
 
 
+def test_a_request_tries_another_group_before_it_returns_to_a_queue():
+    async def script(w: World) -> None:
+        await w.ready(0, 1, 2)
+        for group, rid in enumerate("abc"):
+            await run_on(w, group, rid, 100 * (group + 1))
+        submit_to(w, 0, "d")
+        for group in (0, 1):
+            await report(w, group, "d")
+            await asyncio.sleep(1)
+            await report(w, group)
+            assert w.attempt("d").group == group + 1
+
+    play(script, KevlarArgs(worker_groups=3))
+
+
 async def high_waits(w: World, threshold: int | None = None) -> None:
     """Both groups are full. ``h`` waits on group 0, and ``l`` of lower priority on group 1."""
     await w.ready(0, 1, places=1)
@@ -250,6 +288,28 @@ def test_a_request_of_high_priority_moves_to_where_it_preempts(threshold, group)
     async def script(w: World) -> None:
         await high_waits(w, threshold)
         assert w.attempt("h").group == group
+
+    play(script, KevlarArgs(worker_groups=2))
+
+
+def test_a_request_of_low_priority_does_not_bounce_between_the_frontend_and_a_queue():
+    """Group 1 has KV for ``l`` but not for ``h``, and keeps ``l`` waiting for a reason that no report shows."""
+
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.actor.groups.queue_rules = QueueRules(1, 0, None, None)
+        for group, rid in ((0, "a"), (1, "b"), (1, "c")):
+            await run_on(w, group, rid)
+        submit_to(w, 1, "l", priority=0)
+        submit_to(w, 0, "h", 3000, priority=20)
+        await report(w, 0, "h", free_tokens=0)
+        for _ in range(100):
+            await report(w, 1, on_group(w, 1).removeprefix("bc"), free_tokens=1000)
+            await asyncio.sleep(0.3)
+        assert len(w.requests(1)) == 2 + MAX_TRIES and on_group(w, 1) == "bc"
+        await w.output(1, (w.wire("b"), [1], "x", LENGTH))
+        await asyncio.sleep(0.3)
+        assert on_group(w, 1) == "cl"
 
     play(script, KevlarArgs(worker_groups=2))
 
@@ -324,6 +384,22 @@ def test_of_an_external_worker_the_newest_requests_without_output_are_taken_to_b
         await w.ready(1, places=10)
         await asyncio.sleep(10)
         assert on_group(w, 1) == "ce"
+
+    play(script)
+
+
+@pytest.mark.parametrize(("has_decoded", "moved"), [(True, "a"), (False, "b")], ids=["queued", "may be in prefill"])
+def test_an_arrival_after_an_external_workers_report_does_not_hide_the_request_that_it_counts(has_decoded, moved):
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.actor.groups.channels[0].reports_progress = False
+        submit_to(w, 0, "a", stream=True)
+        await asyncio.sleep(2)
+        w.known[0].lifecycle.report_queues({0: RankReport(1, 1, 0)}, w.loop.now)
+        w.known[0].lifecycle.passed_over = {w.wire("a")} if has_decoded else set()
+        submit_to(w, 0, "b", stream=True)
+        await asyncio.sleep(1)
+        assert on_group(w, 1) == moved
 
     play(script)
 

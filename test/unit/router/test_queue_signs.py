@@ -34,6 +34,20 @@ def test_a_silent_stream_waits_if_the_worker_decodes_and_has_a_queue(
     assert "a" not in signs.retracted()
 
 
+@pytest.mark.parametrize(("steps", "passed_over"), [((45, 45), {"old"}), ((45, 15), set()), ((), set())])
+def test_a_streamed_request_without_output_is_queued_if_every_dp_rank_has_decoded_meanwhile(steps, passed_over):
+    signs = QueueSigns(1000)
+    watches = [
+        Watch("old", lambda: 0, True, None),
+        Watch("not streamed", lambda: 0, False, None),
+        Watch("started", lambda: 1, True, None),
+    ]
+    signs.update([RankLoad(dp_rank=rank, decode_moments=[0]) for rank in range(2)], watches, 1.0)
+    watches.append(Watch("new", lambda: 0, True, None))
+    signs.update([RankLoad(dp_rank=rank, decode_moments=[count]) for rank, count in enumerate(steps)], watches, 2.0)
+    assert signs.passed_over == passed_over
+
+
 def test_the_share_of_output_that_the_worker_reserves_falls_from_its_last_idle_moment():
     signs = QueueSigns(1000)
     polls = [(1, 5000), (0, 5000), (1, 5300)]

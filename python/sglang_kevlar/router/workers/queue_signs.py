@@ -39,13 +39,19 @@ class QueueSigns:
         self._steps: dict[int, float] = {}
         self._idle_steps: dict[int, float] = {}
         self._timestamps: list[float] = []
+        #: The wire ids of the streamed tries without any output, although every rank has decoded since the previous
+        #: poll saw them. They are not in prefill, because SGLang decodes only when no prefill can run.
+        self.passed_over: set[str] = set()
         #: our requests at the last poll, and around the time of the last report
         self._ours = self._ours_in_report = 0
 
     def update(self, loads: Sequence[RankLoad], watches: Collection[Watch], now: float) -> dict[int, RankReport]:
         """Take one poll. Returns the report of each DP rank."""
         steps = {load.dp_rank: load.decode_moments[0] for load in loads if load.decode_moments}
-        has_decoded = any(count - self._steps.get(rank, count) >= FRESH_DECODE_STEPS for rank, count in steps.items())
+        decoded = [count - self._steps.get(rank, count) >= FRESH_DECODE_STEPS for rank, count in steps.items()]
+        has_decoded = any(decoded)
+        earlier = self._outputs if has_decoded and sum(decoded) == len(loads) else {}
+        self.passed_over = {each.rid for each in watches if each in earlier and each.is_streamed and not each.outputs()}
         before, self._outputs, self._steps = self._outputs, {}, steps
         silent, advanced = [], 0
         for watch in watches:

@@ -150,6 +150,7 @@ class WorkerChannel(QueuedChannel):
         watches, now = [watch for watch in self._watches if watch.rid not in self.paused], clock.monotonic()
         self.lifecycle.ranks.clear()  # a poll may fail
         self.lifecycle.report_queues(self._signs.update(self.loads, watches, now), now)
+        self.lifecycle.passed_over = self._signs.passed_over
         self.lifecycle.queued_requests += len(self.waiting_for_capacity)
 
     @property
