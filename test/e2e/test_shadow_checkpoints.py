@@ -262,7 +262,7 @@ def test_a_standby_promotes_rows_ahead_and_the_checkpoint_at_the_failover(
     with serving(models / f"{family}-f32", tmp_path, "--standby-groups", "1") as server:
         cases = [scored(4 * interval_of(server) + seed, 900, seed) for seed in range(2)]
         expected = run_all(server, cases)
-        flush(server)
+        flush_and_relink(server)
         before = server.group(1)["shadow"]["store"]["promoted_ahead_tokens"]
         streams = Streams(server, cases)
         server.wait(lambda s: s["groups"][1]["shadow"]["store"]["promoted_ahead_tokens"] > before, "promotion", 60)
