@@ -7,6 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.gate
+
 
 def test_draft_trees_and_slots_match_the_gpu_kernels() -> None:
     program = Path(__file__).with_name("programs") / "interpreted_kernels.py"

@@ -3,7 +3,11 @@
 import os
 import signal
 
+import pytest
+
 from kevlar_testing import warm
+
+pytestmark = pytest.mark.gate
 
 
 def fail_as_a_scheduler() -> None:

@@ -8,12 +8,16 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq
 from kevlar_testing.steps import Steps, exponent, growth
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.weights_name import WeightsName
+
+pytestmark = pytest.mark.gate
 
 ROOM = 1 << 30
 

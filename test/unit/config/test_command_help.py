@@ -15,6 +15,8 @@ from sglang_kevlar.cluster import join_config
 from sglang_kevlar.config import cli, command_help, flag_errors
 from sglang_kevlar.config.flag_table import FLAGS
 
+pytestmark = pytest.mark.gate
+
 SCREEN_LINES, SCREEN_COLUMNS = 24, 80
 HELPS = {"serve": cli.HELP, "router": launch_router.HELP, "worker-group": join_config.HELP}
 

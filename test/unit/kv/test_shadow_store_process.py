@@ -26,6 +26,8 @@ from sglang_kevlar.kv.replication.store_client import StoreClient
 from sglang_kevlar.kv.replication.store_service import StoreSpec
 from sglang_kevlar.kv.transport.tcp import Tcp
 
+pytestmark = pytest.mark.gate
+
 KEYS = sequence(1, 6)
 TIMEOUT_S = 60.0
 

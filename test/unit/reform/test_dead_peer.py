@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kevlar_testing.dead_peer import lose_peers
+
+pytestmark = pytest.mark.gate
 
 
 def test_a_rank_outlives_its_peer() -> None:

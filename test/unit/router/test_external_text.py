@@ -25,6 +25,8 @@ from sglang_kevlar.router.token_mode.resume.response import Row, WorkerResponse
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import as_resumed
 
+pytestmark = pytest.mark.gate
+
 TEXT = "def main():\n    print('你好 🥹🥹! 今天👩‍🚀天气很好 é')\n" * 2
 
 

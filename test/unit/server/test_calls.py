@@ -14,6 +14,8 @@ from sglang_kevlar.streams.resumable.progress import Progress
 from sglang.srt.managers.io_struct import OpenSessionReqInput, OpenSessionReqOutput  # isort: skip
 from kevlar_testing.fakes.tokenizer_manager import manager_with_adapter
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture
 def manager(models, tmp_path):

@@ -14,6 +14,8 @@ from kevlar_testing.event_loops import run_with_io
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer, TokenizerThreads
 
+pytestmark = pytest.mark.gate
+
 torchvision_shim.install()
 
 TEXT = "Some words, and the number 1984. " * 3000

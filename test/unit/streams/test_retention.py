@@ -28,6 +28,8 @@ from sglang_kevlar.streams.resumable.retention import (
 )
 from sglang_kevlar.streams.resumable.sse import BadEventIdError, Splitter, event_id, parse_id, parse_position, with_id
 
+pytestmark = pytest.mark.gate
+
 # ---- the log
 
 

@@ -11,6 +11,8 @@ import pytest
 
 from sglang_kevlar.chaos.scenario import Kill, ScenarioError, load, parse, shipped
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 GOOD = """
 description: a test

@@ -20,6 +20,8 @@ from sglang_kevlar.install_engine.pip_install import cause as cause_of
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.upstream.releases import SUPPORTED
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 REPOSITORY = Path(__file__).parents[3]
 #: packages whose CUDA pins differ: SGLang pins another version, or they belong to another PyTorch build

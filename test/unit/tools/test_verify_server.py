@@ -25,6 +25,8 @@ from sglang_kevlar.verify.server import checks, command, duration, experiment, f
 from sglang_kevlar.verify.server.results import Audit, Failover, Feature, Load, Report, Round, Run, Trial
 from sglang_kevlar.verify.server.scoring import CheckedStream
 
+pytestmark = pytest.mark.gate
+
 
 def test_a_production_command_line_loses_its_addresses_and_keys(tmp_path):
     (file := tmp_path / "server.yaml").write_text("api-key: secret\r\nport: 80\r\ntp-size: 4\r\n", encoding="utf-8-sig")

@@ -16,6 +16,8 @@ from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.upstream import known_warnings
 from sglang_kevlar.upstream.releases import tested_version
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 LINES = [
     (name, line)

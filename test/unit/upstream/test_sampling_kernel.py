@@ -23,6 +23,8 @@ from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 from sglang_kevlar.worker.sampling_checks import check_sampling_kernel  # noqa: E402
 from sglang_kevlar.worker.self_check import WrongResultError  # noqa: E402
 
+pytestmark = pytest.mark.gate
+
 KERNELS = ("_guard_row", "_mark_token")
 #: more than one block, and not a whole number of them
 VOCABULARY = 10_000
