@@ -177,7 +177,8 @@ class StandIn:
                 web.post("/abort_request", self._abort),
             ]
         )
-        self._runner = web.AppRunner(app, shutdown_timeout=0, access_log=None)
+        # aiohttp takes 0 for no timeout, and `die` would wait for a connection that was accepted at the last moment.
+        self._runner = web.AppRunner(app, shutdown_timeout=1.0, access_log=None)
         await self._runner.setup()
         site = web.TCPSite(self._runner, self._host, self.port, ssl_context=self._secure)
         await site.start()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import itertools
 import socket
 from contextlib import contextmanager
@@ -108,6 +109,7 @@ def publishing():
         yield publisher, port
     finally:
         publisher.shutdown()
+        atexit.unregister(publisher.shutdown)  # a second shutdown waits, and logs to a stream that pytest has closed
 
 
 def test_prompt_goes_to_the_worker_that_cached_it_for_another_router(tmp_path) -> None:
