@@ -44,8 +44,9 @@ def seed(name: str) -> int:
 SLOW = {"completions", "tools", "json_schema", "responses", "choices"}
 
 
-def names(programs: dict[str, Any]) -> list[Any]:
-    return [pytest.param(name, marks=pytest.mark.slow) if name in SLOW else name for name in programs]
+def names(programs: dict[str, Any], **marks: pytest.MarkDecorator) -> list[Any]:
+    marks |= dict.fromkeys(SLOW, pytest.mark.slow)
+    return [pytest.param(name, marks=marks.get(name, ())) for name in programs]
 
 
 @pytest.mark.parametrize("name", names(openai_programs.PROGRAMS))
@@ -58,8 +59,7 @@ def test_anthropic_sdk_survives_a_kill(server: Server, watched: Watched, name: s
     assert_same_output_after_kill(watched, lambda: anthropic_programs.PROGRAMS[name](server.url), seed(name))
 
 
-@pytest.mark.parametrize("name", names(language_programs.PROGRAMS))
-@pytest.mark.feature_kill("clients")
+@pytest.mark.parametrize("name", names(language_programs.PROGRAMS, gen=pytest.mark.feature_kill("clients")))
 def test_frontend_language_survives_a_kill(server: Server, watched: Watched, name: str) -> None:
     language_programs.sgl.set_default_backend(language_programs.sgl.RuntimeEndpoint(server.url))
     try:

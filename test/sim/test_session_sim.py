@@ -20,6 +20,8 @@ from sglang_kevlar.cluster.sessions.frontend_session import FrontendSession, Ses
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import Effect, Link
 
+pytestmark = pytest.mark.gate
+
 SEEDS = 12
 
 

@@ -15,6 +15,8 @@ from safetensors.torch import load_file
 from kevlar_testing import warm
 from sglang_cpu import torchvision_shim
 
+pytestmark = pytest.mark.gate
+
 torchvision_shim.install()
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -34,7 +34,7 @@ from sglang_kevlar.server import path_check
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.upstream.adapter import http_api
 
-pytestmark = pytest.mark.io
+pytestmark = [pytest.mark.gate, pytest.mark.io]
 
 
 def normalized(path: str) -> str:

@@ -20,6 +20,8 @@ from sglang_kevlar.runtime.processes import run_dir as rundir
 from sglang_kevlar.runtime.processes.process import ProcessId, identify, kill_recorded, open_pidfd, record, spawn
 from sglang_kevlar.runtime.processes.run_dir import RunDirError
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
 

@@ -28,6 +28,8 @@ from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
 from sglang_kevlar.weights.rank import cache_daemon  # noqa: E402
 from sglang_kevlar.weights.rank import transfer as rank_module  # noqa: E402
 
+pytestmark = pytest.mark.gate
+
 PROGRAMS = Path(__file__).parent.with_name("programs")
 DAEMON = PROGRAMS / "fake_weight_cache_daemon.py"
 
