@@ -90,8 +90,11 @@ def test_adapters_survive_the_loss_of_their_files_or_only_their_requests_fail(
         restart(server, 1)
         assert case(None).run(server.url).token_ids == base.token_ids
         for name, cause in {"overwritten": "differ from", "deleted": "does not exist", "tensors": "no copy"}.items():
-            refused = case(name).run(server.url)
+            refused = native(name, lora_path=name, stream=False).run(server.url)
             assert refused.status == 400 and f"LoRA adapter {name} " in refused.error and cause in refused.error
+            # As in SGLang, a stream has its headers before a scheduler can refuse the request.
+            (finish,) = case(name).run(server.url).finish
+            assert finish["status_code"] == 400 and cause in finish["message"]
 
         for name in NAMES[1:]:
             post(server, "/unload_lora_adapter", lora_name=name)
