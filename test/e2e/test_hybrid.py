@@ -24,6 +24,7 @@ from kevlar_testing.e2e.token_requests import (
     tokens,
     wait_linked,
 )
+from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.kv.persistent.recurrent_states import SNAPSHOT_INTERVAL_TOKENS
 
 pytestmark = pytest.mark.gate
@@ -83,9 +84,12 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
 def test_migrated_requests_reuse_their_recurrent_state(models: Path, tmp_path: Path, family: str) -> None:
     """The server is started with no model-specific flag."""
     with Server(models / f"{family}-f32", tmp_path / "log") as server:
-        wait_linked(server)
-        check_moved(server, max_recomputed(server), 1)
-        assert not any(group["kv"]["copied_tokens"] for group in server.status()["groups"])
+        if IS_0_5:  # states are not replicated there, and come from the crashed group's pool
+            check_moved(server, MOST, 1)
+        else:
+            wait_linked(server)
+            check_moved(server, max_recomputed(server), 1)
+        assert any(group["kv"]["copied_tokens"] for group in server.status()["groups"]) == IS_0_5
 
 
 @pytest.mark.slow
