@@ -86,7 +86,7 @@ def make_world(transport: str, directory: Any, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(sender_module, "WINDOW_BYTES", WINDOW)
     monkeypatch.setattr(sender_module, "STAGED_TOKENS", 0)
     monkeypatch.setattr(server_module, "POLL_INTERVAL_MS", 20)
-    monkeypatch.setattr(sender_module, "IDLE_POLL_MS", 20)
+    monkeypatch.setattr(sender_module, "POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr(sender_module, "RESYNC_BACKOFF_S", 0.0)
     world = World(directory, transport)
     yield world

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import time
+from unittest import mock
 
 import msgspec
 import pytest
@@ -225,6 +226,17 @@ def test_replication_starts_once_shared_memory_is_available(world, monkeypatch):
         assert source.sender.link is None
     source.linked().send(sequence(1, 3))
     assert store.has(sequence(1, 3)) == 3
+
+
+def test_an_idle_sender_sleeps_until_its_heartbeat_and_wakes_for_new_kv(world, monkeypatch):
+    monkeypatch.setattr(sender_module, "HEARTBEAT_INTERVAL_S", 3600.0)
+    store = world.store()
+    source = world.source().to(store).linked()
+    monkeypatch.setattr(source.sender, "_step", step := mock.Mock(wraps=source.sender._step))
+    time.sleep(20 * sender_module.POLL_INTERVAL_S)
+    assert not step.called
+    source.send(run := sequence(1, 2))
+    assert step.called and store.has(run) == 2
 
 
 # -- several sources

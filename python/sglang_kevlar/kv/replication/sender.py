@@ -54,8 +54,8 @@ STAGED_TOKENS, MAX_STAGED_BYTES = 8192, 256 << 20
 ACK_TIMEOUT_S = 10.0
 #: an idle source sends a heartbeat at this interval, which the target acknowledges
 HEARTBEAT_INTERVAL_S = 5.0
-#: how often an idle sender checks its timers
-IDLE_POLL_MS = 500
+#: how often the sender checks its timers and updates its lag, while it waits for a target or for a reply
+POLL_INTERVAL_S = 0.5
 #: No parcels are sent for this long after two sessions failed in quick succession. The next session may fail too, and
 #: each one copies all KV again.
 RESYNC_BACKOFF_S = 1.0
@@ -249,12 +249,18 @@ class ShadowSender:
 
     def _wait(self) -> None:
         """Block until there may be work: a reply, queued KV, or a timer."""
-        wake, pause = (self._wake, zmq.POLLIN), self._not_before - clock.monotonic()
-        timeout_ms = min(IDLE_POLL_MS, int(pause * 1000) + 1) if pause > 0 else IDLE_POLL_MS
+        wake, timeout_ms = (self._wake, zmq.POLLIN), int(self._next_timer_s() * 1000) + 1
         ready = zmq.zmq_poll([wake] if self._socket is None else [wake, (self._socket, zmq.POLLIN)], timeout_ms)
         if is_woken := wake in ready:
             os.eventfd_read(self._wake)
         self._may_have_replies = len(ready) > is_woken
+
+    def _next_timer_s(self) -> float:
+        """Each wakeup takes the GIL from the scheduler, so a link with nothing in flight sleeps until its heartbeat."""
+        now = clock.monotonic()
+        if self.link is not None and not self._queue and self._acked_sequence == self._sent_sequence:
+            return max(0.0, self._last_sent_at + HEARTBEAT_INTERVAL_S - now)
+        return min(POLL_INTERVAL_S, self._not_before - now) if now < self._not_before else POLL_INTERVAL_S
 
     def _step(self) -> None:
         """Do all work that is possible without blocking."""

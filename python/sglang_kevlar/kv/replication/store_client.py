@@ -43,8 +43,10 @@ START_TIMEOUT_S = 120.0
 CALL_TIMEOUT_S = 2.0
 #: `wait_until_started` gives up after so many processes have failed
 MAX_AWAITED_STARTS = 3
-#: how often the counters are fetched and published
+#: how often the counters are published
 POLL_INTERVAL_S = 0.5
+#: The store's own counters are fetched less often, because a call takes the GIL from the scheduler several times.
+POLLS_PER_FETCH = 4
 #: The delay before a restart doubles with each failure, unless the process has run for the longest delay.
 MIN_RESTART_DELAY_S, MAX_RESTART_DELAY_S = 0.5, 300.0
 _COMMAND = (sys.executable, "-m", "sglang_kevlar.kv.replication.store_process")
@@ -221,9 +223,10 @@ class StoreClient(Store):
             ours.store_tokens = theirs.store_tokens
             ours.evicted_tokens = before.evicted_tokens + theirs.evicted_tokens
             ours.rejected_frames = before.rejected_frames + theirs.rejected_frames
-            self._report.write()
-            if self._stopping.wait(POLL_INTERVAL_S):
-                return
+            for _ in range(POLLS_PER_FETCH):
+                self._report.write()
+                if self._stopping.wait(POLL_INTERVAL_S):
+                    return
         ours.store_tokens = 0
 
     def _prepare_restart(self, restart_at: float) -> bool:
