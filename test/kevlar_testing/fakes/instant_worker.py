@@ -1,4 +1,4 @@
-"""A mock worker with ``/generate`` alone, which sends a whole stream in one write and never repeats its output."""
+"""A script for `scripted_http`: ``/generate`` alone, with a whole stream in one write that never repeats itself."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
+from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, head, scripted_http
 
 
 @dataclass
@@ -33,26 +32,29 @@ class InstantWorker:
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[str]:
-        async with RawTestServer(self._handle) as server:
-            yield f"http://127.0.0.1:{server.port}"
+        async with scripted_http(self._handle) as server:
+            yield server.url
 
-    async def _handle(self, request: web.BaseRequest) -> web.Response:
-        body = json.loads(await request.read() or b"{}")
-        self.requests.append((request.path, body))
-        if self.key and request.headers.get("Authorization") != f"Bearer {self.key}":
-            return web.Response(status=401)
-        match request.path:
+    async def _handle(self, request: ReceivedRequest, write: Write) -> None:
+        await write(await self._response(request))
+
+    async def _response(self, request: ReceivedRequest) -> bytes:
+        path, body = request.path.partition("?")[0], json.loads(request.body or b"{}")
+        self.requests.append((path, body))
+        if self.key and request.headers.get("authorization") != f"Bearer {self.key}":
+            return head(0, status="401 Unauthorized")
+        match path:
             case "/server_info" | "/model_info":
-                return web.json_response({"model_path": "m", "version": "1.0.1"} | self.info)
+                return _json({"model_path": "m", "version": "1.0.1"} | self.info)
             case "/v1/tokenize":
-                return web.json_response({"tokens": [*body["prompt"].encode()]})
+                return _json({"tokens": [*body["prompt"].encode()]})
             case "/v1/detokenize":
-                return web.json_response({"text": _decode(body["tokens"])})
+                return _json({"text": _decode(body["tokens"])})
             case "/generate":
                 return await self._generate(body)
-        return web.Response(status=404)
+        return head(0, status="404 Not Found")
 
-    async def _generate(self, body: dict[str, Any]) -> web.Response:
+    async def _generate(self, body: dict[str, Any]) -> bytes:
         is_resume, count = "input_ids" in body, body["sampling_params"]["max_new_tokens"]
         if is_resume and self.stalls:
             self.stalled.set()
@@ -70,7 +72,11 @@ class InstantWorker:
             meta["prompt_tokens"] = len(body["input_ids" if is_resume else "text"])
             event = {"text": self._text[:end], "output_ids": [*self._text[:end].encode()], "meta_info": meta}
             stream += f"data: {json.dumps(event, separators=(',', ':'))}\n\n"
-        return web.Response(text=stream + "data: [DONE]\n\n", content_type="text/event-stream")
+        return head(kind="text/event-stream") + f"{stream}data: [DONE]\n\n".encode()
+
+
+def _json(content: Any) -> bytes:
+    return head(len(body := json.dumps(content).encode())) + body
 
 
 def _decode(tokens: list[Any]) -> Any:
