@@ -77,6 +77,13 @@ def started(server: Host) -> Iterator[Host]:
 
 
 @pytest.mark.feature_kill("devices")
+def test_streams_of_a_lone_tp2_replica_finish_on_its_surviving_gpu(models: Path, tmp_path: Path):
+    with Host(models / "llama-f32", tmp_path, "--tp-size", "2", groups=1, pace={}) as server:
+        through(server, run_all(server, CASES), lambda: server.lose(1))
+        wait_for_layouts(server, "TP1")
+        assert server.users() == ["0", None]
+
+
 def test_streams_of_a_lone_tp4_replica_finish_on_tp2_and_it_grows_back_on_an_order(models: Path, tmp_path: Path):
     with Host(models / "mla-f32", tmp_path, "--tp-size", "4", "--enable-metrics", groups=1) as server:
         baseline = run_all(server, CASES)

@@ -130,7 +130,17 @@ def test_a_feature_that_raises_under_load_crashes_each_replica_once_at_most(serv
         assert server.log.read_text().count("Self-check in") == 2
 
 
-@pytest.mark.parametrize("device", [pytest.param("cpu", marks=pytest.mark.feature_kill("switches")), "simulated GPU"])
+@pytest.mark.feature_kill("switches")
+def test_a_feature_that_crashes_a_lone_replica_is_switched_off_and_stays_off_after_a_kill(serve, tmp_path):
+    with serve("cpu", "--next-epoch", "off", groups=1) as server:
+        (tmp_path / "sampling-guard.raises").touch()
+        assert [answer.error for answer in run_all(server, [request(tokens(20, 0), 4)])] == [""]
+        assert epochs(server) == [2]
+        through_a_kill(server, 0)
+        assert epochs(server) == [3] and causes(server, 0) == {"sampling-guard": "crash"}
+
+
+@pytest.mark.parametrize("device", ["cpu", "simulated GPU"])
 def test_features_that_raise_at_a_failover_lose_no_request_and_an_operator_enables_them(serve, tmp_path, device):
     with serve(device, "--keep-kv", "off", "--disable-features", "KV_audit") as server:
         assert causes(server, 0) == {"kv-audit": "flag"}
