@@ -12,7 +12,7 @@ from kevlar_testing.tiers import durations
 from kevlar_testing.tiers.changes import touched_files
 from kevlar_testing.tiers.collection import collect_all
 from kevlar_testing.tiers.features import read_features
-from kevlar_testing.tiers.markers import TieredTest
+from kevlar_testing.tiers.markers import TieredTest, may_have_default_tests
 
 FEATURES = read_features(REPOSITORY)
 
@@ -41,6 +41,13 @@ def test_each_feature_has_a_kill_in_the_default_tier_and_all_its_files_in_ci(tes
     in_ci = {test.file for test in tests if test.tier in ("default", "gate")}
     for feature in FEATURES:
         assert {test.file for test in tests if test.feature == feature.name} <= feature.files <= in_ci, feature.name
+
+
+@pytest.mark.gate
+def test_the_default_tier_imports_each_file_that_has_one_of_its_tests(tests):
+    files = {test.file for test in tests}
+    imported = {file for file in files if may_have_default_tests((REPOSITORY / file).read_text())}
+    assert {test.file for test in tests if test.tier == "default"} <= imported < files
 
 
 @pytest.mark.parametrize(

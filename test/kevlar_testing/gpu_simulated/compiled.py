@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import hashlib
 import importlib.util
@@ -19,6 +20,8 @@ _SOURCES = Path(__file__).parent / "device"
 def why_not() -> str | None:
     """What is missing to compile the simulated device, or None."""
     headers = Path(sysconfig.get_paths()["include"])
+    if importlib.util.find_spec("triton") is None:
+        return "no Triton, which has the headers of CUDA"
     if shutil.which("g++") is None or not (headers / "Python.h").exists():
         return f"no g++, or no Python.h in {headers} (Debian: apt-get install g++ python3-dev)"
     return None
@@ -62,3 +65,8 @@ def _run(*command: str | Path) -> None:
     done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
     if done.returncode:
         raise RuntimeError(f"the simulated device cannot be compiled:\n{done.stderr}")
+
+
+if __name__ == "__main__" and why_not() is None:
+    with contextlib.suppress(RuntimeError):  # the tests that need the device report the error
+        library()

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing.tiers import changes, durations
-from kevlar_testing.tiers.markers import TIERS, TieredTest
+from kevlar_testing.tiers.markers import TIERS, TieredTest, may_have_default_tests
 
 _CHANGED_PATHS = pytest.StashKey[set[str]]()
 
@@ -42,6 +42,13 @@ def pytest_configure(config: pytest.Config) -> None:
             config.stash[_CHANGED_PATHS] = changes.changed_paths(config.rootpath, config.option.changed)
         except subprocess.CalledProcessError as error:
             raise pytest.UsageError(f"--changed cannot find the change: {error.stderr.strip()}") from error
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The default tier does not import the files of later tiers. None leaves the decision to pytest."""
+    if config.option.tier != ["default"] or _CHANGED_PATHS in config.stash or not collection_path.match("test_*.py"):
+        return None
+    return None if may_have_default_tests(collection_path.read_text()) else True
 
 
 # Before -k and --resume deselect tests, so that neither moves a file to another shard.

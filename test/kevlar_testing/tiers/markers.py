@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 import pytest
@@ -9,6 +10,12 @@ import pytest
 #: marker -> tier. The first marker in this order that a test has decides. A test without any is in the default tier.
 TIER_OF_MARKER = {"gpu": "gpu", "soak": "soak", "slow": "slow", "feature_kill": "default", "gate": "gate"}
 TIERS = ("default", "gate", "slow")
+_FILE_OF_A_LATER_TIER = re.compile(r"^pytestmark = .*pytest\.mark\.(gate|slow)\b", re.MULTILINE)
+
+
+def may_have_default_tests(source: str) -> bool:
+    """Decides from the text of a test file, which is much faster than importing it."""
+    return "feature_kill" in source or not _FILE_OF_A_LATER_TIER.search(source)
 
 
 @dataclass(frozen=True)
