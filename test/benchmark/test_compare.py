@@ -19,6 +19,8 @@ from aiohttp import web
 from sglang_kevlar.verify.load import driver, retrying_client, streams, timeline
 from sglang_kevlar.verify.load.workload import shared_prefix_workload
 
+pytestmark = pytest.mark.gate
+
 BENCHMARKS = Path(__file__).parents[2] / "benchmark"
 MODULES = "compare experiment.summary experiment.systems experiment.outage"
 

@@ -65,13 +65,7 @@ def baseline(server: Server) -> list[tuple[Case, Answer]]:
 
 
 @pytest.mark.parametrize(
-    "round_number",
-    [
-        pytest.param(0, marks=pytest.mark.feature_kill("failover")),
-        1,
-        2,
-        *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, len(FAULTS))),
-    ],
+    "round_number", [0, 1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, len(FAULTS)))]
 )
 @pytest.mark.timeout(600)
 def test_every_feature_survives_the_loss_of_its_group(server, baseline, round_number) -> None:
@@ -136,6 +130,7 @@ def test_a_debugger_on_a_rank_migrates_its_requests_and_leaves_the_process_alive
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.feature_kill("failover")
 def test_an_unseeded_request_keeps_its_delivered_tokens(server: Server) -> None:
     """Sampling without a seed cannot be repeated; delivered tokens never change (`Case.run` asserts it)."""
     server.wait_ready()

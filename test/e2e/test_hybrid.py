@@ -80,7 +80,6 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
         *(pytest.param(f, marks=pytest.mark.slow) for f in OTHERS),
     ],
 )
-@pytest.mark.feature_kill("models")
 def test_migrated_requests_reuse_their_recurrent_state(models: Path, tmp_path: Path, family: str) -> None:
     """The server is started with no model-specific flag."""
     with Server(models / f"{family}-f32", tmp_path / "log") as server:

@@ -55,6 +55,7 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("family", ["mellum", pytest.param("gpt-oss", marks=pytest.mark.slow)])
+@pytest.mark.feature_kill("models")
 def test_migrated_requests_reuse_their_kv_and_sliding_windows(models: Path, tmp_path: Path, family: str) -> None:
     """From the crashed group's pool. test_shadow_checkpoints.py tests replication."""
     with Server(models / f"{family}-f32", tmp_path / "log", "--page-size", "16", *NO_REPLICATION) as server:

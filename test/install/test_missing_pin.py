@@ -6,6 +6,8 @@ import pytest
 
 from sglang_kevlar.install_engine.pip_install import PipError, pip_install
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize("is_constrained", [False, True])
 def test_a_pin_that_the_index_lacks_is_named(tmp_path, is_constrained):

@@ -60,6 +60,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected = {test.node_id for test in _in_shard(config, _in_tiers(config, tests))}
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in selected])
     items[:] = [item for item in items if item.nodeid in selected]
+    if config.option.tier == ["default"]:
+        _move_kills_to_both_ends(items)
+
+
+def _move_kills_to_both_ends(items: list[pytest.Item]) -> None:
+    """The two workers start at the ends (`two_ends`). If they meet among short tests, they finish together."""
+    files = dict.fromkeys(item.path for item in items if item.get_closest_marker("feature_kill"))
+    ends = {file: -1 if number < len(files) / 3 else 1 for number, file in enumerate(files)}
+    items.sort(key=lambda item: ends.get(item.path, 0))
 
 
 def _in_tiers(config: pytest.Config, tests: list[TieredTest]) -> list[TieredTest]:

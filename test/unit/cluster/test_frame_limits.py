@@ -14,6 +14,8 @@ from sglang_kevlar.config import keys
 from sglang_kevlar.kv.replication import sockets as shadow_sockets
 from sglang_kevlar.weights.rank import sockets as weight_sockets
 
+pytestmark = pytest.mark.gate
+
 LIMIT = 1 << 16
 #: milliseconds
 SOON, NEVER = 10_000, 500

@@ -20,6 +20,8 @@ from sglang_kevlar.kv.replication.rank import Place, RankShadow
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport.tcp import Tcp
 
+pytestmark = pytest.mark.gate
+
 
 def opened() -> set[object]:
     """The open files and the threads of this process. Those of earlier tests may still be closing."""

@@ -17,6 +17,8 @@ from sglang_kevlar.router.relay import direct_path
 from sglang_kevlar.server.admin_port import ExtraPort
 from sglang_kevlar.server.http_protocol import HttpProtocol
 
+pytestmark = pytest.mark.gate
+
 
 def erratic(tokens: int, seed: int):
     """Sends tokens in reads of one chunk, of several, and of parts of one. Then it crashes, within a chunk if ``seed``

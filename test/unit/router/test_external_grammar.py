@@ -12,6 +12,8 @@ import xgrammar
 
 from sglang_kevlar.router.token_mode.resume.grammar import NotExpressibleError, Rules, remaining_grammar
 
+pytestmark = pytest.mark.gate
+
 _LETTERS = [*map(chr, range(32, 127)), "\n", "é", "ü", "中", "<f=", "a>", '{"', '": ', "red", "</f>", "123", "th", "ab"]
 VOCABULARY = ["</s>", *_LETTERS]
 TOKENS = xgrammar.TokenizerInfo(VOCABULARY, stop_token_ids=[0])

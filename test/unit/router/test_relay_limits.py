@@ -33,6 +33,8 @@ from sglang_kevlar.router.workers.discovery.routes import id_of
 from sglang_kevlar.router.workers.server_info import facts_of
 from sglang_kevlar.server.body_limit import BodyBudget, again
 
+pytestmark = pytest.mark.gate
+
 
 async def hang(*_: object) -> None:
     await asyncio.sleep(1000)

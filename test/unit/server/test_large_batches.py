@@ -13,6 +13,8 @@ from kevlar_testing.steps import growth, steps
 from sglang_kevlar.server import large_batches  # isort: skip
 from kevlar_testing.event_loops import run_virtual
 
+pytestmark = pytest.mark.gate
+
 CHUNK_SIZE = large_batches.CHUNK_SIZE
 
 

@@ -13,6 +13,8 @@ from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES, RequestsMessage
 from sglang_kevlar.cluster.sessions.link import Ended, Joined
 from sglang_kevlar.cluster.source import CHUNK_BYTES, MAX_IN_FLIGHT_BYTES, ChunkedSender
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.io
 async def test_large_requests_arrive_intact_and_in_order() -> None:
