@@ -140,7 +140,7 @@ def test_a_feature_that_crashes_a_lone_replica_is_switched_off_and_stays_off_aft
         assert epochs(server) == [3] and causes(server, 0) == {"sampling-guard": "crash"}
 
 
-@pytest.mark.parametrize("device", ["cpu", "simulated GPU"])
+@pytest.mark.parametrize("device", SLOW_ON_GPU)
 def test_features_that_raise_at_a_failover_lose_no_request_and_an_operator_enables_them(serve, tmp_path, device):
     with serve(device, "--keep-kv", "off", "--disable-features", "KV_audit") as server:
         assert causes(server, 0) == {"kv-audit": "flag"}

@@ -41,8 +41,13 @@ def check_killed(server: Server, cases: list[Case], expected: list[Answer], vict
     kill_after_handoff(server, cases, expected, victim, DECODE)
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.feature_kill("pd")
+def test_responses_survive_a_crash_of_the_decode_group(models: Path, tmp_path: Path) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", *FLAGS) as server:
+        check_killed(server, LONG[:2], baseline(server, LONG[:2]), DECODE)
+
+
+@pytest.mark.timeout(600)
 def test_responses_are_handed_off_and_survive_a_crash_of_either_group(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", *FLAGS, env=CHECKS) as server:
         cases = [*LONG, native("whole", stream=False), native("log-probs", return_logprob=True, top_logprobs_num=2)]

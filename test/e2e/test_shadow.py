@@ -73,9 +73,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S
         yield server
 
 
-@pytest.mark.parametrize(
-    "each", [pytest.param(1, marks=pytest.mark.feature_kill("replication")), pytest.param(3, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("each", [1, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.timeout(900)
 def test_little_is_recomputed_at_any_context_length(server: Server, each: int) -> None:
     """Uses requests of three context lengths, and ``each`` kills."""
@@ -142,6 +140,7 @@ def run_alone(server: Server, case: Case) -> Answer:
     return case.run(server.url)
 
 
+@pytest.mark.feature_kill("replication")
 def test_a_follow_up_turn_hits_the_prefix_that_the_lost_group_had(server: Server) -> None:
     prompt = tokens(1500, 1)
     wait_linked(server)

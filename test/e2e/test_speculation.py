@@ -25,7 +25,7 @@ from kevlar_testing.release_lines import IS_0_5
 pytestmark = pytest.mark.gate
 
 #: One algorithm with a draft model, and one without.
-DEFAULT_TIER = ("EAGLE", "NGRAM")
+GATE_TIER = ("EAGLE",)
 #: algorithms that the engine test runs with the overlap schedule; the server test runs without it
 OVERLAPPED = ("EAGLE", "EAGLE3")
 
@@ -119,8 +119,8 @@ def test_outputs_match_normal_decoding_also_after_a_resume(
 @pytest.mark.parametrize(
     "algorithm",
     [
-        *DEFAULT_TIER,
-        *(pytest.param(name, marks=pytest.mark.slow) for name in ALGORITHMS if name not in DEFAULT_TIER),
+        *GATE_TIER,
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ALGORITHMS if name not in GATE_TIER),
     ],
 )
 @pytest.mark.timeout(600)

@@ -10,6 +10,10 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
+from kevlar_testing import warm
+from kevlar_testing.e2e.cases import answered, check, native
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.streams import through_a_kill
 from kevlar_testing.install.environments import (
     Environment,
     install_alone,
@@ -46,6 +50,15 @@ def environment(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: p
     return environment
 
 
+def test_streams_resume_exactly_after_a_kill(environment: Environment, models: Path, tmp_path: Path) -> None:
+    origin = warm.origin_of([str(environment.bin / "python"), str(warm.ORIGIN_PROGRAM)], {})
+    cases = [native("stream", prompt=f"class Node{number}:", sampling={"max_new_tokens": 120}) for number in range(4)]
+    with Server(models / "llama-f32", tmp_path / "log", origin=origin) as server:
+        assert server.get("/server_info").json()["version"] != INSTALLED
+        check(answered(server.url, cases), through_a_kill(server, cases))
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.usefixtures("models")
 def test_responses_survive_kills(environment: Environment) -> None:

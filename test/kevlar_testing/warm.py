@@ -117,7 +117,8 @@ _READ_LATER = {
 _READ_WITH_SGLANG = ("SGLANG_", "KEVLAR_")
 #: What a fork of the `Imported.LIBRARIES` origin runs to import the rest. Its standard output is the channel.
 _BECOME_ORIGIN = [sys.executable, str(Path(__file__).with_name("programs") / "become_origin.py")]
-_ORIGIN = Path(__file__).with_name("programs") / "origin.py"
+ORIGIN_PROGRAM = Path(__file__).with_name("programs") / "origin.py"
+_OWN_PROGRAM = (sys.executable, str(ORIGIN_PROGRAM))
 _FORK_SERVER = Path(__file__).with_name("programs") / "fork_server.py"
 
 
@@ -140,20 +141,27 @@ _network = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
 def popen(
-    command: Sequence[str], *, stdout: Any, env: Mapping[str, str], private_shm: bool = False, **how: Any
+    command: Sequence[str],
+    *,
+    stdout: Any,
+    env: Mapping[str, str],
+    private_shm: bool = False,
+    origin: Origin | None = None,
+    **how: Any,
 ) -> Process | subprocess.Popen[bytes]:
     """As `subprocess.Popen` of a Python module, with all its output into a file, in the network of this thread.
 
-    ``private_shm``: use a private /dev/shm, as on another host.
+    ``private_shm``: use a private /dev/shm, as on another host. ``origin``: one of `origin_of`.
     """
     assert list(command[:2]) == _PYTHON
     if any(map(os.path.exists, _GPU_DRIVERS)):
-        if BROKEN in env:
-            raise unittest.SkipTest("ranks are broken before they are forked, and where a GPU is, nothing is forked")
+        if BROKEN in env or origin is not None:
+            raise unittest.SkipTest("this server must be forked, and nothing is forked on a machine with a GPU")
         return subprocess.Popen([*(_APART if private_shm else ()), *command], stdout=stdout, env=env, **how)
     changed = {name: value for name, value in env.items() if os.environ.get(name) != value and name not in _READ_LATER}
     variables = tuple(sorted(changed.items()))
-    return _living_origin(variables, Imported.ALL).start(command, stdout.fileno(), stdout.fileno(), env, private_shm)
+    origin = origin or _living_origin(variables, Imported.ALL)
+    return origin.start(command, stdout.fileno(), stdout.fileno(), env, private_shm)
 
 
 def python(path: Path, *arguments: str, env: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
@@ -245,7 +253,7 @@ class _Popen(abc.ABC):
 class Process(_Popen):
     """A forked process, as a test sees it."""
 
-    def __init__(self, origin: _Origin, args: Sequence[str], pid: int, ended: int) -> None:
+    def __init__(self, origin: Origin, args: Sequence[str], pid: int, ended: int) -> None:
         self._origin = origin  # the origin reports the exit status, so it has to outlive the process
         self.args = args
         self.pid = pid
@@ -262,11 +270,14 @@ class Process(_Popen):
         return self.returncode
 
 
-class _Origin:
+class Origin:
     """The origin for one set of environment variables. It exits when it is no longer referenced, or with pytest."""
 
     def __init__(
-        self, variables: Mapping[str, str], imported: Imported, program: Sequence[str] = (sys.executable, str(_ORIGIN))
+        self,
+        variables: Mapping[str, str],
+        imported: Imported,
+        program: Sequence[str] = _OWN_PROGRAM,
     ) -> None:
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
         self._prometheus = tempfile.TemporaryDirectory()
@@ -287,7 +298,8 @@ class _Origin:
             "ROOM": " " * _ROOM,
         }
         self._process: Process | subprocess.Popen[bytes]
-        if imported is Imported.ALL and all(name.startswith(_READ_WITH_SGLANG) for name in variables):
+        has_same_libraries = program == _OWN_PROGRAM and all(name.startswith(_READ_WITH_SGLANG) for name in variables)
+        if imported is Imported.ALL and has_same_libraries:
             libraries = _living_origin((), Imported.LIBRARIES)
             log = self._log.fileno()
             self._process = libraries.start(_BECOME_ORIGIN, theirs.fileno(), log, environment, network=_network)
@@ -332,12 +344,12 @@ class _Origin:
         return Process(self, command, int(answer), ended)
 
 
-def origin_of(program: Sequence[str], variables: Mapping[str, str]) -> _Origin:
+def origin_of(program: Sequence[str], variables: Mapping[str, str]) -> Origin:
     """An origin in another Python environment. ``program``: its interpreter, and a file that calls `main`."""
-    return _Origin(variables, Imported.ALL, program)
+    return Origin(variables, Imported.ALL, program)
 
 
-def _living_origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> _Origin:
+def _living_origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> Origin:
     if not _origin(variables, imported).is_alive():
         # An SGLang engine in the test's process kills all descendants at shutdown, including the origins.
         _origin.cache_clear()
@@ -345,9 +357,9 @@ def _living_origin(variables: tuple[tuple[str, str], ...], imported: Imported) -
 
 
 @functools.lru_cache(maxsize=4)
-def _origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> _Origin:
+def _origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> Origin:
     """Some variables are read when SGLang is imported."""
-    return _Origin(dict(variables), imported)
+    return Origin(dict(variables), imported)
 
 
 # ---- in an origin, and in its forks

@@ -42,8 +42,9 @@ class Server:
         host: Host | None = None,
         private_shm: bool = False,
         cold: bool = False,
+        origin: warm.Origin | None = None,
     ) -> None:
-        """``private_shm``: use a private /dev/shm, as on another host. ``cold``: not forked from `warm`."""
+        """``private_shm`` and ``origin``: see `warm.popen`. ``cold``: not forked from `warm`."""
         self.port = free_port()
         #: enters the network namespace from which the server is reachable
         self.network = contextlib.nullcontext if host is None else host.network
@@ -65,7 +66,7 @@ class Server:
             # A warm standby would take a third of the machine from tests in which requests migrate to another group.
             command += ("--next-epoch", "off")
         self._output = log.open("wb")
-        start = subprocess.Popen if cold else functools.partial(warm.popen, private_shm=private_shm)
+        start = subprocess.Popen if cold else functools.partial(warm.popen, private_shm=private_shm, origin=origin)
         self.process = (start if host is None else functools.partial(host.popen, start=start))(
             command,
             stdout=self._output,

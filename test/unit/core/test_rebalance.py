@@ -22,6 +22,8 @@ from sglang_kevlar.core.reservations import SHORT_QUEUE_REQUESTS
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput
 
+pytestmark = pytest.mark.gate
+
 
 async def start(w: World, *rids: str) -> None:
     for rid in rids:

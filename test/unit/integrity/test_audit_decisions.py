@@ -31,6 +31,8 @@ from sglang_kevlar.integrity.scores import (
     outliers,
 )
 
+pytestmark = pytest.mark.gate
+
 
 def off_by(nats: float, cached_tokens: int = 0) -> Scores:
     return Scores([-3.0 - nats] * 32, cached_tokens=cached_tokens)

@@ -12,6 +12,8 @@ from kevlar_testing.steps import exponent
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv.replication.partners import partners
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.mark.parametrize(
     ("hosts", "prompts", "standbys", "expected"),

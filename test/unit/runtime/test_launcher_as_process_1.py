@@ -24,7 +24,10 @@ try:
     _WHY_NOT = subprocess.run([*ALONE, "true"], capture_output=True, text=True, timeout=60).stderr
 except OSError as _error:
     _WHY_NOT = str(_error)
-pytestmark = pytest.mark.skipif(bool(_WHY_NOT), reason=f"no process of a test can be process 1 here: {_WHY_NOT}")
+pytestmark = [
+    pytest.mark.gate,
+    pytest.mark.skipif(bool(_WHY_NOT), reason=f"no process of a test can be process 1 here: {_WHY_NOT}"),
+]
 
 Start = Callable[..., subprocess.Popen[str]]
 
