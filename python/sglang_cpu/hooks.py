@@ -7,6 +7,7 @@ them later, and only logs those that fail.
 
 from __future__ import annotations
 
+import functools
 import importlib
 from typing import Any
 
@@ -97,6 +98,10 @@ def register_cpu_hooks() -> None:
         raise RuntimeError("sglang no longer has skip_inactive_lora_batches, which the CPU platform enables")
     adapters.skip_inactive_lora_batches = True
     _replace("sglang.srt.mem_cache.cpp_utils.native_hash", "_load_native_hash_module", page_hashes.load)
+    # For --enable-strict-thinking. In SGLang 0.5 a grammar can mask logits on a CPU, but its backend cannot.
+    grammars = "sglang.srt.constrained.xgrammar_backend"
+    apply_mask = functools.partial(_find(grammars, "XGrammarGrammar").apply_vocab_mask, None)
+    _find(grammars, "XGrammarGrammarBackend").apply_vocab_mask = staticmethod(apply_mask)
     unpinned = _UnpinnedTorch()
     for module in _PINNING:
         _replace(module, "torch", unpinned)
