@@ -203,7 +203,7 @@ def run(args: argparse.Namespace) -> None:
     result: Any
     if args.command == "restart":
         result = maintenance.restart_all() if args.all else [maintenance.restart(args.group)]
-        text = f"restarted: {', '.join(str(each['group']) for each in result)}"
+        text = tables.restarts(result)
     elif args.command == "weights":
         result = maintenance.roll_weights(args.model_path, args.version, args.load_format)
         text = f"all groups have the weights of {args.model_path}, after {result['seconds']:.1f} s"

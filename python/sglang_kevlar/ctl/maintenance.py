@@ -67,10 +67,15 @@ class Maintenance:
         return done
 
     def restart(self, number: int) -> dict[str, Any]:
-        """Restart a group and wait until it is ready. Raises CommandError."""
+        """Restart a group and wait until it is ready. Raises CommandError.
+
+        An external worker keeps its process: its requests migrate, and the router connects to it again.
+        """
         group = self._group(number)
+        is_external = group.get("link") == "http"
         if group["state"] == "down":
-            raise CommandError(f"group {number} is down and will restart automatically ({group.get('cause') or '-'})")
+            outlook = "the router cannot restart an external worker" if is_external else "will restart automatically"
+            raise CommandError(f"group {number} is down and {outlook} ({group.get('cause') or '-'})")
         has_requests = group["state"] != "starting"
         if has_requests:
             self._require_other_serving_group(group)
@@ -86,7 +91,7 @@ class Maintenance:
                 # Whatever failed, do not leave the group drained.
                 self._server.maintain(number, "undrain")
             raise
-        self._log(f"group {number}: restarting")
+        self._log(f"group {number}: {'reconnecting' if is_external else 'restarting'}")
         for status in self._poll_status(self._timeout):
             if status is None:
                 continue
@@ -94,7 +99,7 @@ class Maintenance:
             if group.get("state") == "ready" and int(group["epoch"]) > before:
                 elapsed = self._clock() - started
                 self._log(f"group {number}: ready, epoch {group['epoch']}, after {elapsed:.1f} s")
-                return {"group": number, "epoch": group["epoch"], "seconds": round(elapsed, 3)}
+                return {"group": number, "epoch": group["epoch"], "seconds": round(elapsed, 3), "external": is_external}
         cause = group.get("cause") or group.get("state") or "not in the status"
         raise CommandError(f"group {number} is not ready after {self._timeout:g} s: {cause}")
 

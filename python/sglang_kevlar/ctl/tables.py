@@ -107,11 +107,24 @@ def progress(update: Json) -> str:
     return f"groups left: {left}; requests on the old weights: {update['requests_left']}"
 
 
+def restarts(results: Sequence[Json]) -> str:
+    """Describe the results of `Maintenance.restart`."""
+    lines = []
+    if own := [str(each["group"]) for each in results if not each["external"]]:
+        lines.append(f"restarted: {', '.join(own)}")
+    if external := [str(each["group"]) for each in results if each["external"]]:
+        lines.append(
+            f"only migrated the requests of: {', '.join(external)}. The router cannot restart an external worker: "
+            "drain the worker, restart it yourself, and undrain it."
+        )
+    return "\n".join(lines)
+
+
 def _group(group: Json) -> list[str]:
     pids, shadow = group.get("pids") or {}, group.get("shadow") or {}
     processes = [pids.get("supervisor"), *(pids.get("ranks") or []), pids.get("detokenizer")]
     state = _cell(group.get("state"))
-    if (left := group.get("grace_left_s")) is not None:
+    if (left := group.get("grace_left_s")) is not None and group.get("running"):
         state += f" (migrates in {_seconds(left)})" if left else " (migrating)"
     if group.get("slowdown"):
         state += f" ({_cell(group['slowdown'])}x slower)"

@@ -354,3 +354,17 @@ def test_the_list_of_failovers_ends_with_the_last_stall() -> None:
     stall = {"at": "2026-01-02T03:04:05Z", "group": 1, "meanwhile": "the replica ran prefills for 14.7 s"}
     assert tables.format_last_stall({"standstills": []}) == ""
     assert tables.format_last_stall({"standstills": [stall]}).endswith("group 1: the replica ran prefills for 14.7 s")
+
+
+def test_restart_does_not_claim_to_restart_an_external_worker(fake: Fake) -> None:
+    fake.groups[1]["link"] = "http"
+    done = ctl(fake, "restart", "--all")
+    assert done.returncode == 0 and done.stdout.startswith("restarted: 0\nonly migrated the requests of: 1. ")
+    fake.groups[1]["state"] = "down"
+    assert "is down and the router cannot restart an external worker" in ctl(fake, "restart", "1").stderr
+
+
+@pytest.mark.parametrize("running", [0, 1])
+def test_a_drained_group_is_shown_as_migrating_only_while_it_has_requests(fake: Fake, running: int) -> None:
+    fake.groups[0].update(state="draining", grace_left_s=0.0, running=running)
+    assert ("(migrating)" in ctl(fake, "status").stdout) == bool(running)

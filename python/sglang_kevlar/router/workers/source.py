@@ -480,4 +480,4 @@ async def _poll_readiness(worker: _EpochState) -> NoReturn:
             if status != 503 or await _is_healthy(worker.http):
                 worker.paused_since, worker.unready = None, ""
             elif worker.paused_since is None:
-                worker.unready = f"{worker.http.url} is shutting down, or fails its health check"
+                worker.unready = f"{worker.http.url} is warming up, is shutting down, or fails its health check"
