@@ -11,11 +11,12 @@ from kevlar_testing import warm
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import exported, request, tokens, wait_linked
+from kevlar_testing.release_lines import IS_0_5
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(600)]
 
-#: in a step without a message, a report or KV that is due
-MAX_CALLS = 28
+#: In a step without a message, a report or KV that is due. The adapter of SGLang 0.5 also corrects its penalties.
+MAX_CALLS = 34 if IS_0_5 else 28
 BATCH_SIZES = (1, 8)
 
 

@@ -19,6 +19,9 @@ def only_on(line: str, reason: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(line != LINE, reason=NOT_APPLICABLE + reason)
 
 
+needs_checkpoints = only_on("v1_0", "sliding windows and recurrent states are replicated from SGLang 1.0 on")
+
+
 def skip_module_unless(line: str, reason: str) -> None:
     """For a file that imports what the other lines lack."""
     if line != LINE:

@@ -386,6 +386,6 @@ def test_only_adapters_read_sglangs_attributes_with_a_default():
 def test_attributes_that_the_newest_adapter_reads_with_a_default_are_declared_seams():
     seams = contract.declarations(SUPPORTED[-1])
     declared = {name for seam in seams for name in (seam.name.rpartition(".")[2], *seam.fields, *seam.passes)}
-    reads = reads_with_default(file for file in FILES if file.parent.name == releases.line_of(SUPPORTED[-1]))
+    reads = reads_with_default(SOURCES.glob(f"sglang_kevlar/upstream/{releases.line_of(SUPPORTED[-1])}/*.py"))
     # test_pool_kinds.py finds the names of `kv_api.TRAITS` in SGLang.
     assert [(file, name) for file, name in reads if name not in declared | NOT_OF_SGLANG] == [("kv_api.py", "<owner>")]

@@ -44,7 +44,7 @@ class ToDetokenizer(SenderWrapper):  # type: ignore[misc]
 
     def send_output(self, output: Any, recv_obj: object = None) -> None:
         timings = getattr(output, "time_stats", None)
-        if isinstance(timings, list) and not any(each.enable_metrics or each.has_timing_data for each in timings):
+        if isinstance(timings, list) and not [each for each in timings if each.enable_metrics or each.has_timing_data]:
             output.time_stats = None
         super().send_output(output, recv_obj)
 
