@@ -95,7 +95,7 @@ def survives_corruption(server: Server, count: int, frontends: int = 1) -> None:
 @pytest.mark.feature_kill("corruption")
 def test_a_stream_survives_nan_in_a_lone_group_and_a_restarted_rank_gets_no_nan(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--allow-chaos", "--next-epoch", "off", groups=1) as server:
-        cases = [native("stream", prompt=PREFIX, sampling={"max_new_tokens": 120})]
+        cases = [native("stream", prompt=PREFIX, sampling={"max_new_tokens": 250})]
         expected, streams = answered(server.url, cases), Streams(server, cases)
         streams.wait(1)
         inject(server, 0, CorruptKVCommand())

@@ -79,7 +79,11 @@ def started(server: Host) -> Iterator[Host]:
 @pytest.mark.feature_kill("devices")
 def test_streams_of_a_lone_tp2_replica_finish_on_its_surviving_gpu(models: Path, tmp_path: Path):
     with Host(models / "llama-f32", tmp_path, "--tp-size", "2", groups=1, pace={}) as server:
-        through(server, run_all(server, CASES), lambda: server.lose(1))
+        cases = [request(tokens(80, seed), 150) for seed in range(2)]  # longer than `CASES`, as nothing is paced
+        baseline, streams = run_all(server, cases), start_on(server, 0, cases, 5)
+        server.lose(1)
+        assert_same(baseline, streams.answers())
+        assert all(answer.redirects for answer in streams.answers())
         wait_for_layouts(server, "TP1")
         assert server.users() == ["0", None]
 

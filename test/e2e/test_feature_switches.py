@@ -74,12 +74,12 @@ def through_a_kill(server: Server, seed: int) -> list:
     ("device", "fault", "kv_feature"),
     [
         ("cpu", "raises", "kv-replication"),
-        ("cpu", "wrong", "kv-promotion"),
         ("simulated GPU", "wrong", "kv-replication"),
         *(
             pytest.param(*each, marks=pytest.mark.slow)
             for each in [
                 ("cpu", "raises", "kv-promotion"),
+                ("cpu", "wrong", "kv-promotion"),
                 ("cpu", "wrong", "kv-replication"),
                 ("simulated GPU", "wrong", "kv-promotion"),
                 ("simulated GPU", "raises", "kv-replication"),
