@@ -24,7 +24,7 @@ from kevlar_testing.release_lines import IS_0_5
 
 pytestmark = pytest.mark.gate
 
-#: One algorithm with a draft model, and one without.
+#: test_shadow_at_size.py has the gate's kill with NGRAM, which needs no draft model.
 GATE_TIER = ("EAGLE",)
 #: algorithms that the engine test runs with the overlap schedule; the server test runs without it
 OVERLAPPED = ("EAGLE", "EAGLE3")

@@ -1,4 +1,4 @@
-"""Compiles the simulated device at its first use, which takes half a minute of processor time."""
+"""Compiles the simulated device once for each environment, which takes half a minute of processor time."""
 
 from __future__ import annotations
 

@@ -44,8 +44,12 @@ class ToDetokenizer(SenderWrapper):  # type: ignore[misc]
 
     def send_output(self, output: Any, recv_obj: object = None) -> None:
         timings = getattr(output, "time_stats", None)
-        if isinstance(timings, list) and not [each for each in timings if each.enable_metrics or each.has_timing_data]:
-            output.time_stats = None
+        if isinstance(timings, list):
+            for each in timings:  # `any` would resume a generator for each request of each step
+                if each.enable_metrics or each.has_timing_data:
+                    break
+            else:
+                output.time_stats = None
         super().send_output(output, recv_obj)
 
 
