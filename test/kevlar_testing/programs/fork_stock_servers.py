@@ -1,5 +1,7 @@
 """Imports SGLang once, and forks an unmodified SGLang server for each request on a Unix socket."""
 
+import gc
+import importlib
 import json
 import multiprocessing
 import os
@@ -21,12 +23,22 @@ import sglang.srt.managers.tokenizer_manager
 # isort: split
 import sglang.srt.managers.detokenizer_manager
 
+import sglang_cpu
 from kevlar_testing.e2e import event_per_step
 from kevlar_testing.plugins import lockstep
 
 
+def preload() -> None:
+    """Do once what would otherwise take most of each server's startup."""
+    sglang_cpu.register()  # before the models are imported, as in a server
+    importlib.import_module("sglang.srt.models.registry")
+    sglang.srt.entrypoints.http_server.app.openapi()  # a router asks for the schema, which FastAPI keeps
+    gc.freeze()  # a collection in a fork would visit, and so copy, every inherited object
+
+
 def main() -> None:
     address, pytest_exit = sys.argv[1], os.pidfd_open(int(sys.argv[2]))
+    preload()
     lockstep.install(sglang.srt.managers.scheduler.Scheduler)
     start_method = multiprocessing.set_start_method
     multiprocessing.set_start_method = lambda method, force=False: start_method("fork", force=True)
