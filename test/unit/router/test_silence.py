@@ -62,6 +62,17 @@ def test_worker_stays_under_watch_when_its_requests_leave_before_the_verdict() -
     assert second == 30 and verdict.loss
 
 
+def test_worker_stays_under_watch_when_its_queued_probe_makes_a_stream_look_retracted() -> None:
+    def poll_at(second: int) -> WorkerPoll:
+        if second > 10:  # the stream has migrated
+            return WorkerPoll(0, 0, 0, [rank(second)])
+        return WorkerPoll(1, 0, 0, [decoding(second, waiting=int(second == 10))], {"a": STREAM})
+
+    second, verdict = first_verdict(poll_at)
+    assert second == 10 + 30 and verdict.loss.kind == "hang"
+    assert first_verdict(poll_at, passes_probes=True) is None
+
+
 def chunked_prefill(second: int) -> RankLoad:
     chunk = second // 3
     return rank(chunk, num_running_reqs=1, num_used_tokens=chunk, num_waiting_uncached_tokens=AN_HOUR - chunk)

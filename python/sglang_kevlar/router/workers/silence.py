@@ -160,6 +160,8 @@ class WorkerSilence:
         self._silent_s = self._stalled_s = self._unexplained_s = 0.0
         #: for how many polls `needs_probe` has been true
         self._probe_polls = 0
+        #: whether a probe was needed since the worker's last output
+        self._owes_token = False
 
     @property
     def needs_probe(self) -> bool:
@@ -179,13 +181,15 @@ class WorkerSilence:
         for load in poll.loads:
             self._ranks[load.dp_rank].update(load, elapsed)
         limit = self._args.hang_timeout + self._args.hang_per_ktoken * poll.prompts / 1000
-        # A worker that has failed its probe so far stays under watch, even if its requests have left.
-        if has_output or has_passed_probe or not (poll.requests or self.needs_probe):
+        # A worker that has not passed its probe stays under watch, even if its requests have left.
+        if has_output or has_passed_probe or not (poll.requests or self._owes_token):
             self._silent_s = self._stalled_s = self._unexplained_s = 0.0
+            self._owes_token = False
         else:
             self._add_silence(poll, elapsed, limit)
         used = max(self._stalled_s / limit, self._unexplained_s / self._args.hang_timeout)
         self._probe_polls = self._probe_polls + 1 if used > PROBE_FRACTION else 0
+        self._owes_token |= self.needs_probe
         if used >= 1 and self.suspicion:
             return Verdict(Loss("hang", self.suspicion, now - self._silent_s, self._hangs_since(now)))
         self._requests = {key: self._requests.get(key) or _Request(-1) for key in poll.watched}
