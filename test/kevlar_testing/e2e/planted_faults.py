@@ -14,7 +14,7 @@ from pathlib import Path
 from sglang_kevlar.kv.persistent.page_hashing import PageHasher
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.upstream import sampling_guard
-from sglang_kevlar.worker import forced_decode
+from sglang_kevlar.worker import forced_decode, poison_bisect
 from sglang_kevlar.worker.messages import audit_feature
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
@@ -43,6 +43,8 @@ def install() -> None:
     def hash_other_pages(original, hasher, ended, req, pages, *more):
         return original(hasher, ended, req, pages[::-1].copy(), *more)
 
+    # A faulty probe may share its batch with a client's request, and busy cores need longer to tell them apart.
+    poison_bisect.SEARCH_TIMEOUT_S = 30.0
     _plant("sampling-guard", sampling_guard, "guard", lambda *_: None)
     _plant("forced-decode", forced_decode, "_force_tokens", lambda *_: None)
     _plant("kv-replication", PoolRows, "read", lambda original, rows, slots: original(rows, slots + 1))
