@@ -115,7 +115,10 @@ class DirectPath:
         self._copied_at = self._request.waits_since or 0.0
         self._waits, self._batch_end = self._latency.waits(now)
         entry = self._request.entry
-        return entry.attempt is self._attempt and entry.had_token and not self._gate.is_holding
+        if entry.attempt is not self._attempt or not entry.had_token or self._gate.is_holding:
+            return False
+        self._channel.tokens += 1  # not in `flush`, which also runs when a stream leaves a hung worker
+        return True
 
     def count_unrecorded(self) -> int:
         return len(self._copied)
@@ -128,7 +131,6 @@ class DirectPath:
         chunks = b"".join(copied)
         parts = chunks.split(b"\r\n")  # sizes and contents alternate, unless a proxy has added lines that end in CRLF
         self._record(b"".join(parts[1::2] if len(parts) == 2 * len(copied) + 1 else _contents(chunks)))
-        self._channel.tokens += len(copied)
         self._request.events += len(copied)
         self._request.waits_since = self._copied_at
         self._response.note_written(self._copied_at)
