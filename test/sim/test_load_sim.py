@@ -38,6 +38,7 @@ def test_no_request_waits_beside_a_free_place_and_streams_and_priorities_go_firs
 @pytest.mark.parametrize("is_external", [False, True], ids=["server", "router"])
 def test_no_request_waits_beside_free_kv_in_many_runs(is_external):
     for seed in range(6, 200):
+        print(f"seed {seed}")
         simulate(seed, is_external, limit="kv")
 
 
@@ -70,7 +71,7 @@ BUGS = {
     "retracted streams stay": (SERVER | KV, Rebalancer, "_reported_on", only_unstarted, FREE_PLACE),
     "the router sees no retraction": (ROUTER | KV, QueueSigns, "retracted", lambda _: {}, FREE_PLACE),
     "priorities hold only within a group": (SERVER, Reservations, "priority_waits", never, OUTRANKED),
-    "a reservation never ends": (ROUTER, Reservations, "spares_streams", never, FREE_PLACE),
+    "a reservation never ends": (ROUTER, Reservations, "is_reserved", lambda *_: True, FREE_PLACE),
     "nothing is withdrawn": (ROUTER, Reservations, "may_delay", never, OVERTAKEN),
     "nothing is held back": (ROUTER, GroupLoad, "is_full", False, OVERTAKEN),
     "held requests get a restarted worker": (

@@ -368,7 +368,7 @@ class Rebalancer:
         return [
             load
             for load in able
-            if request.delivered_tokens or self._reservations.spares_streams(load, request.priority)
+            if request.delivered_tokens or not self._reservations.is_reserved(load, request.priority)
         ]
 
     def _shorter_queue_for(self, queued: Queued, source: GroupLoad, streams: Counter[int]) -> GroupLoad | None:

@@ -1,7 +1,7 @@
 """Keeps the next free places for migrated streams, whose clients are in mid-response, and for high priorities.
 
 Our own scheduler puts such a stream at the front of its queue. An external worker takes it for a new request. So while
-a stream waits there, the frontend sends no unstarted request of equal or lower priority to any full worker, and
+a stream waits there, the frontend queues no unstarted request of equal or lower priority at any full worker, and
 `core.rebalance` withdraws those that are in the stream's queue.
 
 A scheduler orders only its own queue by priority. So while a request waits, the frontend holds all unstarted requests
@@ -79,7 +79,11 @@ class Reservations:
         # Otherwise the first worker without a waiting stream would get all held requests.
         if priority <= self._highest and (load.is_full or load.lifecycle not in self._examined):
             return False
-        return priority > self._expected.get(load.lifecycle, -math.inf) and not self.would_delay(load, priority)
+        return not self.is_reserved(load, priority)
+
+    def is_reserved(self, load: GroupLoad, priority: float) -> bool:
+        """Whether an unstarted request must not go to this group even if the group would start it at once."""
+        return priority <= self._expected.get(load.lifecycle, -math.inf) or self.would_delay(load, priority)
 
     def would_delay(self, load: GroupLoad, priority: float) -> bool:
         """Whether an unstarted request in this group's queue may take a place that is due to a stream."""

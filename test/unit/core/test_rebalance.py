@@ -316,6 +316,31 @@ def test_a_request_of_low_priority_does_not_bounce_between_the_frontend_and_a_qu
     play(script, KevlarArgs(worker_groups=2))
 
 
+def test_a_held_request_passes_a_lower_priority_on_a_worker_that_the_waiting_stream_does_not_fit():
+    """The stream ``s`` waits at worker 0, and ``l``, of lower priority, at worker 1."""
+
+    async def script(w: World) -> None:
+        await w.ready(0, 1, 2)
+        w.actor.groups.queue_rules = QueueRules(1, 0, None, None)
+        for group, rid in enumerate("ab"):
+            w.actor.groups.channels[group].reports_progress = False
+            submit_to(w, group, rid, priority=1)
+            await w.output(group, (w.wire(rid), [1], "x", None))
+        for group, rid, priority, free_tokens in ((0, "s", 1, 0), (1, "l", 0, 1000)):
+            submit_to(w, 2, rid, 3000, priority=priority)
+            await w.output(2, (w.wire(rid), [1], "x", None))
+            w.actor.dispatcher.move_retracted(w.actor.dispatcher.in_flight[rid], group)
+            w.known[group].lifecycle.report_queues({0: RankReport(1, 1, free_tokens)}, w.loop.now)
+        w.lose(2)
+        await asyncio.sleep(0.5)
+        w.actor.submit(tokenized("n", [1, 2, 3], priority=1), None)
+        assert "n" in w.actor.dispatcher.hold
+        await asyncio.sleep(0.5)
+        assert (on_group(w, 0), on_group(w, 1)) == ("as", "bln")
+
+    play(script, KevlarArgs(worker_groups=3))
+
+
 def test_priorities_take_only_half_of_the_hold_queue_and_refuse_no_request():
     async def script(w: World) -> None:
         await high_waits(w)
