@@ -364,7 +364,7 @@ def _warn_of_frontend_limits(plan: LaunchPlan, why_fewer: str) -> None:
         logger.warning("--tokenizer-worker-num: %d frontend(s) instead, because %s.", plan.frontends, why_fewer)
     for what, why in msgspec.structs.asdict(plan.unread).items():
         if why:
-            logger.warning("%s, and fail if that worker is lost: %s.", _RELAYED[what], why)
+            logger.warning("%s, and fail over as in relay mode: %s.", _RELAYED[what], why)
 
 
 def _log_fault_tolerance(
