@@ -39,6 +39,8 @@ from sglang_kevlar.router.relay import route_table
 from sglang_kevlar.router.relay.standalone import keys, sglang_routes
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.token_mode import middleware, mode_rules, reload, tokenizer_probe
+from sglang_kevlar.router.token_mode.resume.hooks import ExternalWorkerHooks
+from sglang_kevlar.router.token_mode.resume.messages import WorkerFieldsOutput
 from sglang_kevlar.router.workers.server_info import fields_of
 from sglang_kevlar.router.workers.table import WorkerAddress
 from sglang_kevlar.server import error_formats
@@ -149,6 +151,25 @@ async def test_abort_request_in_token_mode_is_not_relayed_to_the_workers():
         for order in ({"abort_all": True}, {"rid": "a"}, {}):
             response = await ours.ask("/abort_request", order)
             assert response.status == 200 and not server.asked, response.body
+
+
+@pytest.mark.io
+async def test_the_weight_version_that_accompanies_an_abort_is_dropped_for_a_relayed_request():
+    """Token mode's channel reports it for each request that it cancels. An exception would end the frontend."""
+    was_reported = asyncio.Event()
+
+    async def respond_later(asked: ReceivedRequest, write: Write) -> None:
+        await was_reported.wait()
+        await respond_json(asked, write)
+
+    async with worker(respond_later) as server, frontend(server) as ours:
+        exchange, failover = ours.begin("/generate", {"text": "a"}), ours.core.failover
+        await eventually(lambda: server.asked)
+        (request,) = failover.dispatcher.in_flight.values()
+        message = WorkerFieldsOutput(request.entry.attempt.wire_rid, {"weight_version": "1"})
+        assert ExternalWorkerHooks(failover).on_message(failover.groups.channels[0], message)
+        was_reported.set()
+        assert (await exchange.end()).status == 200
 
 
 @pytest.mark.io

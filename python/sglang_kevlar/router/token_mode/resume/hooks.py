@@ -24,7 +24,7 @@ class ExternalWorkerHooks(RequestHooks):
         if not isinstance(message, ApproximateOutput | WorkerFieldsOutput):
             return False
         failover = self._failover
-        if (request := failover.dispatcher.find(message.rid, channel)) is None:
+        if (request := failover.dispatcher.find(message.rid, channel)) is None or request.is_relayed:
             return True
         if isinstance(message, ApproximateOutput):
             failover.events.approximate(request.entry.rid, message.why, first=not request.entry.approximate)
