@@ -88,7 +88,7 @@ async def run_request(http: aiohttp.ClientSession, request: Request) -> None:
     request.arrived, result = time.monotonic(), RequestResult(prompt=0, asked=request.wanted, started=0.0)
     try:
         async with http.post("/generate", json=body) as response:
-            async for events in event_batches(response):
+            async for events in event_batches(response, http.timeout.sock_read):
                 for event in events:
                     if event == DONE:
                         return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -35,16 +36,23 @@ def request_body(
 
 
 async def event_batches(
-    response: aiohttp.ClientResponse, end: bytes = b"\n\n", verbatim: bool = False
+    response: aiohttp.ClientResponse, read_timeout: float | None = None, end: bytes = b"\n\n", verbatim: bool = False
 ) -> AsyncIterator[list[bytes]]:
     """The complete events that arrive together, each without its ``end``. Raises aiohttp.ClientError.
 
-    ``verbatim``: keep each ``end``, and whatever follows the last one.
+    Keep-alives are dropped. They reset the session's read timeout, so a stream that has sent nothing else for
+    ``read_timeout`` seconds raises TimeoutError here.
+
+    ``verbatim``: keep the keep-alives, each ``end``, and whatever follows the last one.
     """
-    partial = b""
+    partial, last_data_at = b"", time.monotonic()
     async for chunk in response.content.iter_any():
+        if not chunk.isspace():
+            last_data_at = time.monotonic()
+        elif read_timeout is not None and time.monotonic() - last_data_at > read_timeout:
+            raise TimeoutError(f"only keep-alives for {read_timeout:g} s")
         *events, partial = (partial + chunk).split(end)
-        yield [event + end for event in events] if verbatim else events
+        yield [event + end for event in events] if verbatim else [event for event in events if event]
         if len(partial) > MAX_EVENT_BYTES:
             raise aiohttp.ClientPayloadError(f"an event is longer than {MAX_EVENT_BYTES >> 20} MiB")
     if partial and verbatim:

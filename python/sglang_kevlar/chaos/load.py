@@ -255,7 +255,7 @@ class Clients:
                 self._finish(result)
                 return
             last = 0.0
-            async for events in event_batches(response):
+            async for events in event_batches(response, self._http.timeout.sock_read):
                 for event in events:
                     if event == DONE:
                         self._finish(result)

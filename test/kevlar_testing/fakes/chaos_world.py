@@ -185,8 +185,10 @@ class FakeServer:
             if length > middle:
                 if self.harm == "hung":
                     await asyncio.sleep(30)
-                if self.harm == "stall":
-                    await asyncio.sleep(0.3 if length == middle + 1 else 0.0)
+                if self.harm == "hung with keep-alives":
+                    await self._keep_alive(response, 30)
+                if self.harm == "stall" and length == middle + 1:
+                    await self._keep_alive(response, 0.3)
                 if self.harm == "error":
                     event = {"error": {"message": "cannot be continued"}}
                 if self.harm == "cut":
@@ -200,6 +202,12 @@ class FakeServer:
             if "error" in event:
                 return
         await response.write(b"data: [DONE]\n\n")
+
+    async def _keep_alive(self, response: web.StreamResponse, seconds: float) -> None:
+        """Stall, and send blank lines as the real server does, but every 0.1 s."""
+        for _ in range(round(seconds / 0.1)):
+            await asyncio.sleep(0.1)
+            await response.write(b"\n\n")
 
     def _meta(self, tokens: list[int], length: int) -> dict[str, Any]:
         reason = {"type": "length"} if length == len(tokens) else None

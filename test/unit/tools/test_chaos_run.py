@@ -36,6 +36,7 @@ RESPONSE_FAULTS = {
     "cut": "cut",
     "dropped": "cut",
     "hung": "hung",
+    "hung with keep-alives": "hung",
 }
 
 
@@ -89,7 +90,7 @@ def test_correct_responses_pass(server: FakeServer, tmp_path: Path) -> None:
 @pytest.mark.parametrize("demanded", ["exact", "whole"])
 def test_every_damaged_response_is_detected(server: FakeServer, tmp_path: Path, harm: str, demanded: str) -> None:
     server.harm = harm  # the baselines are unaffected: requests for logprobs are served correctly
-    load = {"hung_after": 0.5} if harm == "hung" else {}
+    load = {"hung_after": 0.5} if RESPONSE_FAULTS[harm] == "hung" else {}
     status, verdict = run(server, tmp_path, load=load, checks={"answers": demanded})
     end = RESPONSE_FAULTS[harm]
     if harm == "changed" and demanded == "whole":

@@ -44,8 +44,8 @@ class Stream:
                 if response.status != 200:
                     self.error = f"{response.status}: {await response.text()}"
                     return self
-                async for events in event_batches(response):
-                    self._record([event for event in events if event], time.monotonic())  # an empty one is a keep-alive
+                async for events in event_batches(response, session.timeout.sock_read):
+                    self._record(events, time.monotonic())
         except (aiohttp.ClientError, TimeoutError) as error:
             self.error = repr(error)
         self._finish()

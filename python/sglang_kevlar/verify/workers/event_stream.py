@@ -13,6 +13,6 @@ from sglang_kevlar.verify.workers.cases import OLLAMA_APIS
 async def events_of(response: aiohttp.ClientResponse, api: str) -> AsyncIterator[bytes]:
     """Raises aiohttp.ClientError."""
     end = b"\n" if api in OLLAMA_APIS else b"\n\n"
-    async for events in event_batches(response, end, verbatim=True):
+    async for events in event_batches(response, end=end, verbatim=True):
         for event in events:
             yield event
