@@ -29,6 +29,8 @@ PROGRESS_INTERVAL_S = 5.0
 RECOVERY_TIMEOUT_S = 120.0
 #: Time budget for the baselines: this fraction of the fault phase, but at least this many seconds.
 BASELINE_BUDGET_FRACTION, MIN_BASELINE_BUDGET_S = 0.25, 10.0
+#: The first baseline gets the budget once more, and at least this many seconds: without it nothing can be compared.
+FIRST_BASELINE_GRACE_S = 100.0
 #: Longest delay between `Run.stop` and the verdict.
 STOP_TIMEOUT_S = 30.0
 
@@ -201,8 +203,8 @@ class Run:
         progress = asyncio.create_task(self._log_baseline_progress(references, len(prompts)))
         try:
             for prompt in prompts:
-                # The first baseline gets twice the budget: without it nothing can be compared.
-                until = None if budget is None else began + budget * (1 if references else 2) - time.monotonic()
+                grace = 0.0 if references else max(FIRST_BASELINE_GRACE_S, budget or 0.0)
+                until = None if budget is None else began + budget + grace - time.monotonic()
                 async with asyncio.timeout(until) as limit:
                     baseline = await unless(self._stopping, reference(http, self._url, prompt, longest))
                 if baseline is None:
@@ -212,6 +214,8 @@ class Run:
             if not limit.expired():
                 raise CannotRunError(f"the baseline of prompt {len(references)} failed: {error}") from None
             self._report.say(f"the time budget for baselines is used up; continuing with {len(references)}")
+            if not references:
+                self._report.say("no response can be compared; run again when the server is less busy")
         finally:
             progress.cancel()
         self._report.record("references", prompts=len(references), tokens=longest)

@@ -148,6 +148,7 @@ def test_a_stall_is_measured(server: FakeServer, tmp_path: Path) -> None:
     status, verdict = run(server, tmp_path, checks={"stall_ms": 200})
     assert status == 1 and found(verdict, "stall_ms") is False
     assert verdict["stall_ms"]["max"] >= 300
+    assert found(verdict, "answers") is True, "the keep-alives of a stall do not damage a response"
     server.harm = ""
     assert run(server, tmp_path, checks={"stall_ms": 5000})[0] == 0
 
@@ -319,6 +320,11 @@ def test_slow_baselines_do_not_delay_the_faults_beyond_their_budget(
     assert status == 0 and verdict["kills"] > 0 and 1 <= verdict["prompts"] < 20, verdict
     assert " of 500 baselines fetched" in capsys.readouterr().out
 
+    server.thinking = 1.2  # a busy server: the first baseline alone takes more than twice the budget
+    status, verdict = run(server, tmp_path)
+    assert status == 0 and verdict["prompts"] == 1 and found(verdict, "answers") is True
+
+    monkeypatch.setattr(run_module, "FIRST_BASELINE_GRACE_S", 0.5)
     server.thinking = 60  # not even one baseline arrives in time
     status, verdict = run(server, tmp_path, duration=1.0, faults=kill)
     assert status == 1 and verdict["kills"] > 0 and verdict["requests"]["complete"] > 0
