@@ -83,7 +83,8 @@ COMMANDS = {
     "ctl": Command(
         ctl.main,
         "administers a running server. It exits with status 0 (done), 1 (refused or timed out), 2 (invalid command "
-        "line), 3 (server unreachable) or 4 (wrong key). It needs neither torch nor SGLang.",
+        "line), 3 (server unreachable), 4 (wrong key) or 5 (an audit has found corruption). It needs neither torch "
+        "nor SGLang.",
     ),
     "verify": Command(
         lambda argv: verify.make_parser().parse_args(argv),
