@@ -119,6 +119,9 @@ def _is_readable(socket: zmq.Socket[bytes]) -> bool:
 
 def wait(sockets: list[zmq.Socket[bytes]], seconds: float) -> None:
     """Wait up to ``seconds`` until one of the sockets is readable."""
+    if not sockets:  # as between two connection attempts; an empty poller returns immediately
+        time.sleep(max(0.0, seconds))
+        return
     poller = zmq.Poller()
     for socket in sockets:
         poller.register(socket, zmq.POLLIN)

@@ -38,7 +38,7 @@ from sglang_kevlar.cluster.protocol import (
 )
 from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
-from sglang_kevlar.cluster.sockets import UNIX, split_address
+from sglang_kevlar.cluster.sockets import UNIX, split_address, wait
 from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError
 
 pytestmark = pytest.mark.gate
@@ -266,3 +266,9 @@ def test_invalid_addresses_are_rejected(address: str) -> None:
 def test_valid_addresses_are_split() -> None:
     assert split_address("host:5") == ("host", 5) and split_address("[::1]:5") == ("[::1]", 5)
     assert SAME.differences(SAME) == [] and LEASE > 0
+
+
+def test_a_wait_without_sockets_does_not_spin():
+    began = time.monotonic()
+    wait([], 0.05)
+    assert time.monotonic() - began >= 0.05
