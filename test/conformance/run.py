@@ -76,6 +76,11 @@ class Expected:
     instability: str | None
 
 
+def instability(alone: Answer, together: Answer) -> str | None:
+    """How the two baselines differ. One that failed says nothing about the engine, and so excuses no difference."""
+    return None if unusable(together) else first_difference(alone, together)
+
+
 class Fault:
     """Runs the fault command in a thread, once every stream has enough tokens or ``seconds`` after all have begun.
 
@@ -193,9 +198,11 @@ class Suite:
     def _baseline(self, group: list[Feature]) -> dict[str, Expected]:
         asked = [] if self._once else group
         alone = [ask(self._url, feature.endpoint, feature.body, self._hang) for feature in asked]
-        together = self._ask_together(group, [self._hang] * len(group), [lambda events: None] * len(group))
+        # A request that does not stream is silent while it shares its worker with all the others.
+        hang = self._hang + 3 * sum(answer.seconds for answer in alone)
+        together = self._ask_together(group, [hang] * len(group), [lambda events: None] * len(group))
         return {
-            feature.id: Expected(one, other, first_difference(one, other) if feature.exact else None)
+            feature.id: Expected(one, other, instability(one, other) if feature.exact else None)
             for feature, one, other in zip(group, alone or together, together, strict=True)
         }
 

@@ -43,6 +43,8 @@ class Counting(BaseHTTPRequestHandler):
         if (behaviour := body.get("behaviour")) is None:
             return self.send_error(400)
         self.asked[behaviour] += 1
+        if behaviour == "skip" and self.asked[behaviour] == 2:
+            return self.send_error(503)  # a failed second baseline must not excuse the changed tokens
         is_disturbed = behaviour != "fast" and self.asked[behaviour] > 2
         self.send_response(200)
         self.end_headers()
