@@ -33,6 +33,16 @@ def test_missing_page_reads_as_no_heartbeat(tmp_path: Path) -> None:
     assert HeartbeatReader(str(tmp_path / "page")).read() is None
 
 
+def test_a_descriptor_that_was_reused_for_another_file_reads_as_no_heartbeat(tmp_path: Path) -> None:
+    page, other = tmp_path / "page", tmp_path / "other"
+    other.write_text("less than a page")
+    writer = HeartbeatWriter(str(page))
+    with other.open() as file:
+        os.dup2(file.fileno(), int(page.readlink().name))
+    assert HeartbeatReader(str(page)).read() is None
+    del writer
+
+
 def test_reader_sees_the_phase_tokens_and_times_of_each_write(tmp_path: Path) -> None:
     writer = HeartbeatWriter(str(tmp_path / "page"))
     reader = HeartbeatReader(str(tmp_path / "page"))

@@ -144,7 +144,7 @@ class HeartbeatReader:
             return False  # the writer has not started or is exiting, or descriptors have run out
         try:
             self._page = mmap.mmap(descriptor, PAGE_SIZE, prot=mmap.PROT_READ)  # needs another descriptor
-        except OSError:
+        except (OSError, ValueError):  # ValueError: the writer's descriptor has been reused for a smaller file
             return False
         finally:
             os.close(descriptor)
