@@ -163,7 +163,7 @@ class Watch:
             ) as response:
                 content = await response.read()
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise UnreachableError(f"{self._url} is unreachable: {error or type(error).__name__}") from None
+            raise UnreachableError(f"{self._url} is unreachable: {str(error) or type(error).__name__}") from None
         if response.status != 200:
             raise UnreachableError(f"{self._url}/kevlar/status: status {response.status}")
         try:

@@ -94,7 +94,7 @@ class Server:
         except urllib.error.URLError as error:
             raise UnreachableError(f"{self.url}: cannot be reached: {error.reason}") from error
         except (OSError, UnicodeError, http.client.HTTPException) as error:
-            raise UnreachableError(f"{self.url}: cannot be reached: {error or type(error).__name__}") from error
+            raise UnreachableError(f"{self.url}: cannot be reached: {str(error) or type(error).__name__}") from error
         except ValueError as error:
             raise UnreachableError(f"{self.url}: the response is not from an SGLang-Kevlar server: {error}") from error
 

@@ -149,7 +149,7 @@ async def _why_no_trainer(host: str, port: int) -> str | None:
             return None
         except (OSError, UnicodeError) as error:
             if clock.monotonic() > deadline or not isinstance(error, ConnectionError | TimeoutError):
-                return f"no trainer listens at {host}:{port}: {error or type(error).__name__}"
+                return f"no trainer listens at {host}:{port}: {str(error) or type(error).__name__}"
         await asyncio.sleep(_TRAINER_POLL_INTERVAL_S)
 
 

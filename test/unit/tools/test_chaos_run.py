@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -18,7 +19,7 @@ import pytest
 from kevlar_testing.fakes.chaos_world import FakeServer
 from kevlar_testing.processes import command_line
 from kevlar_testing.waiting import eventually
-from sglang_kevlar.chaos import faults
+from sglang_kevlar.chaos import faults, watch
 from sglang_kevlar.chaos import run as run_module
 from sglang_kevlar.chaos.__main__ import main
 from sglang_kevlar.chaos.load import make_prompts
@@ -357,3 +358,11 @@ def test_an_interrupted_run_does_not_wait_forever_for_requests(
     timer.join()
     assert status == 1 and verdict["verdict"] == "not judged" and verdict["seconds"] < 20
     assert found(verdict, "redirects_marked") is None
+
+
+def test_a_server_that_never_responds_is_reported_with_the_cause(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(watch, "REQUEST_TIMEOUT_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        assert main(["kills", "--url", url, "--out", str(tmp_path)]) == 2
+    assert f"{url} is unreachable: TimeoutError" in capsys.readouterr().err

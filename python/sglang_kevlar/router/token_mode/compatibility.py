@@ -170,7 +170,7 @@ class WorkerCompatibility:
         try:
             unread, newer = await tokenizer_probe.with_server(self._at_start, app, server)
         except OSError as error:
-            logger.warning("The tokenizer probe of %s failed: %s", server.url, error or type(error).__name__)
+            logger.warning("The tokenizer probe of %s failed: %s", server.url, str(error) or type(error).__name__)
             return False
         for what, why in self._reasons(unread).items():
             if why not in self._reasons(self.rules.unread).values():
