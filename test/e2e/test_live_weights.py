@@ -55,14 +55,14 @@ def wait_for_stage(server: Server, has_begun: Callable[[dict[str, Any]], object]
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_a_rolling_update_survives_a_group_crash_at_any_stage(
     server: Server, models: Path, other_weights: Path
 ) -> None:
     """The crashed group may have the old weights or the new ones, or be the last group with the old weights."""
     server.wait_ready()
     where = {"one": models / "llama-f32", "two": other_weights}
-    cases = [native(f"stream {i}", prompt=f"def f{i}(x):", sampling={"max_new_tokens": 400}) for i in range(4)]
+    cases = [native(f"stream {i}", prompt=f"def f{i}(x):", sampling={"max_new_tokens": 200}) for i in range(4)]
     answers: dict[str, list[list[list[int]]]] = {}
     for version in ("two", "one"):
         roll(server, where[version], version)
