@@ -18,7 +18,7 @@ from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import KevlarArgs, Paths, Unparsed
 from sglang_kevlar.router.token_mode.frontend import source_of, take_over
 from sglang_kevlar.router.token_mode.startup.waiting import first_server
-from sglang_kevlar.router.workers import table
+from sglang_kevlar.router.workers import source, table
 from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.table import WorkerAddress
 
@@ -153,12 +153,16 @@ def test_api_key_of_a_worker_can_be_changed(tmp_path) -> None:
     play(script, tmp_path, how=[{"key": "right"}], named=0)
 
 
-def test_unreachable_worker_reports_a_cause(tmp_path) -> None:
+def test_unreachable_worker_reports_a_cause(tmp_path, caplog, monkeypatch) -> None:
+    monkeypatch.setattr(source, "PROBE_INTERVAL_S", 0.01)
+
     async def script(world: ExternalWorkerWorld, servers) -> None:
         await Calls(world).add(dead_url())
         await world.until(lambda: "is unreachable: Connection refused" in world.groups.snapshot()[0]["cause"])
+        await asyncio.sleep(5 * source.PROBE_INTERVAL_S)
 
     play(script, tmp_path, count=0)
+    assert caplog.text.count("the worker is unreachable: Connection refused") == 1
 
 
 def test_restarted_frontend_restores_the_registered_workers(tmp_path) -> None:

@@ -204,7 +204,10 @@ class ExternalWorkers(GroupSource):
             try:
                 idle = await http.connect()
             except OSError as error:
-                self.table.mark_unreachable(g, f"the worker {await connection_error(http, error)}", clock.monotonic())
+                why = f"the worker {await connection_error(http, error)}"
+                if g.unreachable_since is None:
+                    logger.warning("Not routing to %s: %s", g.url, why)
+                self.table.mark_unreachable(g, why, clock.monotonic())
             else:
                 g.unreachable_since = None
                 try:
@@ -226,6 +229,8 @@ class ExternalWorkers(GroupSource):
             _, schema = await http.ask("/openapi.json", seconds=PROBE_TIMEOUT_S)
             facts = facts_of(info, schema)
         except NotReadyError as why:
+            if not g.unfit:
+                logger.warning("Not routing to %s: the worker %s", g.url, why)
             g.unfit = f"the worker {why}"
             return None
         except OSError:
