@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import math
 import os
@@ -253,6 +254,10 @@ def main(argv: Sequence[str]) -> int:
         return failure.exit_status
     except KeyboardInterrupt:
         return 130
+    except BrokenPipeError:  # as in `ctl status | head -1`
+        with contextlib.suppress(BrokenPipeError):
+            sys.stdout.close()  # or Python flushes it again at exit
+        return 141
     return 0
 
 

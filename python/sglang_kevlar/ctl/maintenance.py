@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -122,7 +123,10 @@ class Maintenance:
             if update is None:
                 raise CommandError("the frontend restarted during the update; run `status` to see each group's weights")
             if update["state"] == "failed":
-                raise CommandError(f"the update failed; no group has the new weights: {update['error']}")
+                # SGLang takes a missing folder for a Hugging Face id, and reports that id as invalid.
+                is_missing = os.path.isabs(model_path) and not os.path.exists(model_path)
+                hint = f"\n{model_path} does not exist here. Check that every host has it." if is_missing else ""
+                raise CommandError(f"the update failed; no group has the new weights: {update['error']}{hint}")
             if update["state"] == "done":
                 for group in status["groups"]:
                     if group["state"] not in _SERVING:

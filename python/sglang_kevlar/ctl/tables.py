@@ -22,7 +22,7 @@ def format_groups(status: Json) -> str:
         "",
         _table(head, rows),
     ]
-    if len({group.get("version") for group in status["groups"]} - {None}) > 1:
+    if len({group.get("version") for group in status["groups"]} - {None, ""}) > 1:
         lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
     if coverage := status.get("relay_resume"):
         lines += ["", _relay_resume(coverage)]
@@ -103,8 +103,8 @@ def _update(update: Json) -> str:
 
 def progress(update: Json) -> str:
     """Describe the progress of a rolling weight update."""
-    left = ", ".join(map(str, update["groups_left"])) or "none"
-    return f"groups left: {left}; requests on the old weights: {update['requests_left']}"
+    left = ", ".join(f"group {group}" for group in update["groups_left"]) or "none"
+    return f"still to update: {left}; requests on the old weights: {update['requests_left']}"
 
 
 def restarts(results: Sequence[Json]) -> str:

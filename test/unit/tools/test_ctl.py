@@ -170,6 +170,21 @@ def test_status_and_failovers_print_tables_and_json(fake: Fake) -> None:
     assert "rank0" in tables.format_failovers([{"cause": "rank0 exited", "group": 0}])
 
 
+@pytest.mark.parametrize(("other", "differs"), [("sglang 0.5.23", True), ("", False), (None, False)])
+def test_status_compares_only_known_versions(fake: Fake, other: str | None, differs: bool) -> None:
+    fake.groups[0]["version"], fake.groups[1]["version"] = "sglang 1.0.1", other
+    assert ("different versions" in tables.format_groups(fake.status())) == differs
+
+
+def test_a_closed_pipe_ends_the_command_without_a_traceback(fake: Fake) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    command = [sys.executable, "-m", "sglang_kevlar.ctl", "status", "--url", fake.url]
+    with open(writer, "w") as pipe:
+        ended = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, text=True, timeout=50)
+    assert (ended.returncode, ended.stderr) == (141, "")
+
+
 def test_status_shows_which_relayed_streams_resume(fake: Fake) -> None:
     coverage = {"/v1/responses": {"text": "resumes", "tools": "replay", "schema": "resumes"}}
     *_, row, note = tables.format_groups(fake.status() | {"relay_resume": coverage}).splitlines()
@@ -316,8 +331,8 @@ def test_weights_waits_for_the_rolling_update(fake: Fake) -> None:
     assert moves(fake, lines_logged).roll_weights("/new", "two", None)["seconds"] == 1.25
     assert fake.bodies == [{"model_path": "/new", "weight_version": "two", "load_format": None, "deadline": 1.0}]
     assert lines_logged == [
-        "worker group 0: loads the weights; groups left: 0, 1; requests on the old weights: 3",
-        "worker group 1: its requests end; groups left: 1; requests on the old weights: 3",
+        "worker group 0: loads the weights; still to update: group 0, group 1; requests on the old weights: 3",
+        "worker group 1: its requests end; still to update: group 1; requests on the old weights: 3",
     ]
     done = ctl(fake, "weights", "/new")
     assert (done.returncode, done.stdout) == (0, "all groups have the weights of /new, after 1.2 s\n")
@@ -327,6 +342,7 @@ def test_weights_reports_a_failed_or_stalled_update(fake: Fake) -> None:
     fake.updates = [update("failed", error="worker group 0: not found")]
     failed = ctl(fake, "weights", "/new")
     assert failed.returncode == 1 and "no group has the new weights: worker group 0: not found" in failed.stderr
+    assert "/new does not exist here" in failed.stderr
     assert "rolling update: failed, 1" in ctl(fake, "status").stdout
     fake.updates = [None]
     with pytest.raises(CommandError, match="restarted during the update"):
