@@ -856,8 +856,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     lease: Annotated[
         float,
         Flag(
-            "Consider the host of a remote worker group, or a peer frontend, failed after this many seconds of "
-            "silence.",
+            "Consider an external worker, the host of a remote worker group, or a peer frontend failed after this many "
+            "seconds of silence.",
             _lease_seconds,
             remote="inherited",
             relay_mode=True,
