@@ -19,9 +19,11 @@ _SOURCE = "sglang_kevlar"
 
 def skip_checks() -> None:
     """Accept models and kernels that this host could not run. Call this in each process that reads the model."""
+    from sglang.srt.arg_groups import mega_moe_hook
     from sglang.srt.configs.model_config import ModelConfig
 
     ModelConfig._verify_quantization = lambda self: None
+    mega_moe_hook.check_mega_moe_compat = lambda server_args: None  # asks for a GPU even without a model
     os.environ["SGLANG_SKIP_SGL_KERNEL_VERSION_CHECK"] = "1"
 
 

@@ -35,9 +35,9 @@ BLACKWELL = HOPPER | {"attention_backend": "trtllm_mha", "page_size": 64, "chunk
 TIMEOUT_S = 240.0
 
 
-def replicas(model: Path, **cases: tuple[list[str], dict[str, object]]) -> dict[str, Configuration]:
+def replicas(model: Path, *common_flags: str, **cases: tuple[list[str], dict[str, object]]) -> dict[str, Configuration]:
     """Each case has flags of its own, and its GPU's decisions. All have the seed that another frontend has drawn."""
-    common = ["--model-path", str(model), "--random-seed", "123"]
+    common = ["--model-path", str(model), "--random-seed", "123", *common_flags]
     described = json.dumps([([*common, *flags], decided) for flags, decided in cases.values()])
     done = warm.program(UNIT_PROGRAMS / "describe_mock_replicas.py", described)
     assert done.returncode == 0, done.stderr
@@ -85,8 +85,10 @@ def test_replicas_on_two_gpu_types_serve_a_model_that_the_frontends_host_could_n
     frontend, model = Frontend(folder), shutil.copytree(MODEL, folder / "model")
     config = json.loads((model / "config.json").read_text()) | {"quantization_config": {"quant_method": "mxfp4"}}
     (model / "config.json").write_text(json.dumps(config))
+    needs_gpu = "--moe-a2a-backend=megamoe"  # SGLang checks this before it reads the model
     replica = replicas(
         model,
+        needs_gpu,
         hopper=([], HOPPER),
         blackwell=([], BLACKWELL),
         other_flags=(["--reasoning-parser", "qwen3"], HOPPER),
@@ -94,7 +96,7 @@ def test_replicas_on_two_gpu_types_serve_a_model_that_the_frontends_host_could_n
         cpu=([], {}),
     )
     assert replica["hopper"].tensor_format != replica["blackwell"].tensor_format
-    with frontend.running(model, "--device=cuda"):
+    with frontend.running(model, "--device=cuda", needs_gpu):
         assert "reasoning_parser: not set here" in frontend.refusal_of(replica["other_flags"]), "not even as the first"
         with mock_replica(frontend.address, replica["hopper"], "hopper"):
             frontend.wait_until_served_by("hopper")
