@@ -1,7 +1,6 @@
 """Sampled chats of SmolLM2 through real kills, on an engine that never repeats itself (`sglang_cpu.non_repeatable`).
 
-A response has to finish, be valid, and keep what its client had. This prints the figures of
-benchmark/figures.md:
+A response has to finish, be valid, and keep what its client had. This prints how many did:
 
 ./scripts/test test/e2e/test_non_repeatable_kills.py -m soak -s
 """
