@@ -130,6 +130,17 @@ def test_a_feature_that_raises_under_load_crashes_each_replica_once_at_most(serv
         assert server.log.read_text().count("Self-check in") == 2
 
 
+def test_a_probe_that_crashes_beside_a_client_takes_the_blame_when_the_search_runs_out_of_time(serve, tmp_path):
+    with serve("cpu", "--next-epoch", "off", "--poison-deaths", "1", groups=1) as server:
+        streams = start_on(server, 0, [request(tokens(20, 0), 1000)])
+        (tmp_path / "probes.raise-slowly").touch()
+        httpx.post(f"{server.url}/kevlar/audit", timeout=120)
+        (answer,) = streams.answers()
+        assert (answer.error, len(answer.token_ids[0]), answer.redirects) == ("", 1000, 1)
+        assert epochs(server) == [2] and causes(server, 0) == {"known-answer-audit": "crash"}
+        assert "(identified in" not in server.log.read_text()
+
+
 @pytest.mark.feature_kill("switches")
 def test_a_feature_that_crashes_a_lone_replica_is_switched_off_and_stays_off_after_a_kill(serve, tmp_path):
     with serve("cpu", "--next-epoch", "off", groups=1) as server:

@@ -12,12 +12,14 @@ is its latest strikes, as long as it had no more than `CLEAN_TOKENS` tokens betw
 * A request that had no token between two strikes, and was the only one without a token at the second, needs no trial.
   It is to blame as soon as the other suspects are cleared.
 * A request whose failures are further apart is tried with its last failover, for as long as its longest gap.
+* An incident during an audit's probe is a strike too, but convicts and accuses no request: the probe may be the cause.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import Enum, auto
 from itertools import pairwise
 from typing import NamedTuple
@@ -93,8 +95,19 @@ class Judge:
         self._accusations: dict[Incident, _Accusation] = {}
         #: the incidents of the requests that have failed their trials since a request last succeeded
         self._convictions_in_a_row: list[list[Incident]] = []
+        #: one entry for each audit's probe that has been sent and has not ended
+        self._probed: list[EpochId] = []
 
     # ---- evidence ------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def probing(self, group: int, epoch: int) -> Iterator[None]:
+        """Within the block, this epoch runs an audit's probe, which is not in the journal."""
+        self._probed.append((group, epoch))
+        try:
+            yield
+        finally:
+            self._probed.remove((group, epoch))
 
     def on_loss(self, loss: GroupLost, requests: Sequence[InFlight], now: float) -> Conviction | None:
         """A group is lost, and its ``requests`` are about to be fenced."""
@@ -112,6 +125,8 @@ class Judge:
         culprit = next((request for request in on_trial if request in suspects), None) or self._repeater(suspects)
         # A rival that fails again may be the cause of the earlier incident too.
         self._accusations = {key: each for key, each in self._accusations.items() if suspects.isdisjoint(each.rivals)}
+        if (loss.group, loss.epoch) in self._probed:
+            return None
         if culprit is not None:
             return self._convict_after_trial(culprit)
         self._accuse(incident, suspects)
@@ -180,6 +195,10 @@ class Judge:
             return Standing.NEEDS_TRIAL
         has_no_token = last.stage is Stage.PREFILL and last.tokens == request.delivered_tokens
         return Standing.PACED if has_no_token else Standing.FREE
+
+    def is_running_suspect(self, request: InFlight) -> bool:
+        """Whether another crash of the request's group would lengthen its streak."""
+        return request.entry.attempt is not None and bool(self._streak(request))
 
     def longest_run_s(self, request: InFlight) -> float:
         """For how long a request that needs a trial ran before a failure, after it had resumed."""

@@ -88,6 +88,9 @@ class SglangProbes(RequestHooks):
             return "generation is paused, or an admin call is in progress"
         if not self._dispatcher.all_have_resumed():
             return "migrated requests are resuming"
+        migrated = (self._dispatcher.in_flight[rid] for rid in self._dispatcher.redirected)
+        if any(map(self._dispatcher.judge.is_running_suspect, migrated)):
+            return "requests are suspected of a crash"  # beside a probe, another crash would prove nothing
         return None
 
     async def run(self, channel: Channel, generation: int, probe: Probe) -> Scores:
@@ -102,7 +105,8 @@ class SglangProbes(RequestHooks):
         running = self._running[rid] = _Running(channel, probe, asyncio.get_running_loop().create_future())
         try:
             self._groups.send(channel, request_for(rid, probe))
-            await asyncio.wait([running.ended], timeout=PROBE_TIMEOUT_S)
+            with self._dispatcher.judge.probing(channel.group, channel.epoch):
+                await asyncio.wait([running.ended], timeout=PROBE_TIMEOUT_S)
         except CannotSendError as error:
             running.ended.set_result(str(error))
         finally:

@@ -402,7 +402,11 @@ class KevlarScheduler(_Base):
             raise error
 
     def _find_poison(self, error: Exception, loop: Callable[[], None]) -> str | None:
-        """Report the request that has caused ``error``. Returns a feature if that was an audit's probe."""
+        """Report the request that has caused ``error``. Returns a feature if that may be an audit's probe.
+
+        Unless the search identifies a client's request, a probe in the batch takes the blame: if that is wrong, an
+        audit is off for a while, whereas a client's request would be refused.
+        """
         suspects = suspects_of(error)
         try:
             with self.without_metrics():
@@ -410,9 +414,8 @@ class KevlarScheduler(_Base):
             suspects = suspects if poison is None else [poison]
         except Exception:
             logger.exception("Could not determine whether a request crashed the scheduler.")
-        if not suspects or not all(map(is_audit_probe, suspects)):
-            return None  # a client's request in the same batch may be the cause
-        return audit_feature(suspects[0].sampling_params.max_new_tokens)
+        probe = next(filter(is_audit_probe, suspects), None)
+        return None if probe is None else audit_feature(probe.sampling_params.max_new_tokens)
 
     def _blame(self, feature: str | None, error: Exception, is_serving: bool) -> None:
         if self._switches is None or (kind := kind_of_error(describe(error))) is ErrorKind.PEER_LOSS:

@@ -3,19 +3,21 @@
 ``FEATURE.raises`` and ``FEATURE.wrong`` apply to all ranks. ``PID.spins`` and ``PID.aborts`` apply to decode steps.
 ``PID.FEATURE.reports`` holds the message of a GPU's error, which surfaces in that feature's code.
 With ``forced-decode.unseen`` the output has the forced tokens, but the model gets the sampled ones.
+With ``probes.raise-slowly`` each decode step of a probe raises, and takes all the time of the poison search to do so.
 """
 
 from __future__ import annotations
 
 import os
 import random
+import time
 from pathlib import Path
 
 from sglang_kevlar.kv.persistent.page_hashing import PageHasher
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.upstream import sampling_guard
 from sglang_kevlar.worker import forced_decode, poison_bisect
-from sglang_kevlar.worker.messages import audit_feature
+from sglang_kevlar.worker.messages import audit_feature, is_audit_probe
 from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 
@@ -43,8 +45,6 @@ def install() -> None:
     def hash_other_pages(original, hasher, ended, req, pages, *more):
         return original(hasher, ended, req, pages[::-1].copy(), *more)
 
-    # A faulty probe may share its batch with a client's request, and busy cores need longer to tell them apart.
-    poison_bisect.SEARCH_TIMEOUT_S = 30.0
     _plant("sampling-guard", sampling_guard, "guard", lambda *_: None)
     _plant("forced-decode", forced_decode, "_force_tokens", lambda *_: None)
     _plant("kv-replication", PoolRows, "read", lambda original, rows, slots: original(rows, slots + 1))
@@ -53,6 +53,13 @@ def install() -> None:
     process, forward = KevlarScheduler.process_batch_result, ModelRunner.forward
 
     def process_probes(scheduler, batch, result):
+        if (
+            batch.forward_mode.is_decode()
+            and any(map(is_audit_probe, batch.reqs))
+            and _is_planted("probes.raise-slowly")
+        ):
+            time.sleep(0 if scheduler.trial is None else poison_bisect.SEARCH_TIMEOUT_S)
+            raise RuntimeError("planted in a probe's decode step")
         probes = [req for req in batch.reqs if req.sampling_params.custom_params and batch.forward_mode.is_extend()]
         features = [audit_feature(req.sampling_params.max_new_tokens) for req in probes]
         for feature in features:

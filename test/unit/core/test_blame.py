@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_CONVICTIONS
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.membership import GroupLost
 from sglang_kevlar.core.trials import MAX_PACED_WAIT_S, MAX_SILENT_TRIAL_S
+from sglang_kevlar.integrity.sglang_probes import MAX_CRASHES, SglangProbes
 from sglang_kevlar.worker.messages import StartedReqOutput
 
 
@@ -65,6 +67,25 @@ def test_request_is_poison_after_two_crashes_without_a_token() -> None:
             await advance(w, 0, "a")
             await crash(w)
         assert w.refusals() == {"a": "poison"} and "request a: worker groups 0, 1 died" in message(w)
+
+    play(script)
+
+
+@pytest.mark.parametrize("tokens", [0, 1])
+def test_crashes_during_probes_get_no_request_refused_and_the_next_crash_does(tokens: int) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit()
+        probes = SglangProbes(w.actor, SimpleNamespace(is_idle=lambda: True), release_discards_weights=False)
+        for _ in range(MAX_CRASHES):
+            await advance(w, tokens, "a")
+            with w.actor.dispatcher.judge.probing(0, w.attempt("a").epoch):
+                await crash(w)
+            await asyncio.sleep(MAX_PACED_WAIT_S)
+        await advance(w, tokens, "a")
+        assert not w.aborted and probes.obstacle() == "requests are suspected of a crash"
+        await crash(w)
+        assert w.refusals() == {"a": "poison"} and probes.obstacle() is None
 
     play(script)
 

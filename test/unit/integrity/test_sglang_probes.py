@@ -34,7 +34,7 @@ class World:
         lifecycle = SimpleNamespace(features_off=frozenset())
         self.channel = SimpleNamespace(group=0, epoch=1, closed=False, lifecycle=lifecycle)
         self.judge = Judge(KevlarArgs(), Journal(KevlarArgs(), "f"))
-        dispatcher = SimpleNamespace(all_have_resumed=lambda: True, judge=self.judge)
+        dispatcher = SimpleNamespace(all_have_resumed=lambda: True, judge=self.judge, redirected=())
         groups = SimpleNamespace(send=lambda _, message: self.sent.append(message))
         self.control = SimpleNamespace(is_idle=lambda: True, paused=False)
         self.probes = SglangProbes(
@@ -120,6 +120,16 @@ async def test_a_poison_probe_is_not_repeated_and_no_client_is_blamed(world):
     world.channel.lifecycle.features_off = frozenset({"kv-audit", "known-answer-audit"})  # as its next epoch reports
     with pytest.raises(InconclusiveError, match="switched off"):
         await (await world.begin())
+
+
+@in_a_world
+async def test_the_judge_knows_of_a_probe_until_it_has_ended(world):
+    probe = await world.begin()
+    assert world.judge._probed == [(0, 1)]
+    world.abort()
+    with pytest.raises(InconclusiveError):
+        await probe
+    assert world.judge._probed == []
 
 
 @in_a_world
