@@ -384,16 +384,24 @@ def test_nothing_leaks_after_ctrl_c(server: Server, leftovers: Leftovers) -> Non
     leftovers.check_end(server, signal.SIGINT)
 
 
-def launch(log: Path, *flags: str) -> tuple[int, str]:
+def launch(log: Path, *flags: str, **variables: str) -> tuple[int, str]:
     """The exit status and the output of a server that is expected to exit by itself."""
     command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--port", str(free_port()), *flags]
     with log.open("wb") as output:
-        process = warm.popen(command, stdout=output, stderr=subprocess.STDOUT, env=os.environ, start_new_session=True)
+        env = os.environ | variables
+        process = warm.popen(command, stdout=output, stderr=subprocess.STDOUT, env=env, start_new_session=True)
         try:
             status = process.wait(240)
         finally:
             process.terminate()
     return status, log.read_text()
+
+
+def test_a_rank_that_fails_to_start_logs_its_traceback(models: Path, tmp_path: Path) -> None:
+    flags = "--model-path", str(models / "llama-f32"), "--worker-groups", "1", "--tp-size", "2"
+    status, log = launch(tmp_path / "log", *flags, **{warm.BROKEN: "second_rank_fails_to_start"})
+    assert status and "rank1 failed to start: AssertionError" in log
+    assert ", in assert_first_rank\n" in log
 
 
 @pytest.mark.timeout(600)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import gc
+import logging
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from sglang.srt.server_args import PortArgs, ServerArgs
 
     from sglang_kevlar.worker.scheduler import KevlarScheduler
+
+logger = logging.getLogger(__name__)
 
 #: How long the supervisor may take to end all ranks of a warm standby that cannot be prepared now.
 _STANDBY_EXIT_TIMEOUT_S = 10.0
@@ -147,6 +150,8 @@ def _create_scheduler(
             incarnation.send({"status": "not now", "error": " ".join(str(error).split())[:300]})
             time.sleep(_STANDBY_EXIT_TIMEOUT_S)
             os._exit(1)
+        # SGLang logs the exception too, but the supervisor kills this process as soon as it reads the report.
+        logger.exception("%s failed to start", incarnation.membership.member)
         incarnation.send({"status": "error", "error": describe(error)})
         raise
     replicas.record_gate_opened(incarnation.paths, incarnation.group)

@@ -17,7 +17,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from kevlar_testing.e2e import hybrid_drafts, planted_faults, planted_models, step_calls
+from kevlar_testing import warm
+from kevlar_testing.e2e import garbage, hybrid_drafts, planted_faults, planted_models, step_calls
 from sglang_cpu import pacing
 from sglang_kevlar.core import prefill_time
 from sglang_kevlar.kv.replication import (
@@ -93,6 +94,31 @@ def blank_shadow() -> None:
     sender.pack = blank  # type: ignore[attr-defined]
 
 
+def late_sender() -> None:
+    """While the file KEVLAR_TEST_PLANTED exists, each parcel of KV leaves two seconds late."""
+    pack = sender.pack
+
+    def pack_late(*args: Any) -> None:
+        time.sleep(2 * os.path.exists(os.environ["KEVLAR_TEST_PLANTED"]))
+        pack(*args)
+
+    sender.pack = pack_late  # type: ignore[attr-defined]
+
+
+def second_rank_fails_to_start() -> None:
+    """The exception has no message, and SGLang is too slow to log it before the supervisor kills the rank."""
+    from sglang.srt.managers import scheduler as upstream
+    from sglang.srt.runtime_context import get_parallel
+
+    def assert_first_rank(_: KevlarScheduler) -> None:
+        if get_parallel().tp_rank:
+            upstream.logger.error = lambda *_: time.sleep(60)
+            raise AssertionError
+        time.sleep(60)
+
+    KevlarScheduler._init_failover = assert_first_rank  # type: ignore[method-assign]
+
+
 def poisoned_draft_kv() -> None:
     """Once the file KEVLAR_TEST_POISON exists, each promotion writes NaN, infinity or garbage as draft KV."""
     init, write = PoolRows.__init__, PoolRows.write
@@ -164,6 +190,12 @@ def with_planted_faults() -> None:
 def recording_step_calls() -> None:
     """Not broken."""
     step_calls.install()
+
+
+def reporting_garbage() -> None:
+    """Not broken: see `garbage`. A fork forgets its signal handlers, so each frontend installs its own."""
+    forget_signals = warm._forget_signals
+    warm._forget_signals = lambda: (forget_signals(), garbage.install())
 
 
 def with_planted_models() -> None:
