@@ -5,6 +5,7 @@
   schedulers slow down while that file is stale.
 * A tiny model may decode many tokens while the thread that replicates its KV waits for a CPU, and a kill would
   recompute those. So schedulers also slow down while KV is in transit, unless the link itself is slow or broken.
+  That would hide a late sender, so ``e2e/test_replication_lag.py`` sets `NO_TRANSIT_WAIT`.
 * A client such as an SDK does not show its tokens to the test. So schedulers count their steps.
 
 This applies to schedulers that are forked by `warm` or for an `SglangWorker`. What they compute is unchanged.
@@ -23,6 +24,8 @@ from typing import Any
 
 #: names the folder with the files ``heartbeat`` and ``steps``
 VARIABLE = "KEVLAR_TEST_LOCKSTEP"
+#: In a server with this environment variable, schedulers do not wait for KV in transit.
+NO_TRANSIT_WAIT = "KEVLAR_TEST_NO_TRANSIT_WAIT"
 HEARTBEAT_INTERVAL_S = 0.02
 STALE_AFTER_S = 0.1
 #: The longest wait before one step. It is far below every --hang-timeout, so a slowed scheduler is not suspect.
@@ -63,7 +66,7 @@ def _is_kv_in_transit(scheduler: Any) -> bool:
 
 def _begin_step(folder: Path, scheduler: Any) -> None:
     deadline = time.monotonic() + MAX_WAIT_S
-    while _is_kv_in_transit(scheduler) and time.monotonic() < deadline:
+    while NO_TRANSIT_WAIT not in os.environ and _is_kv_in_transit(scheduler) and time.monotonic() < deadline:
         time.sleep(TRANSIT_POLL_INTERVAL_S)
     with contextlib.suppress(FileNotFoundError):  # pytest has exited
         while time.time() - (folder / "heartbeat").stat().st_mtime > STALE_AFTER_S and time.monotonic() < deadline:
