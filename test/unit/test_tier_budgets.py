@@ -8,6 +8,7 @@ import pytest
 import yaml
 
 from kevlar_testing.paths import REPOSITORY
+from kevlar_testing.plugins import selection
 from kevlar_testing.tiers import durations
 from kevlar_testing.tiers.changes import touched_files
 from kevlar_testing.tiers.collection import collect_all
@@ -18,8 +19,8 @@ FEATURES = read_features(REPOSITORY)
 
 
 @pytest.fixture(scope="module")
-def tests():
-    return collect_all(REPOSITORY)
+def tests(pytestconfig):
+    return pytestconfig.stash.get(selection.ALL_TESTS, None) or collect_all(REPOSITORY)
 
 
 def exceeded(tests, recorded):
@@ -65,6 +66,21 @@ def test_a_new_variant_counts_like_its_recorded_sibling_and_can_exceed_a_budget(
     tests = [TieredTest(f"test/e2e/test_a.py::test_kill[{variant}]", tier) for variant in ("recorded", "new")]
     cheap = TieredTest("test/e2e/test_a.py::test_cheap", tier)
     assert list(exceeded([*tests, cheap], {tests[0].node_id: seconds, cheap.node_id: 0})) == budgets
+
+
+@pytest.mark.parametrize(
+    ("measured", "named"),
+    [
+        ({"a": 30, "b": 30, "c": 240, "tiny": 0.3}, []),  # the whole machine is slow
+        ({"a": 40, "b": 10, "c": 80, "tiny": 0.1}, ["a"]),
+        ({"a": 10, "b": 10, "c": 80, "tiny": 1.5}, []),
+    ],
+)
+def test_the_report_names_the_tests_that_took_more_than_twice_their_share(measured, named):
+    recorded = {"a": 10, "b": 10, "c": 80, "tiny": 0.1, "deselected": 500}
+    total, new, *slow = durations.slowdown_report(measured | {"new": 7}, recorded)
+    assert total == f"4 tests took {sum(measured.values()):.0f} s, and are recorded with 100 s."
+    assert new == "1 tests without a record took 7 s." and [line.split()[-1] for line in slow] == named
 
 
 def test_the_feature_table_names_existing_packages():

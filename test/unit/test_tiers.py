@@ -190,6 +190,15 @@ def test_shards_cover_each_file_once_and_each_run_adds_its_durations(run, tmp_pa
     assert set(durations.load(tmp_path / durations.MEASURED)) == {*shards[0], *shards[1]}
 
 
+def test_a_run_reports_its_time_beside_the_recorded_time_and_passes_all_the_same(run, tmp_path):
+    (tmp_path / "test").mkdir()
+    (tmp_path / "test/test_a.py").write_text("import time\ndef test_slowed(): time.sleep(2.5)\ndef test_fast(): ...")
+    durations.save(tmp_path / durations.COMMITTED, {"test/test_a.py::test_slowed": 0, "test/test_a.py::test_fast": 9})
+    done = run("test", "--rootdir", ".")
+    assert done.returncode == 0 and counts(done) == {"passed": 2}, done.stdout
+    assert re.search(r"2 tests took \d+ s, and are recorded with 9 s.\nMore than twice .*::test_slowed\n", done.stdout)
+
+
 @pytest.mark.parametrize(
     ("tier", "expected"),
     [("default", ["test_kill[cheap]"]), ("gate", ["test_other"]), ("slow", ["test_kill[long]", "test_variant"])],

@@ -14,6 +14,8 @@ import pytest
 from kevlar_testing.tiers import changes, durations
 from kevlar_testing.tiers.markers import TIERS, TieredTest, may_have_default_tests
 
+#: the tests of all tiers, if this run has collected them all
+ALL_TESTS = pytest.StashKey[list[TieredTest]]()
 _CHANGED_PATHS = pytest.StashKey[set[str]]()
 
 
@@ -55,6 +57,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     tests = [TieredTest.of(item) for item in items]
+    if config.option.tier == ["gate"] and config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+        config.stash[ALL_TESTS] = tests
     if config.option.list_tiers:
         config.option.list_tiers.write_text(json.dumps([dataclasses.astuple(test) for test in tests]))
     selected = {test.node_id for test in _in_shard(config, _in_tiers(config, tests))}

@@ -22,6 +22,8 @@ SLOW_SHARDS = 10
 SLOW_SHARD_BUDGET_S = 3300
 #: Assumed for a test when no test of its tier and folder has a record.
 UNKNOWN_S = 1.0
+#: A test that exceeds its share by less than this is noise, such as a garbage collection or a first import.
+NOISE_S = 2.0
 
 
 def load(path: Path) -> dict[str, float]:
@@ -85,3 +87,20 @@ def budget_use(tests: Collection[TieredTest], recorded: Mapping[str, float]) -> 
         "default and gate tiers": (seconds("default", "gate").total(), CI_BUDGET_S),
         f"longest of {SLOW_SHARDS} slow shards": (longest_shard, SLOW_SHARD_BUDGET_S),
     }
+
+
+def slowdown_report(measured: Mapping[str, float], recorded: Mapping[str, float]) -> list[str]:
+    """A run's time beside the recorded time, and the tests that took more than twice their share.
+
+    A test's share is its recorded part of this run's time, so a machine that is slow throughout names no test.
+    """
+    known = measured.keys() & recorded.keys()
+    measured_s, recorded_s = (sum(seconds[node_id] for node_id in known) for seconds in (measured, recorded))
+    lines = [f"{len(known)} tests took {measured_s:.0f} s, and are recorded with {recorded_s:.0f} s."]
+    if unknown := measured.keys() - known:
+        lines.append(f"{len(unknown)} tests without a record took {sum(measured[each] for each in unknown):.0f} s.")
+    for node_id in sorted(known, key=measured.__getitem__, reverse=True):
+        share_s = recorded[node_id] * measured_s / recorded_s if recorded_s else 0.0
+        if measured[node_id] > max(2 * share_s, share_s + NOISE_S):
+            lines.append(f"More than twice its share: {measured[node_id]:.1f} s instead of {share_s:.1f} s, {node_id}")
+    return lines
