@@ -16,6 +16,7 @@ from typing import Any
 import httpx
 import pytest
 
+from kevlar_testing import warm
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.waiting import eventually
 
@@ -61,10 +62,11 @@ class Probed:
     def __init__(self, folder: Path, model: Path | None, *flags: str, **options: Any) -> None:
         self._report = folder / "garbage.json"
         paths = os.pathsep.join(filter(None, (str(PROBE), os.environ.get("PYTHONPATH"))))
-        env = {"PYTHONPATH": paths, "GARBAGE_REPORT": str(self._report)}
-        self.server = Server(model, folder / "log", *flags, env=env, cold=True, **options)
-        #: In relay mode a router is one process. In token mode it has a frontend, as a server does.
+        #: In relay mode a router is one process, without SGLang. In token mode it has a frontend, as a server does.
         self._is_one_process = "relay" in flags
+        env = {"KEVLAR_TEST_GARBAGE": str(self._report)}
+        env |= {"PYTHONPATH": paths} if self._is_one_process else {warm.BROKEN: "reporting_garbage"}
+        self.server = Server(model, folder / "log", *flags, env=env, cold=self._is_one_process, **options)
 
     def collect(self) -> dict[str, int]:
         """Collect the garbage, and return its counts by type."""

@@ -98,13 +98,14 @@ _APART = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm && exe
 _GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd")
 #: The environment variable that names a function of `broken_ranks` to call before a server's processes are forked.
 BROKEN = "KEVLAR_TEST_BROKEN"
-#: variables that are read when a server runs, and not when SGLang is imported
-_READ_LATER = {
-    BROKEN,
-    "KEVLAR_TEST_SERVER",
-    "KEVLAR_TEST_FULL_GPU",
-    "KEVLAR_TEST_PLANTED",
-    "KEVLAR_TEST_COPIES",
+#: Prefixes of the variables that are read when a server runs. Any other variable costs a new import of SGLang.
+_READ_LATER = (
+    "KEVLAR_TEST_",
+    "OTEL_EXPORTER_",
+    "SGLANG_OTLP_EXPORTER_",
+    "SGLANG_CPU_PACE",
+    "SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR",
+    "SGLANG_KEVLAR_DISABLE_SLOW_DETECTION",
     "SIMULATED_GPU_LEDGER",
     "SGLANG_KEVLAR_CLUSTER_KEY",
     "SGLANG_KEVLAR_SIMULATED_DEVICES",
@@ -112,7 +113,7 @@ _READ_LATER = {
     "SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY",
     "SGLANG_ENABLE_RANK_CONSENSUS_CHECKER",
     "SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT",
-}
+)
 #: variables that no library reads before SGLang is imported
 _READ_WITH_SGLANG = ("SGLANG_", "KEVLAR_")
 #: What a fork of the `Imported.LIBRARIES` origin runs to import the rest. Its standard output is the channel.
@@ -158,8 +159,8 @@ def popen(
         if BROKEN in env or origin is not None:
             raise unittest.SkipTest("this server must be forked, and nothing is forked on a machine with a GPU")
         return subprocess.Popen([*(_APART if private_shm else ()), *command], stdout=stdout, env=env, **how)
-    changed = {name: value for name, value in env.items() if os.environ.get(name) != value and name not in _READ_LATER}
-    variables = tuple(sorted(changed.items()))
+    changed = sorted(env.items() - os.environ.items())
+    variables = tuple((name, value) for name, value in changed if not name.startswith(_READ_LATER))
     origin = origin or _living_origin(variables, Imported.ALL)
     return origin.start(command, stdout.fileno(), stdout.fileno(), env, private_shm)
 
@@ -356,7 +357,7 @@ def _living_origin(variables: tuple[tuple[str, str], ...], imported: Imported) -
     return _origin(variables, imported)
 
 
-@functools.lru_cache(maxsize=4)
+@functools.lru_cache(maxsize=6)
 def _origin(variables: tuple[tuple[str, str], ...], imported: Imported) -> Origin:
     """Some variables are read when SGLang is imported."""
     return Origin(dict(variables), imported)

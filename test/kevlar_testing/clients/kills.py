@@ -90,9 +90,15 @@ class Kills(threading.Thread):
 
     def run(self) -> None:
         while not self._end.wait(self._pause * self._random.uniform(0.5, 1.5)):
-            group = self._watched.busiest()
-            if group["running"] and self._watched.whole():
-                self.count += self._watched.kill(group)
+            # A trainer may spend most of its time on weight updates, during which no request runs.
+            while not self._kill_busiest() and not self._end.wait(0.05):
+                pass
+
+    def _kill_busiest(self) -> bool:
+        group = self._watched.busiest()
+        has_killed = bool(group["running"]) and self._watched.whole() and self._watched.kill(group)
+        self.count += has_killed
+        return has_killed
 
     def has_migrated_a_request(self) -> bool:
         return self._watched.redirected() > 0

@@ -1,31 +1,5 @@
-"""With this folder on PYTHONPATH, a process collects its garbage on SIGRTMIN, and reports what it has found.
+"""With this folder on PYTHONPATH, a new interpreter reports its garbage."""
 
-The report is a JSON object of counts by type, or by function for frames. It goes to the file GARBAGE_REPORT.
-"""
+from kevlar_testing.e2e import garbage
 
-import gc
-import json
-import os
-import signal
-import types
-from collections import Counter
-from pathlib import Path
-
-
-def name_of(found: object) -> str:
-    return f"frame of {found.f_code.co_qualname}" if isinstance(found, types.FrameType) else type(found).__qualname__
-
-
-def report(*_: object) -> None:
-    gc.set_debug(gc.DEBUG_SAVEALL)
-    gc.collect()
-    gc.set_debug(0)
-    counts = Counter(map(name_of, gc.garbage))
-    gc.garbage.clear()
-    gc.collect()
-    partial = Path(os.environ["GARBAGE_REPORT"] + ".partial")
-    partial.write_text(json.dumps(counts))
-    partial.rename(os.environ["GARBAGE_REPORT"])
-
-
-signal.signal(signal.SIGRTMIN, report)
+garbage.install()
