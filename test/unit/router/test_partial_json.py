@@ -33,6 +33,11 @@ def test_a_replay_in_any_spelling_completes_the_delivered_text(value, first, sec
     assert JsonPrefix.of(delivered).is_complete or JsonPrefix.of(delivered).completions("7")[0]
 
 
+def test_half_of_an_escaped_surrogate_pair_is_too_short_to_compare():
+    known = JsonReplayFilter('{"a": "\U00010000')
+    assert "".join(map(known.new_part, json.dumps({"a": "\U00010000x"}))) == 'x"}'
+
+
 @pytest.mark.parametrize(
     ("delivered", "replay"),
     [

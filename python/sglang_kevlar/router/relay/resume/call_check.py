@@ -22,7 +22,7 @@ from sglang_kevlar.router.shared.errors import CannotResumeError
 #: Stand-ins for the key and the value of two string arguments, from whose rendering `argument_pattern` learns.
 SAMPLE_ARGUMENTS = {"k1846203957": "7351902846", "k2937465018": "8462013957"}
 
-_LITERAL = re.compile(r""""(?:[^"\\]+|\\.)*+"|'(?:[^'\\]+|\\.)*+'""", re.DOTALL)
+_LITERAL = re.compile(r""""(?>(?:[^"\\]+|\\.)*)"|'(?>(?:[^'\\]+|\\.)*)'""", re.DOTALL)
 _ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})|\\[\\bfnrt]")
 _CONTROL_TOKEN = re.compile(r"<\|\w+\|>")
 #: Numbers are left out, because a parser writes ``1.10`` as ``1.1``, and templates number the calls.

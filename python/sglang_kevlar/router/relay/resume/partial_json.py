@@ -12,9 +12,10 @@ from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError
 
 #: One character of a string. The first half of a surrogate pair is none, unless something else follows it.
 _CHARACTER = r'[^"\\]+|\\[^u]|\\u(?![dD][89abAB])\w{4}|\\u\w{4}\\u\w{4}|\\u\w{4}(?=[^\\]|\\[^u])'
-_CHARACTERS = re.compile(rf"(?s)(?:{_CHARACTER})*+")
+#: Atomic groups, because before Python 3.11.5 a possessive repeat of a group can match too much.
+_CHARACTERS = re.compile(rf"(?s)(?>(?:{_CHARACTER})*)")
 #: A number or literal is complete only when something follows it.
-_LEXEME = re.compile(r'(?s)\s*("(?:[^"\\]+|\\.)*+"|[{}\[\]:,]|[^\s"{}\[\]:,]++(?=.))')
+_LEXEME = re.compile(r'(?s)\s*("(?>(?:[^"\\]+|\\.)*)"|[{}\[\]:,]|[^\s"{}\[\]:,]++(?=.))')
 _LITERALS = ("true", "false", "null")
 _CLOSERS = {"{": "}", "[": "]"}
 
