@@ -14,6 +14,7 @@ from kevlar_testing.fakes.actor_world import LENGTH, World, play
 # isort: split
 from sglang.srt.managers import io_struct
 
+from sglang_kevlar.core.blame import CLEAN_TOKENS
 from sglang_kevlar.core.weights_name import AT_START, WeightsName
 from sglang_kevlar.integrity import traffic
 from sglang_kevlar.integrity.auditor import MAX_INCONCLUSIVE_ANSWERS, MAX_KNOWN_ANSWERS, ROUND_INTERVAL_S, Auditor
@@ -179,7 +180,7 @@ def test_a_difference_counts_only_above_the_measured_rounding_and_is_uncertain_w
     play_audits(script)
 
 
-def test_no_probe_starts_until_a_migrated_stream_has_resumed():
+def test_no_probe_starts_until_a_migrated_stream_has_resumed_and_is_no_suspect():
     async def script(audits: Audits) -> None:
         world = audits.world
         world.submit("a", 3)
@@ -189,6 +190,8 @@ def test_no_probe_starts_until_a_migrated_stream_has_resumed():
         await asyncio.sleep(1)
         assert audits.probes.obstacle() == "migrated requests are resuming"
         await world.output(1, (world.wire("a"), [8], "xy", None))
+        assert audits.probes.obstacle() == "requests are suspected of a crash"
+        await world.output(1, (world.wire("a"), [8] * CLEAN_TOKENS, "y" * CLEAN_TOKENS, None))
         assert audits.probes.obstacle() is None
 
     play_audits(script)
