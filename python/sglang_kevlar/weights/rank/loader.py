@@ -145,7 +145,10 @@ class StartWeights:
         if options["is_draft_worker"]:
             return self._load(**options)
         self._loaded, self._origin = None, FILES
-        if self._shared is not None and _why_not(**options) is None:
+        if self.gpu_weights is not None and getattr(options["model_config"], "is_fp4_experts", False):
+            # The originals would stay in the persistent memory, so the GPU would hold the experts twice.
+            self.gpu_weights.give_up("SGLang replaces the tensors of FP4 experts after loading")
+        elif self._shared is not None and _why_not(**options) is None:
             # The files' sizes and times show whether the weights were replaced. Without files, nothing shows that.
             names = weight_files(options["model_config"].model_path)
             files = "\n".join(name for name in names if _HOLDS_WEIGHTS.search(name))
