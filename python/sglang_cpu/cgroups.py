@@ -32,9 +32,7 @@ def free_memory() -> int:
     """How many more bytes this process can allocate before a cgroup reaches its limit. Huge if there is no limit."""
     free = _UNLIMITED
     for group in _groups("memory"):
-        names = ("memory.max", "memory.high", "memory.limit_in_bytes")
-        limits = [number for name in names for number in _numbers(group / name)]
-        if limits:
+        if limits := _memory_limits(group):
             used = _numbers(group / "memory.current") or _numbers(group / "memory.usage_in_bytes")
             free = min(free, min(limits) - sum(used) + _cached_files(group))
     return max(0, free)
@@ -47,6 +45,17 @@ def available_memory() -> int:
         if line.startswith("MemAvailable:"):
             free = min(free, int(line.split()[1]) << 10)
     return free
+
+
+def total_memory() -> int:
+    """The bytes of the host's memory, or the lowest limit of this process's cgroups."""
+    host = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min([host, *(limit for group in _groups("memory") for limit in _memory_limits(group))])
+
+
+def _memory_limits(group: Path) -> list[int]:
+    names = ("memory.max", "memory.high", "memory.limit_in_bytes")
+    return [number for name in names for number in _numbers(group / name)]
 
 
 def _cached_files(group: Path) -> int:

@@ -67,7 +67,7 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True):
         return group_count.groups_that_fit(group_count.GroupNeeds(ranks=self.gpus), HOST_GPUS) == 1
 
     def replication(self) -> support.Decision:
-        """What the ranks decide at startup, given a second replica."""
+        """What the ranks decide at startup. A lone replica replicates to its own host's memory."""
         if self.why_no_kv_reuse or self.setup is None:
             return support.Decision(self.why_no_kv_reuse or "its KV pool is unknown", ran_end_to_end=False)
         return support.decide(self.setup)
@@ -116,29 +116,22 @@ class GpuCounts(msgspec.Struct, frozen=True):
     """What the commands that are not refused get on one host with `HOST_GPUS` GPUs, as numbers of commands."""
 
     replicated: int
-    #: Includes ``replicated``.
-    replicated_with_second_host: int
     one_replica: int
     #: Those of ``one_replica`` that cannot restart on fewer GPUs of any size.
     outage: int
     #: Those of ``replicated`` whose kind of KV pool ran end to end in a test. The others rest on the self-check.
     end_to_end: int
-    #: The same, of ``replicated_with_second_host``.
-    end_to_end_with_second_host: int
 
 
 def gpu_counts(model: str = "") -> GpuCounts:
     accepted = [command for command in commands(model) if judge(command)[0] != "refused"]
     replicable = [command for command in accepted if not command.replication_obstacles()]
-    end_to_end = [command for command in replicable if command.replication().ran_end_to_end]
     single = [command for command in accepted if command.has_one_replica]
     return GpuCounts(
-        replicated=sum(not command.has_one_replica for command in replicable),
-        replicated_with_second_host=len(replicable),
+        replicated=len(replicable),
         one_replica=len(single),
         outage=sum(command.shrinks == "no" for command in single),
-        end_to_end=sum(not command.has_one_replica for command in end_to_end),
-        end_to_end_with_second_host=len(end_to_end),
+        end_to_end=sum(command.replication().ran_end_to_end for command in replicable),
     )
 
 
@@ -153,7 +146,7 @@ def _replication(command: Command) -> str:
     decision = command.replication()
     if decision.refusal:
         return f"no KV cache replication ({decision.refusal})"
-    where = " with a second host" if command.has_one_replica else ""
+    where = " to its own host's memory" if command.has_one_replica else ""
     return f"KV cache replication{where}{'' if decision.ran_end_to_end else ', if its self-check passes'}"
 
 
@@ -174,10 +167,10 @@ def report(model: str = "") -> str:
     found, on_gpus = counts(model), gpu_counts(model)
     lines.append(
         f"{len(lines)} commands: {', '.join(f'{found[outcome]} {outcome}' for outcome in OUTCOMES)}. "
-        f"Expected on {HOST_GPUS} GPUs: {on_gpus.replicated} with KV cache replication "
-        f"({on_gpus.replicated_with_second_host} with a second host), {on_gpus.one_replica} with one replica, "
+        f"Expected on {HOST_GPUS} GPUs: {on_gpus.replicated} with KV cache replication, "
+        f"{on_gpus.one_replica} with one replica, "
         f"{on_gpus.outage} for which a lost GPU is an outage by the estimated size of the weights. "
-        f"Of those with replication, {on_gpus.end_to_end} ({on_gpus.end_to_end_with_second_host}) have a kind of KV "
+        f"Of those with replication, {on_gpus.end_to_end} have a kind of KV "
         "pool that ran end to end with a tiny model; the others rest on the self-check"
     )
     return "\n".join(lines) + "\n"

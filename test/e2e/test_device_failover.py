@@ -20,7 +20,16 @@ from kevlar_testing.e2e.chaos import run_chaos
 from kevlar_testing.e2e.device_loss import CASES, PACE, through, wait_for_layouts
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import start_on
-from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens, update
+from kevlar_testing.e2e.token_requests import (
+    RECOMPUTED,
+    assert_same,
+    flush,
+    request,
+    run_all,
+    tokens,
+    update,
+    wait_linked,
+)
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.devices import faults
 
@@ -257,3 +266,18 @@ def test_a_dry_run_says_what_each_loss_would_lead_to(models: Path, tmp_path: Pat
         env = {**os.environ, **PACE, faults.SIMULATED_DEVICES_ENVIRONMENT: str(tmp_path)}
         status = warm.popen(command, stdout=log, stderr=subprocess.STDOUT, env=env).wait(300)
     assert status == 0 and expected in (tmp_path / "log").read_text(), (tmp_path / "log").read_text()
+
+
+@pytest.mark.slow
+def test_a_lone_replica_whose_ranks_share_their_kv_keeps_it_in_a_smaller_layout(models: Path, tmp_path: Path) -> None:
+    flags = *TP2_AS_M, "--disable-features", "persistent-kv"
+    with Host(models / "mla-f32", tmp_path, *flags, groups=1) as server:
+        cases = [request(tokens(400, seed), 60) for seed in range(2)]
+        expected = run_all(server, cases)
+        flush(server)
+        wait_linked(server)
+        streams = start_on(server, 0, cases)
+        server.lose(0)
+        assert_same(expected, answers := streams.answers())
+        assert server.status()["layouts"][0]["displaced"]
+        assert all(0 < answer.recomputed <= RECOMPUTED for answer in answers)

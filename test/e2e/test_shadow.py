@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import psutil
 import pytest
 
 from kevlar_testing import monitoring
@@ -34,7 +33,6 @@ from kevlar_testing.e2e.token_requests import (
     update,
     wait_linked,
 )
-from kevlar_testing.processes import command_line
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport
 
@@ -320,12 +318,6 @@ def test_the_last_tokens_are_decoded_again_in_low_precision(models: Path, tmp_pa
             assert count == ANSWER or answer.finish[0]["type"] == "stop"
 
 
-def store_pid(server: Server, group: int) -> int:
-    children = psutil.Process(server.pid(group, "rank")).children()
-    (pid,) = (child.pid for child in children if "store_process" in command_line(child.pid))
-    return pid
-
-
 def signal_all(pids: list[int], number: int) -> None:
     for pid in pids:
         with suppress(ProcessLookupError):  # a rank replaces a store that seems to hang
@@ -411,7 +403,7 @@ def test_a_crashed_or_hung_store_costs_no_rank_and_is_filled_again(models: Path,
         expected = run_all(server, cases)
         for number in (signal.SIGKILL, signal.SIGSTOP):
             before = [group["shadow"]["resyncs"] for group in server.status()["groups"]]
-            signal_all([store_pid(server, group) for group in range(2)], number)
+            signal_all([server.store_pid(group) for group in range(2)], number)
             assert_same(expected, run_all(server, cases))
             for group, resyncs in enumerate(before):
                 server.wait(lambda s: s["groups"][group]["shadow"]["resyncs"] > resyncs, "a new session", 60)  # noqa: B023
@@ -431,7 +423,7 @@ def test_serving_is_unaffected_by_a_stalled_or_slow_standby(models: Path, tmp_pa
         later = [request(tokens(700, seed), ANSWER) for seed in range(10, 16)]
         expected, expected_later = run_all(server, cases), run_all(server, later)
         flush(server)
-        stopped = [store_pid(server, 1), server.pid(1, "rank")]
+        stopped = [server.store_pid(1), server.pid(1, "rank")]
         signal_all(stopped, signal.SIGSTOP)
         try:
             assert_same(expected, run_all(server, cases))

@@ -18,6 +18,7 @@ from safetensors.numpy import load_file, save_file
 
 from kevlar_testing.e2e import hybrid_drafts, speculation
 from kevlar_testing.e2e.cases import Answer, Case
+from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, scored, scored_prompt
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams, start_on
 from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, flush, request, run_all, tokens, update, wait_linked
@@ -28,8 +29,6 @@ from sglang_kevlar.config import keys
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(900), needs_checkpoints]
 
-LOGPROB_TOLERANCE = 1e-4
-
 
 @contextmanager
 def serving(model: Path, tmp_path: Path, *flags: str, groups: int = 2, **env: str) -> Iterator[Server]:
@@ -38,27 +37,9 @@ def serving(model: Path, tmp_path: Path, *flags: str, groups: int = 2, **env: st
         yield server
 
 
-def scored(length: int, new_tokens: int, seed: int) -> Case:
-    return scored_prompt(tokens(length, seed), new_tokens)
-
-
-def scored_prompt(prompt: list[int], new_tokens: int) -> Case:
-    return request(prompt, new_tokens, return_logprob=True, top_logprobs_num=4)
-
-
 def interval_of(server: Server) -> int:
     status = server.wait(lambda s: s["groups"][0]["shadow"]["checkpoint_interval_tokens"], "an interval", 60)
     return status["groups"][0]["shadow"]["checkpoint_interval_tokens"]
-
-
-def largest_difference(expected: list[Answer], answers: list[Answer]) -> float:
-    """Between the logprobs of all positions, after the tokens have been found equal."""
-    assert [answer.token_ids for answer in answers] == [answer.token_ids for answer in expected]
-    one, other = (
-        [entry[0] for answer in each for top in answer.choices[0].logprobs["output_top_logprobs"] for entry in top]
-        for each in (expected, answers)
-    )
-    return max(abs(a - b) for a, b in zip(one, other, strict=True))
 
 
 def flush_and_relink(server: Server) -> None:

@@ -90,6 +90,22 @@ def test_groups_with_persistent_pools_replicate_their_kv_for_a_failover(models: 
 
 
 @pytest.mark.timeout(600)
+def test_with_default_flags_a_lone_replica_resumes_from_its_store(models: Path, tmp_path: Path) -> None:
+    pytest.importorskip("cuda.bindings")
+    if reason := compiled.why_not():
+        pytest.skip(reason)
+    compiled.library()
+    env = {warm.BROKEN: "on_simulated_gpu", "KEVLAR_TEST_FULL_GPU": str(tmp_path / "full")}
+    with Server(models / "llama-bf16", tmp_path / "log", *FLAGS, groups=1, env=env) as server:
+        wait_linked(server)
+        streams = start_on(server, 0, [request(tokens(300, 3), 80)])
+        kill(server)
+        (answer,) = streams.answers()
+        assert (answer.error, answer.redirects, len(answer.token_ids[0])) == ("", 1, 80)
+        assert answer.recomputed <= RECOMPUTED and len(server.status()["failovers"]) == 1
+
+
+@pytest.mark.timeout(600)
 def test_the_warm_standby_is_promoted_only_if_the_gpu_memory_is_valid(
     models: Path, other_weights: Path, tmp_path: Path
 ) -> None:

@@ -72,8 +72,8 @@ def _(replication: Replication) -> None:
 
 @check_invariants.register
 def _(index: StoreIndex) -> None:
-    assert len(index._free) + len(index._blocks) == index.capacity
-    slots = [block.slot for block in index._blocks.values()] + index._free
+    assert len(index._free) + len(index._blocks) == index.allocated
+    slots = [block.slot for block in index._blocks.values()] + index._free + list(index._unallocated)
     assert sorted(slots) == list(range(index.capacity))
     children = Counter(block.parent for block in index._blocks.values())
     assert children.keys() - {None} <= index._blocks.keys()

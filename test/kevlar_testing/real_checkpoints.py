@@ -24,6 +24,7 @@ from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
 from sglang_kevlar.kv.replication.checkpoints import Checkpoints
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.host_memory import MAX_SHARE
 from sglang_kevlar.kv.replication.keys import block_tokens
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
@@ -157,7 +158,7 @@ class HybridReplica(SimulatedReplica):
         checkpoints.follow_prefill(prefill_s)
         self.min_context = max(payoff.min_context(0.0), checkpoints.interval_tokens)
         kevlar, ranks = KevlarArgs(worker_groups=8 // model.tp_size, **flags), range(model.tp_size)
-        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, free_memory=FREE_HOST_BYTES)
+        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, store_memory=MAX_SHARE * FREE_HOST_BYTES)
         plan.tp_size, plan.attn_dp_size = model.tp_size, 1
         place = Place(plan, None, 0, 1, 0, rows, layout, checkpoints=checkpoints)
         #: by request and position: the last key of each checkpoint that has reached the store

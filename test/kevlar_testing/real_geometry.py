@@ -28,6 +28,7 @@ from sglang_cpu.pacing import Pace
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv.replication import pool_rows
 from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.host_memory import MAX_SHARE
 from sglang_kevlar.kv.replication.index import StoreIndex
 from sglang_kevlar.kv.replication.link_state import ShadowLink
 from sglang_kevlar.kv.replication.protocol import Layout, ShadowCounters
@@ -66,7 +67,7 @@ class Model:
     def store_blocks(self, free_bytes: int = FREE_HOST_BYTES, **flags) -> int:
         """With as many groups as fit eight GPUs."""
         kevlar, ranks = KevlarArgs(worker_groups=8 // self.tp_size, **flags), range(self.tp_size)
-        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, free_memory=free_bytes)
+        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, store_memory=MAX_SHARE * free_bytes)
         rows = SimpleNamespace(replicated=False, capacity_tokens=self.pool_tokens)
         place = Place(plan, None, 0, 1, 0, rows, self.layout)
         return getattr(place, "store_blocks", (4 << 30) // self.layout.block_bytes)

@@ -134,7 +134,7 @@ def test_a_reconnect_that_hides_lost_frames_from_the_sender_is_noticed(monkeypat
         real(self, peer, message, *along)
 
     monkeypatch.setattr(ShadowServer, "_in_session", in_session)
-    caught(NOT_WHOLE, first=56)
+    caught(NOT_WHOLE, first=173)
 
 
 def test_a_sequence_number_that_is_not_incremented_is_noticed(monkeypatch):

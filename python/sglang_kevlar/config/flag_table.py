@@ -342,9 +342,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     keep_kv: Annotated[
         Literal["auto", "on", "off"],
         Flag(
-            "Persist a rank's KV cache across crashes. The replacement rank reuses the cache. On CPUs, other worker "
-            "groups of the same launch copy from it the KV that replication does not bring. auto: on CPUs. "
-            "on: also on GPUs, where the weights persist too (tested on a simulated GPU only). "
+            "How a rank's KV cache survives a crash. auto: on GPUs in host memory, to which it is replicated; on CPUs "
+            "in a persistent KV pool, from which other worker groups also copy the KV that replication does not bring. "
+            "on: a persistent pool also on GPUs, where the weights persist too (tested on a simulated GPU only). "
             "off: a new rank starts with an empty cache.",
             remote="inherited",
         ),
@@ -408,10 +408,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     shadow_memory: Annotated[
         float | None,
         Flag(
-            "Maximum host memory per rank, in GiB, for KV cache replicated from another worker group (the shadow), so "
-            "that migrated requests need no recomputation. Allocated on demand. 0 disables replication. Default: as "
-            "much as the KV pool holds, and for all ranks together at most a quarter of the host memory that is free "
-            "at startup.",
+            "Maximum host memory per rank, in GiB, for replicated KV cache (the shadow), so that resumed requests need "
+            "no recomputation. Allocated on demand, and given back when memory is short. 0 disables replication. "
+            "Default: as much as the KV pool holds, and for all ranks together at most a quarter of the host memory "
+            "that is free at startup, or what HiCache, offloading and the ranks leave.",
             lambda gib: None if gib is None else _non_negative_number(gib),
             metavar="GIB",
             remote="inherited",
@@ -907,6 +907,11 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             remote="own",
         ),
     ] = None
+
+    @property
+    def may_have_partner(self) -> bool:
+        """Whether a group of this launch may find another group to replicate its KV cache to."""
+        return self.worker_groups > 1 or self.advertise is not None
 
     @property
     def only_routes(self) -> bool:

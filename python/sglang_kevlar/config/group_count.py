@@ -22,7 +22,7 @@ DEFAULT_GROUPS = 2
 #: the margin.
 _MIN_FREE_FRACTION = 0.8
 #: Memory that a rank needs besides its weights, with SGLang imported.
-_RANK_OVERHEAD_BYTES = 600 << 20
+RANK_OVERHEAD_BYTES = 600 << 20
 #: The unit of SGLang's --cpu-offload-gb and --hicache-size.
 GB = 10**9
 
@@ -62,7 +62,7 @@ def needs_of(args: Any, model_config: Any, ranks: int, host_memory: int) -> Grou
 
 
 def _memory(args: Any, model_config: Any, ranks: int, host_memory: int) -> int:
-    needed = ranks * _RANK_OVERHEAD_BYTES
+    needed = ranks * RANK_OVERHEAD_BYTES
     if args.device == "cpu":
         # SGLang uses this fraction of the free memory for weights and KV.
         needed += int(weight_bytes(args, model_config) / args.mem_fraction_static)

@@ -144,11 +144,11 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     has_own_limits: bool = False
     #: The scheduler's init info, as reported by the first external worker. None if a worker group supplies it.
     init_info: dict[str, int | str] | None = None
-    #: Bytes of host memory that were free within the container's limit before the groups started.
-    free_memory: int = 0
+    #: Bytes of host memory for all stores of replicated KV, unless --shadow-memory is given.
+    store_memory: int = 0
     #: Whether the hold time follows the measured start, because --hold-timeout was not given.
     measures_hold_timeout: bool = False
-    #: Modules that the launcher runs beside the groups (`runtime.launcher.helpers`).
+    #: Modules, with their arguments, that the launcher runs beside the groups (`runtime.launcher.helpers`).
     helpers: list[str] = []
     #: None on a single host without GPUs.
     devices: DeviceArgs | None = None
@@ -188,9 +188,17 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def pools(self) -> list[str]:
         """Memory names of all ranks' KV pools. If the pools are not persistent, only their sizes outlive the ranks."""
-        needed = self.kevlar.keep_kv != "off" or self.makes_next
+        needed = (self.kevlar.keep_kv != "off" and not self.is_displaced) or self.makes_next
         ranks = range(self.tp_size * self.pp_size if needed else 0)
         return [pool_name(group, rank) for group in range(self.kevlar.worker_groups) for rank in ranks]
+
+    @property
+    def stores(self) -> list[str]:
+        """Names of the stores of replicated KV: one for each place of a rank on this host."""
+        kevlar = self.kevlar
+        needed = kevlar.shadow_memory != 0 and (kevlar.may_have_partner or kevlar.keep_kv != "off")
+        places = range(len(self.ranks) if needed else 0)
+        return [store_name(group, place) for group in range(kevlar.worker_groups) for place in places]
 
     @property
     def reforms(self) -> bool:
@@ -338,6 +346,14 @@ class Paths:
     def pool(self, group: int, rank: int) -> str:
         return f"{self.pools}/{pool_name(group, rank)}"
 
+    def store(self, name: str) -> str:
+        """The socket of a store's process."""
+        return f"{self.run_dir}/{name}"
+
+    def store_label(self, name: str) -> str:
+        """See `kv.replication.inheritance`."""
+        return f"{self.store(name)}.label"
+
     def mapped(self, group: int, rank: int) -> str:
         """This file exists once the rank has used the weights of a weight cache daemon."""
         return f"{self.run_dir}/g{group}.rank{rank}.mapped"
@@ -375,6 +391,11 @@ def group_plan(paths: Paths, group: int) -> LaunchPlan:
 
 def pool_name(group: int, rank: int) -> str:
     return f"g{group}.rank{rank}"
+
+
+def store_name(group: int, place: int) -> str:
+    """``place``: counts the group's ranks on this host."""
+    return f"store{group}.{place}"
 
 
 def weights_name(group: int, rank: int) -> str:

@@ -85,7 +85,7 @@ def fates(used: Sequence[Served], kinds: Sequence[Kind], dtype: str = "float32",
 
 def kv_reuse(tokens: Mapping[str, int]) -> str:
     """``tokens``: a ready group's `core.group_messages.KV_REUSE_TOKENS`."""
-    sources = {"persistent-kv": "its persistent pool", "kv-replication": "its replica in another worker group"}
+    sources = {"persistent-kv": "its persistent pool", "kv-replication": "its replica in host memory"}
     reused = [f"up to {tokens[name]:,} tokens from {source}" for name, source in sources.items() if tokens.get(name)]
     if not reused:
         return "After a worker group's crash, no KV cache is reused: the context of each resumed request is recomputed"

@@ -54,7 +54,8 @@ def plan_for(launch: LaunchPlan, paths: Paths, group: int, assignment: Assignmen
     if assignment == AT_HOME:
         return plan
     # Persistent KV and weights lie on the group's own devices, in the shards of its own layout.
-    kevlar = replace(launch.kevlar, keep_kv="off", spare_ranks=0)
+    keep_kv = "auto" if launch.kevlar.keep_kv == "on" else launch.kevlar.keep_kv
+    kevlar = replace(launch.kevlar, keep_kv=keep_kv, spare_ranks=0)
     plan = replace(plan, kevlar=kevlar, makes_next=False, is_displaced=True, why_idle=assignment.why_idle)
     if (placement := assignment.placement) is None:
         return plan

@@ -23,7 +23,7 @@ _USUAL_GPUS = 8
 
 
 def outlook(flags: Sequence[str]) -> list[str]:
-    """Sentences on replicas, KV cache replication and lost GPUs. Imports SGLang and reads the model's config."""
+    """Sentences on replicas, replication, restarts and lost GPUs. Imports SGLang and reads the model's config."""
     argv = removed_flags.translated(given_flags.with_canonical_names(flags))
     given = given_flags.given(argv)
     if given & {"--stock", "--demo", "--version"} or command_help.is_requested(given):
@@ -33,7 +33,8 @@ def outlook(flags: Sequence[str]) -> list[str]:
         return ["This command starts no worker group on this host"]
     try:
         plan, launch = prepared(argv)
-        return [_replicas(plan, launch), f"KV cache replication is {_replication(plan, launch)}", *_losses(plan)]
+        replication = f"KV cache replication is {_replication(plan, launch)}"
+        return [_replicas(plan, launch), replication, *_restart(launch), *_losses(plan)]
     except LaunchRefusedError as refusal:
         return [f"What this command would get is unknown, because this host cannot serve so: {refusal}"]
 
@@ -91,6 +92,14 @@ def _replication(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     from sglang_kevlar.kv.dry_run import replication_outlook
 
     return replication_outlook(plan, launch)
+
+
+def _restart(launch: ResolvedLaunch) -> list[str]:
+    if not is_installed("weights") or launch.server_args.model_path.lower() in ("none", "dummy"):
+        return []
+    from sglang_kevlar.weights.dry_run import restart_outlook
+
+    return [restart_outlook(launch)]
 
 
 def _losses(plan: LaunchPlan) -> list[str]:

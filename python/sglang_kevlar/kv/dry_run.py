@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from sglang_kevlar.config.plan import LaunchPlan
+from sglang_kevlar.kv.persistent.startup import why_not
 from sglang_kevlar.kv.replication import support
 from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch
 from sglang_kevlar.upstream import contract
@@ -19,9 +20,9 @@ def replication_outlook(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     if decision.refusal:
         return f"off: {decision.refusal}"
     if decision.ran_end_to_end:
-        return f"{_state(plan)}. Its kind of KV pool ({setup.pools[0]}) ran end to end with a tiny model"
+        return f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) ran end to end with a tiny model"
     return (
-        f"{_state(plan)}. Its kind of KV pool ({setup.pools[0]}) never ran end to end, so it is replicated "
+        f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) never ran end to end, so it is replicated "
         "only if the self-check at startup proves the result"
     )
 
@@ -48,7 +49,9 @@ def _switched_off(plan: LaunchPlan) -> str:
     )
 
 
-def _state(plan: LaunchPlan) -> str:
-    if plan.kevlar.worker_groups == 1 and plan.kevlar.advertise is None:
+def _state(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
+    if plan.kevlar.worker_groups != 1 or plan.kevlar.may_have_partner:
+        return "on"
+    if plan.kevlar.keep_kv == "off" or (contract.holds("persistent-kv") and why_not(plan, launch.view) is None):
         return "possible, once there is a second worker group on this host or another"
-    return "on"
+    return "on, to this host's memory, which outlives a crash of the replica"

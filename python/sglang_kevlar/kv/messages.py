@@ -54,10 +54,12 @@ class ShadowPlanReq(BaseReq, kw_only=True, tag="ShadowPlanReq"):  # type: ignore
 
     #: Name of the weights that the group serves. Empty during a weight update, when the group replicates no KV.
     content: str
-    #: None: the group's KV is not replicated
+    #: None: the group has no partner
     target: ShadowTarget | None = None
     #: Whether some groups may still have KV from before a flush. If so, the group copies no KV until the next plan.
     flushing: bool = False
+    #: Changes with each flush, so that a new rank knows whether its group has missed one. Empty if that is unknown.
+    last_flush: str = ""
 
 
 #: for `worker.messages.register_wire_types`

@@ -2,18 +2,30 @@
 
 from __future__ import annotations
 
+import logging
+from typing import Any
+
+import msgspec
+
+from sglang_cpu import cgroups
+from sglang_kevlar.config import group_count
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.kv import transport
 from sglang_kevlar.kv.disaggregation import launch as disaggregation
+from sglang_kevlar.kv.replication.host_memory import PINNED_BYTES, RANK_BYTES, HostBudget
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
+
+logger = logging.getLogger(__name__)
+
+STORE = "sglang_kevlar.kv.replication.store_process"
 
 
 class KVPreparation(PreparationPlugin):
-    """Checks the transport of KV cache replication, and plans PD disaggregation."""
+    """Checks the transport of KV cache replication, and plans its stores and PD disaggregation."""
 
     def check_flags(self, kevlar: KevlarArgs, request: LaunchRequest) -> None:
-        if kevlar.shadow_memory != 0 and (kevlar.worker_groups > 1 or kevlar.advertise is not None):
+        if kevlar.shadow_memory != 0 and kevlar.may_have_partner:
             try:
                 transport.require(kevlar.shadow_transport)
             except transport.TransportError as error:
@@ -21,7 +33,7 @@ class KVPreparation(PreparationPlugin):
 
     def extend_plan(self, plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
         return disaggregation.decided(
-            plan,
+            _with_stores(plan, launch) if plan.stores else plan,
             launch.server_args,
             launch.view,
             launch.argv,
@@ -37,3 +49,39 @@ class KVPreparation(PreparationPlugin):
         from sglang_kevlar.kv.persistent.startup import why_not  # imports SGLang
 
         return why_not(plan, launch.view)
+
+
+def _with_stores(plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
+    here = msgspec.structs.replace(plan, join=launch.join)  # a node has only some ranks of its group
+    budget = host_budget(here, launch.view, cgroups.available_memory())
+    if (given_gib := plan.kevlar.shadow_memory) is not None:
+        # With MLA, the ranks of an attention DP rank fill one store.
+        sharers = plan.tp_size // plan.attn_dp_size if _has_mla(launch) else 1
+        if warning := budget.warning(max(1, len(here.stores) // sharers), given_gib):
+            logger.warning("%s.", warning)
+    helpers = [*plan.helpers, *(f"{STORE} {name}" for name in here.stores)]
+    return msgspec.structs.replace(plan, helpers=helpers, store_memory=budget.for_stores)
+
+
+def host_budget(plan: LaunchPlan, view: Any, free: int) -> HostBudget:
+    """``view``: SGLang's effective arguments. ``free``: bytes of host memory."""
+    groups = plan.kevlar.worker_groups
+    ranks, hicache = groups * len(plan.ranks), 0.0
+    if view.enable_hierarchical_cache:
+        # What --hicache-ratio takes is unknown until the KV pool is sized, so only the running stores yield to that.
+        hicache = ranks * view.hicache_size * group_count.GB or groups * (view.hicache_host_memory_fraction or 0) * free
+    return HostBudget(
+        free=free,
+        ranks=ranks * (RANK_BYTES if plan.on_device else group_count.RANK_OVERHEAD_BYTES),
+        pinned=ranks * PINNED_BYTES * plan.on_device,
+        hicache=int(hicache),
+        offloaded=int(ranks * view.cpu_offload_gb * group_count.GB),
+        reserved=group_count.kept_free(view),
+    )
+
+
+def _has_mla(launch: ResolvedLaunch) -> bool:
+    from sglang.srt.arg_groups.model_override_base import model_config_of
+
+    has_model = launch.server_args.model_path.lower() not in ("none", "dummy")
+    return has_model and model_config_of(launch.server_args).attention_arch.name == "MLA"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from pathlib import Path
 from typing import Any
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
@@ -21,7 +22,7 @@ def kv_request_hooks(paths: Paths) -> list[MakeHooks]:
 
 class KvPlugin(ServerPlugin):
     def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
-        self._ranks = plan.ranks
+        self._ranks, self._stores = plan.ranks, plan.stores
         self._paths = paths
         self._shadows = ShadowReader(plan, paths)
 
@@ -37,6 +38,9 @@ class KvPlugin(ServerPlugin):
         for group in self._local_groups.table.groups.keys() - set(serving):
             for rank in self._ranks:
                 disown(self._paths.pool(group, rank))
+        # A store without a rank then gives its memory back. The other labels return when the flush has ended.
+        for store in self._stores:
+            Path(self._paths.store_label(store)).unlink(missing_ok=True)
 
     def status(self) -> dict[str, Any]:
         return {"hand_overs": self._handoffs.record.status() if self._roles.is_configured else None}

@@ -16,11 +16,14 @@ from pathlib import Path
 from typing import Any, Self
 
 import httpx
+import psutil
 
 from kevlar_testing import warm
 from kevlar_testing.net.hosts import Host
 from kevlar_testing.ports import free_port
 from kevlar_testing.processes import command_line
+from kevlar_testing.waiting import eventually
+from sglang_kevlar.config.plan import store_name
 
 START_TIMEOUT = 300.0
 #: Tests kill far more often than the default restart backoff, of up to 30 s, is meant for.
@@ -171,6 +174,15 @@ class Server:
         """The pid of the serving frontend, which is older than the standby frontend."""
         found = [pid for pid in self.descendants() if "entrypoints.frontend" in command_line(pid)]
         return min(found, key=lambda pid: int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]))
+
+    def store_pid(self, group: int) -> int:
+        """The pid of the store of the group's first rank. Waits for a restart of that process."""
+
+        def find() -> list[int]:
+            children = psutil.Process(self.process.pid).children()
+            return [child.pid for child in children if store_name(group, 0) in command_line(child.pid)]
+
+        return eventually(find, START_TIMEOUT)[0]
 
     def wait_idle(self) -> None:
         """No group runs a request. /health returns after the first group's response, while other probes still run."""

@@ -36,8 +36,14 @@ def flush(server: Server) -> None:
 
 
 def wait_linked(server: Server) -> None:
+    """Each group replicates to a partner, or a lone group to its own store."""
+
+    def are_linked(status: dict[str, Any]) -> bool:
+        targets = {group["id"]: (group["shadow"] or {}).get("to") for group in status["groups"]}
+        return all(to is not None and (to != group or len(targets) == 1) for group, to in targets.items())
+
     server.wait_ready()
-    server.wait(lambda s: all((g["shadow"] or {}).get("to") is not None for g in s["groups"]), "shadow links", 60)
+    server.wait(are_linked, "shadow links", 60)
 
 
 def max_recomputed(server: Server) -> int:

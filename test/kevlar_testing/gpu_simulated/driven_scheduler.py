@@ -8,6 +8,7 @@ from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -154,6 +155,7 @@ class Shadow:
     """Stands in for `RankShadow`: exports KV, and receives none from other groups."""
 
     awaited = ()
+    inheritance = SimpleNamespace(unproven_passes=0)
 
     def __init__(self, exporter: Exporter) -> None:
         self.exporter = exporter

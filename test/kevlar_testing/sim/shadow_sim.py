@@ -1,4 +1,5 @@
-"""KV cache replication among three groups (`test_shadow_sim`). Each has the real `kv.replication.rank.RankShadow` with
+"""KV cache replication among three groups (`test_shadow_sim`), whose stores outlive their crashes. Each has
+ the real `kv.replication.rank.RankShadow` with
 its sender, store, exporter, lookups and promoter, stepped manually over a faulty network, transfer windows and clock.
 
 Invariants: after any fault, KV in a store or a cache is bit for bit the KV of the tokens under which it is found. Once
@@ -9,11 +10,13 @@ target lacks.
 from __future__ import annotations
 
 import operator
+import tempfile
 import threading
 import time
 import zlib
 from array import array
 from contextlib import ExitStack
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -53,18 +56,29 @@ class Stepped(sender.ShadowSender):
 class SteppedStore(StoreClient):
     """No process and no thread: a call is direct, and the world calls the server's `_step`."""
 
-    def __init__(self, spec: store_service.StoreSpec, *_: Any) -> None:
-        self.service = store_service.StoreService(spec)
-        self.memory, self._lock, self._pinned_blocks = self.service.store.memory, threading.RLock(), 0
+    def __init__(self, services: dict[str, Any], spec: store_service.StoreSpec, address: str, *_: Any) -> None:
+        """``services``: by address, those that earlier ranks have left."""
+        if (service := services.get(address)) is None:
+            service = services[address] = store_service.StoreService(spec)
+        else:
+            service._network = store_service.Network(spec.key)  # a simulated port belongs to one epoch
+        service.attach(spec)
+        self.service, self.memory, self._channel = service, service.store.memory, True
+        self._lock, self._pinned_blocks = threading.RLock(), 0
 
     def start(self) -> None:
         pass
+
+    _map = _unmap = start
 
     def _call(self, when_empty: Any, method: str, *arguments: Any) -> Any:
         return operator.attrgetter(method)(self.service)(*arguments)
 
 
 class ShadowWorld:
+    #: the folder with the labels of the stores
+    labels: str
+
     def __init__(self, seed: int, only: frozenset[str] | None = None) -> None:
         self.faults = Faults(seed, only)
         self.clock = Clock()
@@ -105,6 +119,12 @@ class ShadowWorld:
 
     def shadow_counters(self, group: int, epoch: int, rank: int) -> str:
         return "/nowhere/counters"
+
+    def store(self, name: str) -> str:
+        return name
+
+    def store_label(self, name: str) -> str:
+        return f"{self.labels}/{name}"
 
     def listen(self, endpoint: str) -> Any:
         return StoreSocket(self.network, self.stepped, endpoint)
@@ -153,6 +173,8 @@ class ShadowWorld:
         dead = self.ranks.pop(group)
         preferred_group = self.plans.targets.get(group)
         dead.end()
+        for sender_of in list(dead.server._sessions):
+            dead.server._close(sender_of)
         place = self.channel(group, dead.epoch, "")
         del self.network.stores[place]
         self.network.stores.pop(over_tcp(place), None)
@@ -282,7 +304,7 @@ class ShadowWorld:
             if link is not None:
                 assert link.used <= outgoing.window_bytes
                 assert 0 <= link.in_flight_tokens * LAYOUT.token_bytes <= outgoing.window_bytes
-            assert len(rank.server._sessions) < GROUPS, "sessions of what is gone"
+            assert len(rank.server._sessions) <= GROUPS, "sessions of what is gone"
             assert len(rank.store) <= self.capacity
         if self.faults.step % CHECK_INTERVAL_STEPS == 0:
             self.look()
@@ -349,6 +371,7 @@ def simulate(seed: int, only: frozenset[str] | None = None, steps: int = STEPS) 
     """Raises AssertionError, with the world in the error's ``world``."""
     with ExitStack() as stack:
         world = ShadowWorld(seed, only)
+        world.labels = stack.enter_context(tempfile.TemporaryDirectory())
         replacements = [
             (clock, "monotonic", world.clock.monotonic),
             (time, "thread_time", world.clock.thread_time),
@@ -360,7 +383,7 @@ def simulate(seed: int, only: frozenset[str] | None = None, steps: int = STEPS) 
             (exporter, "DECODE_INTERVAL_STEPS", 1),
             (insertion, "evict_from_tree_cache", lambda tree, tokens: tree.evict(tokens)),
             (rank_module, "ShadowSender", Stepped),
-            (rank_module, "StoreClient", SteppedStore),
+            (rank_module, "StoreClient", partial(SteppedStore, {})),
             (links, "choose", world.transport),
             (transport, "xxh3_64_intdigest", zlib.crc32),  # which `shadow_network` can forge
             (rank_module, "min_over_dp_rank", lambda numbers: numbers),

@@ -71,6 +71,14 @@ def test_plans_pause_replication_during_a_flush():
         assert sent_plans(plans, {0: 1, 1: 1}) == {}
 
 
+def test_a_group_that_was_down_during_a_flush_gets_another_name_of_the_last_flush():
+    plans = plans_of()
+    first, second = (changed_plans(plans, [channel(0, epoch)])[0][1].last_flush for epoch in (1, 2))
+    for plans.flushing in (True, False):
+        changed_plans(plans, [])
+    assert first == second != changed_plans(plans, [channel(0, 3)])[0][1].last_flush
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_applying_all_changed_plans_yields_the_full_assignment(seed):
     dice = random.Random(seed)

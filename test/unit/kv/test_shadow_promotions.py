@@ -18,6 +18,7 @@ from sglang_kevlar.kv.persistent import insertion
 from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
 from sglang_kevlar.kv.replication import lookup, promotion_queue
 from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.inheritance import Inheritance
 from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq, PromoteRoundReq
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds
@@ -54,7 +55,9 @@ class World:
         self.rank.lookups = Lookups(self.store, BLOCK, BLOCK_BYTES, tree, lambda: self.audit, self.counters)
         self.rank.awaited = KvPrefetcher(self.rank.lookups)
         self.rank.promotions = PromotionQueue(self.rank.lookups, BLOCK_BYTES, lambda: True)
-        self.rank.content = "old"
+        self.rank.content, self.rank._fallback = "old", None
+        self.rank.inheritance = Inheritance("/nowhere/label", [], is_wanted=False)
+        self.rank.inheritance.follow(ShadowPlanReq(content="old"))
         self.rank._flushing = self.rank._flushed = False
         self.rank.exporter, self.rank._sender = Mock(Exporter), Mock(ShadowSender)
         self.spare = 1000

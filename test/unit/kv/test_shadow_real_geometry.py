@@ -7,6 +7,7 @@ import pytest
 from kevlar_testing.real_geometry import BLOCK, LLAMA_70B, QWEN3_8B, QWEN3_235B, Replica, launches_per_copy
 from sglang_kevlar.core.prefill_time import Prefill
 from sglang_kevlar.kv.replication.budget import StoreBudget
+from sglang_kevlar.kv.replication.host_memory import INDEX_BYTES
 from sglang_kevlar.kv.replication.payoff import SAMPLE_LIFETIME_S, SAMPLES, Payoff, Speeds
 
 pytestmark = pytest.mark.gate
@@ -34,7 +35,7 @@ def test_a_copy_takes_four_launches_at_most(model):
 def test_a_store_is_as_large_as_the_pool_within_a_quarter_of_the_free_memory_unless_its_size_is_given():
     block_bytes = LLAMA_70B.layout.block_bytes
     assert LLAMA_70B.store_blocks() == LLAMA_70B.pool_tokens // BLOCK
-    assert LLAMA_70B.store_blocks(64 << 30) == (2 << 30) // block_bytes
+    assert LLAMA_70B.store_blocks(64 << 30) == (2 << 30) // (block_bytes + INDEX_BYTES)
     assert LLAMA_70B.store_blocks(64 << 30, shadow_memory=7.0) == (7 << 30) // block_bytes
 
 

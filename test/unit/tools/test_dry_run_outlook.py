@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -42,15 +43,44 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
         f"llama-f32 {two} --shadow-memory 0": "is off: --shadow-memory 0",
         f"llama-f32 {two} --disable-features kv-promotion": "is off: the optional feature kv-promotion",
         "llama-f32 --worker-groups 2": "is on. Its kind of KV pool (MHATokenToKVPool)",
+        "llama-f32 --worker-groups 1 --disable-features persistent-kv --load-format presharded": "is on, to this host",
         "llama-f32 --worker-groups 1 --tp-size 2": "is possible, once there is a second worker group",
     }
     done = warm.program(UNIT_PROGRAMS / "print_outlooks.py", *(f"--model-path {models}/{case}" for case in cases))
     assert done.returncode == 0, done.stderr[-3000:]
     outlooks = [json.loads(line) for line in done.stdout.splitlines()]
-    for expected, (_, replication, loss) in zip(cases.values(), outlooks, strict=True):
+    for expected, (_, replication, _, loss) in zip(cases.values(), outlooks, strict=True):
         assert replication.startswith(f"KV cache replication {expected}") and "no GPU" in loss
+    assert outlooks[-2][2] == "A restart loads the presharded weights"
+    assert "--load-format presharded shortens that" in outlooks[-1][2] and outlooks[-1][2].endswith("support a CPU")
     assert outlooks[-1][0].startswith("This command starts 1 worker group on the CPU")
     assert outlooks[-1][0].endswith("A host with 8 GPUs has capacity for 4")
+
+
+@pytest.mark.parametrize(
+    ("flags", "model", "advice"),
+    [
+        ({}, {}, "(--weight-cache-mode client) avoid that"),
+        ({}, {"quantization": "fp8", "config": {"weight_block_size": [128, 128]}}, "client) avoid that"),
+        ({}, {"quantization": "modelopt_fp4"}, "do not support the quantization modelopt_fp4"),
+        ({}, {"is_fp4_experts": True}, "do not support FP4 experts"),
+        ({"speculative_algorithm": "EAGLE"}, {}, "do not support speculative decoding"),
+        ({"weight_cache_mode": "client"}, {}, "maps the weights from SGLang's weight cache daemons"),
+    ],
+)
+def test_a_dry_run_names_the_faster_load_that_fits_a_gpus_command(monkeypatch, flags, model, advice):
+    from sglang_kevlar.weights import dry_run as weights
+
+    config = SimpleNamespace(quantization_config=model.get("config"))
+    model = SimpleNamespace(**{"quantization": None, "hf_config": config} | model)
+    monkeypatch.setattr(weights.ModelConfig, "from_server_args", lambda _: model)
+    view = dict.fromkeys(
+        ("weight_cache_mode", "load_format", "speculative_algorithm", "enable_eplb", "elastic_ep_backend")
+    )
+    text = weights.restart_outlook(
+        SimpleNamespace(view=SimpleNamespace(device="cuda", **view | flags), server_args=None)
+    )
+    assert text.endswith(advice) and ("--load-format presharded" in text) == ("not support" in advice)
 
 
 def test_a_dry_run_of_a_frontend_does_not_wait_for_workers(monkeypatch):

@@ -29,9 +29,7 @@ def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
     found = recommended.gpu_counts()
     text = " ".join((ROOT / page).read_text().split())
     assert f"applies to {found.replicated} of the {len(recommended.commands())} " in text
-    assert f"or {found.replicated_with_second_host} with a second host" in text
-    proven, replicated = found.end_to_end_with_second_host, found.replicated_with_second_host
-    assert f"For {proven} of these {replicated}, the kind of KV pool ran end to end" in text
+    assert f"For {found.end_to_end} of these {found.replicated}, the kind of KV pool ran end to end" in text
     assert f"{found.one_replica} of those commands get one replica" in text
     assert f"for {found.outage} a lost GPU is an outage" in text
 
@@ -39,14 +37,9 @@ def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
 def test_the_table_of_the_limits_page_is_current():
     found, text = recommended.gpu_counts(), (ROOT / "docs/reference/limits.md").read_text()
     accepted = [command for command in recommended.commands() if recommended.judge(command)[0] != "refused"]
-    tested = found.end_to_end, found.end_to_end_with_second_host
-    replicated = found.replicated, found.replicated_with_second_host
-    rows = {
-        "end to end": tested,
-        "compressed KV": [each - known for each, known in zip(replicated, tested, strict=True)],
-        "Off": [len(accepted) - each for each in replicated],
-    }
-    assert [name for name, (one, two) in rows.items() if f"{name} | {one} | {two} |" not in text] == []
+    rows = {"end to end": found.end_to_end, "compressed KV": found.replicated - found.end_to_end}
+    rows["Off"] = len(accepted) - found.replicated
+    assert [name for name, count in rows.items() if f"{name} | {count} |" not in text] == []
     larger = sum(command.has_one_replica and command.shrinks == "on larger GPUs" for command in accepted)
     assert f"Another {larger} can shrink only on larger GPUs" in text
 
@@ -55,7 +48,7 @@ def test_the_table_of_the_limits_page_is_current():
     ("model", "line", "outlook"),
     [
         ("Granite", 0, "two replicas; KV cache replication; a lost GPU leaves one replica; a replica takes 1 x H200"),
-        ("K2-Horizon", 0, "one replica; KV cache replication with a second host; restarts in a smaller layout"),
+        ("K2-Horizon", 0, "one replica; KV cache replication to its own host's memory; restarts in a smaller layout"),
         ("Hy4", 0, "two replicas; KV cache replication, if its self-check passes;"),
         ("Muse", 1, "two replicas; no KV cache replication (--enable-unified-memory is not supported)"),
         ("Kimi-K3.1", 1, "one replica; no KV cache replication (KV is not reused with --dcp-size); a lost GPU is an"),

@@ -224,6 +224,7 @@ def why_not(plan: LaunchPlan, args: ServerArgs) -> str | None:
     """Why the KV pool cannot be persistent with these arguments, or None if it can."""
     reasons = {
         "--keep-kv off": plan.kevlar.keep_kv == "off",
+        "the group has left its own devices": plan.is_displaced,
         "it is unverified on GPUs (enable it with --keep-kv on)": plan.on_device and plan.kevlar.keep_kv != "on",
         "--pp-size with data-parallel attention": plan.pp_size > 1 and plan.attn_dp_size > 1,
         "--pp-size with speculative decoding": plan.pp_size > 1 and args.speculative_algorithm is not None,

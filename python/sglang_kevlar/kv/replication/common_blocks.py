@@ -34,6 +34,8 @@ class Reserved(NamedTuple):
     slots: list[int]
     #: of the pinned blocks
     checksums: list[int]
+    #: what the slots index; None if there are none
+    memory: np.ndarray | None
 
 
 class CommonBlocks:
@@ -51,19 +53,22 @@ class CommonBlocks:
         self._shared = shared
         self._stage, self._stages = stage, stages
         self._least = least
-        self._memory = None if store is None else store.memory
+        #: None outside `held`: a mapping would keep the memory of a store that was killed
+        self._memory: np.ndarray | None = None
 
     @contextmanager
     def held(self, keys: Sequence[bytes]) -> Iterator[list[int]]:
         """Pin the longest prefix of ``keys`` that is intact in every store, and yield its slots."""
         own = [] if self._store is None else self._store.pin(keys)
         try:
+            slots, self._memory = self._locate(own, len(keys))
             if self._shared:
-                yield self._exchange_slots(own, len(keys))
+                yield slots
                 self._least(np.zeros(1, np.int64))  # barrier: all ranks have finished reading
             else:
-                yield own[: int(self._least(np.array([len(own)]))[0])]
+                yield slots[: int(self._least(np.array([len(slots)]))[0])]
         finally:
+            self._memory = None
             if self._store is not None:
                 self._store.unpin(keys[: len(own)])
 
@@ -75,21 +80,21 @@ class CommonBlocks:
 
     def read(self, slots: Sequence[int]) -> np.ndarray:
         """A copy of blocks: uint8 (blocks, block bytes)."""
-        assert self._memory is not None
-        return np.asarray(self._memory[slots])
+        return np.empty((0, self._block_bytes), np.uint8) if self._memory is None else np.asarray(self._memory[slots])
 
     # -- `held` and `read` in three parts, of which the slow one runs in other threads
 
     def reserve(self, keys: Sequence[bytes]) -> Reserved:
         """A collective call. The blocks stay pinned until `release`."""
         own, sums = ([], []) if self._store is None else self._store.pin_unverified(keys)
-        return Reserved(keys[: len(own)], self._exchange_slots(own, len(keys)) if self._shared else own, sums)
+        slots, memory = self._locate(own, len(keys))
+        return Reserved(keys[: len(own)], slots, sums, memory)
 
     def copy(self, reserved: Reserved, first: int, out: np.ndarray) -> int:
         """Fill ``out`` with the blocks from ``first`` on. Returns how many leading ones are intact."""
-        assert self._memory is not None
+        assert reserved.memory is not None
         part = slice(first, first + len(out))
-        self._memory.take(reserved.slots[part], 0, out, "clip")  # the default mode would copy twice
+        reserved.memory.take(reserved.slots[part], 0, out, "clip")  # the default mode would copy twice
         if self._store is None:
             return len(out)
         slots = reserved.slots[part]
@@ -104,14 +109,16 @@ class CommonBlocks:
                 self._store.remove_damaged(reserved.pinned[intact])
         return common
 
-    def _exchange_slots(self, own: list[int], max_blocks: int) -> list[int]:
-        """Share the block count and the slots of each stage's store with the other ranks."""
+    def _locate(self, own: list[int], max_blocks: int) -> tuple[list[int], np.ndarray | None]:
+        """The slots that this rank reads, and their memory. A collective call if the ranks share a store."""
+        memory = self._store.memory if self._store is not None and own else None
+        if not self._shared:
+            return own, memory
         local = np.full((self._stages, 3 + max_blocks), _NO_VALUE)
         if self._store is not None:
-            local[self._stage, : 3 + len(own)] = [len(own), os.getpid(), self._store.descriptor, *own]
+            local[self._stage, : 3 + len(own)] = [len(own), os.getpid(), self._store.descriptor if own else -1, *own]
         reduced = self._least(local)
         _, process, descriptor, *slots = reduced[self._stage].tolist()
-        if self._memory is None:
-            flat = np.memmap(f"/proc/{process}/fd/{descriptor}", dtype=np.uint8, mode="r")
-            self._memory = flat.reshape(-1, self._block_bytes)
-        return slots[: int(reduced[:, 0].min())]
+        if (count := int(reduced[:, 0].min())) and memory is None:
+            memory = np.memmap(f"/proc/{process}/fd/{descriptor}", np.uint8, "r").reshape(-1, self._block_bytes)
+        return slots[:count], memory

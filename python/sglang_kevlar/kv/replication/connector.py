@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.config.files import read_json_if_exists
+from sglang_kevlar.config.plan import store_name
 from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, SHADOW_ENDPOINT
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.connector import PersistentKVConnector
@@ -28,6 +31,7 @@ from sglang_kevlar.worker.interfaces import Check, Handler, KVConnector
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
     from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.server_args import ServerArgs
 
 
 class ReplicationConnector(KVConnector):
@@ -44,13 +48,20 @@ class ReplicationConnector(KVConnector):
         """``persistent`` must be before this connector in the scheduler's list. ``faults`` damages what is sent."""
         self._incarnation, self._rank, self._persistent, self._faults = incarnation, rank, persistent, faults
 
+    def around_init(self, server_args: ServerArgs) -> AbstractContextManager[None]:
+        if self._incarnation.afresh:  # already now, because this start may fail and the next one is no operator's
+            self._give_up_store()
+        return nullcontext()
+
     def handlers(self) -> Mapping[type, Handler]:
         return {PromoteReq: self._promote, PromoteRoundReq: self._promote, ShadowPlanReq: self._on_plan}
 
     def start(self, scheduler: Scheduler) -> bool:
         incarnation, persistent = self._incarnation, self._persistent
-        place = (incarnation.plan, incarnation.paths, incarnation.group, incarnation.epoch, self._rank)
-        self.shadow, promoter = replication.start(scheduler, *place, self._faults)
+        is_persistent = persistent.pool is not None
+        self.shadow, promoter = replication.start(scheduler, incarnation, self._rank, is_persistent, self._faults)
+        if self.shadow is None:
+            self._give_up_store()
         if promoter is None:
             return False
         self._scheduler, self.promoter = scheduler, promoter
@@ -62,6 +73,12 @@ class ReplicationConnector(KVConnector):
             self.shadow.follow_payoff()
         persistent.restores_lazily = False  # promotions are for what the radix tree lacks
         return True
+
+    def _give_up_store(self) -> None:
+        """No rank inherits the store's KV, and its memory is given back once this rank is not attached."""
+        incarnation = self._incarnation
+        name = store_name(incarnation.group, self._rank - incarnation.plan.ranks.start)
+        Path(incarnation.paths.store_label(name)).unlink(missing_ok=True)
 
     def local_sources(self) -> Collection[int] | None:
         """The groups of this launch that replicate their KV to this rank. None if the rank has no store."""
@@ -89,6 +106,8 @@ class ReplicationConnector(KVConnector):
     def _promote(self, order: PromoteReq | PromoteRoundReq) -> None:
         if not all(map(contract.holds, self.needs)):
             return  # an earlier message of this step has switched them off
+        if self.shadow is not None and not (isinstance(order, PromoteReq) and order.ahead):
+            self.shadow.inheritance.before_promotion()
         if isinstance(order, PromoteRoundReq):
             self.promoter.next_round(order.orders)
         else:
@@ -99,7 +118,7 @@ class ReplicationConnector(KVConnector):
             self.shadow.follow(plan)
 
     def stored_tokens(self, request: Any) -> int:
-        return 0 if self.shadow is None else self.shadow.lookups.stored_tokens(request, self.shadow.content)
+        return 0 if self.shadow is None else self.shadow.stored_tokens(request)
 
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
         if self.shadow is None:
@@ -136,6 +155,8 @@ class ReplicationConnector(KVConnector):
             if not is_decode:
                 self.shadow.follow_payoff()
             self.shadow.exporter.before_result(batch)
+            if self.shadow.inheritance.unproven_passes:
+                self.shadow.inheritance.on_unproven_pass()
         if not is_decode:
             self.promoter.auditor.before_result(batch)
 
@@ -155,9 +176,10 @@ class ReplicationConnector(KVConnector):
 
     def switch_off(self) -> list[Any]:
         self.close()
+        self._give_up_store()
         held = [] if self.shadow is None else self.shadow.promotions.release("")
         self.shadow = None
-        vars(self).pop("promoter", None)  # frees the store's memory
+        vars(self).pop("promoter", None)  # it may have the store's memory mapped
         return held
 
     def close(self) -> None:

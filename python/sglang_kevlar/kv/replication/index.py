@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from array import array
 from collections.abc import Collection, Sequence
 
 import msgspec
@@ -48,7 +49,11 @@ class StoreIndex:
         assert capacity > 0
         self.capacity = capacity
         self._blocks: dict[bytes, Block] = {}
-        self._free = list(range(capacity - 1, -1, -1))
+        #: slots without a block: those that still take memory, and those that take none
+        self._free: list[int] = []
+        self._unallocated = array("q", range(capacity - 1, -1, -1))
+        #: How many slots may take memory when a block of a finished or of a running request is added.
+        self.finished_limit = self.running_limit = capacity
         #: LRU heap of evictable blocks. Entries may be stale (`_is_current`).
         self._idle: list[tuple[int, bytes]] = []
         self._uses = 0
@@ -63,6 +68,11 @@ class StoreIndex:
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._blocks
+
+    @property
+    def allocated(self) -> int:
+        """How many slots take memory."""
+        return self.capacity - len(self._unallocated)
 
     def keys(self) -> Collection[bytes]:
         """A view that follows all changes."""
@@ -94,7 +104,7 @@ class StoreIndex:
             if parent_block is None:
                 return None, []
             parent_block.children += 1  # already, so that the parent is not evicted for its own child
-        evicted = [] if self._free else self._evict(live)
+        evicted = [] if self._free else self._make_free_slot(live)
         if not self._free:
             if parent_block is not None:
                 parent_block.children -= 1
@@ -108,6 +118,21 @@ class StoreIndex:
         if not live:
             self._mark_evictable(key)
         return slot, evicted
+
+    def _make_free_slot(self, live: bool) -> list[bytes]:
+        """Evict a block or allocate a slot, if either is allowed. Returns the evicted keys."""
+        may_grow = self.allocated < (self.running_limit if live else self.finished_limit)
+        evicted = [] if self.allocated < self.finished_limit else self.evict(live and not may_grow)
+        if may_grow and not evicted:
+            self._free.append(self._unallocated.pop())
+        return evicted
+
+    def release_slots(self, count: int) -> list[int]:
+        """Up to ``count`` free slots, whose memory the caller gives back."""
+        slots = self._free[-count:]
+        del self._free[-count:]
+        self._unallocated.extend(slots)
+        return slots
 
     def extend_live(self, request: bytes, leaf: bytes) -> None:
         """The context of a running ``request`` now ends with the block ``leaf``, which the store holds."""
@@ -174,6 +199,9 @@ class StoreIndex:
             block.pins -= 1
         self._use(keys)
 
+    def unpin_all(self) -> None:
+        self.unpin([key for key, block in self._blocks.items() if block.pins for _ in range(block.pins)])
+
     def remove(self, key: bytes) -> list[bytes]:
         """Remove a damaged block and its descendants, unless one is pinned. Returns the removed keys."""
         subtree = {key}
@@ -194,10 +222,16 @@ class StoreIndex:
     def clear(self) -> None:
         """Remove all blocks except the pinned ones and their ancestors."""
         self.end_all_live()
-        while (key := self._oldest_idle()) is not None:
-            self._drop(key)
+        if any(block.pins for block in self._blocks.values()):
+            while (key := self._oldest_idle()) is not None:
+                self._drop(key)
+        else:  # block by block, a large store would take longer than a rank waits for a call
+            self._free += [block.slot for block in self._blocks.values()]
+            for each in (self._blocks, self._idle, self._roots):
+                each.clear()
 
-    def _evict(self, live: bool) -> list[bytes]:
+    def evict(self, live: bool) -> list[bytes]:
+        """Drop one block, with ``live`` also one of a running request. Returns its key, or none."""
         victim = self._oldest_idle()
         if victim is None and live:
             victim = self._shortest_live()

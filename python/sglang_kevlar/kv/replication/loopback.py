@@ -27,7 +27,7 @@ class LoopbackSender:
         self.link = ShadowLink(layout.block_bytes, [])
 
     def free_blocks(self) -> int:
-        return len(self._store.memory)
+        return self._store.capacity()
 
     def queue(self, spans: Sequence[Span], rows: Rows) -> None:
         done = 0

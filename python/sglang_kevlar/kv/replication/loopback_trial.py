@@ -78,9 +78,11 @@ class LoopbackTrial:
         """The most tokens that fit into the pool and the store of every rank."""
         yield []
         checkpoints, tokens = self.promoter.checkpoints, self.max_tokens
+        if self.shadow is not None:
+            self.shadow.store.wait_until_started()
         if self.shadow is not None and self.shadow.has_rows:
             reserved = 0 if checkpoints is None else KEPT_CHECKPOINTS * checkpoints.blocks
-            tokens = min(tokens, (len(self.shadow.store.memory) - reserved) * self.block - self._margin_tokens)
+            tokens = min(tokens, (self.shadow.store.capacity() - reserved) * self.block - self._margin_tokens)
         return int(min(gather_from_ranks(tokens)))
 
     def replicate(self, tokens: int) -> Steps[Context]:
@@ -88,7 +90,7 @@ class LoopbackTrial:
         grid = self.block if self.promoter.checkpoints is None else self.promoter.checkpoints.grid_tokens
         longest = yield from self.longest_context()
         if (length := min(math.ceil(tokens / grid), longest // grid) * grid) <= 0:
-            raise CannotCheckError("--shadow-memory, the KV pool or the context length is too small")
+            raise CannotCheckError("the store, the KV pool or the context length is too small")
         with nullcontext() if self.shadow is None else self.shadow.replicating_to_itself(CHECK_CONTENT):
             return (yield from self.compute(length))
 

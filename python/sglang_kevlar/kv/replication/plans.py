@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
@@ -29,12 +30,16 @@ class ShadowPlans:
         self.targets: dict[int, int] = {}
         #: whether the groups are being flushed
         self.flushing = False
+        #: Random, because a new frontend does not know of earlier flushes.
+        self._last_flush = secrets.token_hex(8)
 
     def news(self, channels: Iterable[Channel], draining: Collection[int]) -> list[tuple[Channel, ShadowPlanReq]]:
         """The plans that have changed, with the channels to send them to.
 
         ``channels`` are those of up-to-date groups.
         """
+        if self.flushing:
+            self._last_flush = secrets.token_hex(8)
         up = {channel.group: channel for channel in channels}
         # KV is only valid with the same weights, SGLang-Kevlar version and layout, so groups that differ in any of
         # these cannot be partners. All go into the field `version`, which `partners` compares.
@@ -55,7 +60,9 @@ class ShadowPlans:
             target = up.get(self.targets.get(group, -1))
             named = names[group] if channel.lifecycle.weights else ""
             shadow_target = target and self._target(channel, target)
-            plan = ShadowPlanReq(content=named, target=shadow_target, flushing=self.flushing)
+            plan = ShadowPlanReq(
+                content=named, target=shadow_target, flushing=self.flushing, last_flush=self._last_flush
+            )
             wanted[channel.group, channel.epoch] = plan
             before = self._sent.get((channel.group, channel.epoch))
             if before is None or (before.content, before.target, before.flushing) != (

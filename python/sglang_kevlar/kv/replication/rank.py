@@ -1,4 +1,4 @@
-"""One rank's part in KV cache replication: it sends its own KV, stores another group's, and promotes stored KV."""
+"""One rank's part in KV cache replication: it sends its KV to a partner's store or its own, and promotes stored KV."""
 
 from __future__ import annotations
 
@@ -11,22 +11,26 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import numpy as np
 from sglang.srt.managers.io_struct import AbortReq, FlushCacheReqInput, GetInternalStateReq, OpenSessionReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.config import keys
-from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.config.plan import LaunchPlan, Paths, store_name
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq
 from sglang_kevlar.kv.persistent.prefetch import Context, KvPrefetcher
+from sglang_kevlar.kv.persistent.startup import weight_files
 from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS, CheckpointSender
 from sglang_kevlar.kv.replication.checkpoints import Checkpoints
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.description import Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.host_memory import INDEX_BYTES
+from sglang_kevlar.kv.replication.inheritance import Inheritance
 from sglang_kevlar.kv.replication.keys import block_tokens
 from sglang_kevlar.kv.replication.links import LOOPBACK, Links
 from sglang_kevlar.kv.replication.lookup import CheckpointShape, Lookups, PromoteReq
@@ -41,6 +45,7 @@ from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.replication.store_client import StoreClient
 from sglang_kevlar.kv.replication.store_service import StoreSpec
 from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.runtime.bootstrap import Incarnation
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
 from sglang_kevlar.worker.collectives import min_over_dp_rank, min_over_ranks
 from sglang_kevlar.worker.messages import REQUESTS
@@ -54,8 +59,6 @@ logger = logging.getLogger(__name__)
 ARRIVAL_TIMEOUT_S = 8.0
 #: the interval between searches for KV to promote ahead of a failover
 AHEAD_INTERVAL_S = 0.1
-#: the share of the free host memory that all stores of a launch may take together, unless --shadow-memory is given
-HOST_MEMORY_SHARE = 0.25
 #: frequent messages that concern no request which waits for its promotion
 _OVERTAKE_HELD_REQUESTS = (ShadowPlanReq, GetInternalStateReq, CopyKvReq, OpenSessionReqInput)
 
@@ -76,6 +79,21 @@ class Place:
     is_bigram: bool = False
     checkpoints: Checkpoints | None = None
     microbatches: int = 1
+    #: whether the rank may use the KV that its predecessor has left in the store
+    inherits: bool = False
+    #: whether the rank replicates to its own store while its group has no partner
+    keeps_own_kv: bool = False
+
+    @property
+    def store_name(self) -> str:
+        return store_name(self.group, self.rank - self.plan.ranks.start)
+
+    @property
+    def kept_layout(self) -> Layout:
+        """See `StoreSpec.kept_layout`."""
+        is_sharded = not self.rows.replicated or (self.checkpoints is not None and not self.checkpoints.is_shared)
+        shard = f"pp{self.stage}/{self.plan.pp_size}"
+        return self.layout if is_sharded else msgspec.structs.replace(self.layout, shard=shard)
 
     @property
     def stage(self) -> int:
@@ -98,10 +116,10 @@ class Place:
 
     @property
     def store_blocks(self) -> int:
-        plan, given_gib = self.plan, self.plan.kevlar.shadow_memory
+        plan, given_gib, block_bytes = self.plan, self.plan.kevlar.shadow_memory, self.layout.block_bytes
         if given_gib is None:
             stores = plan.kevlar.worker_groups * math.ceil(len(plan.ranks) / self.sharers)
-            size = HOST_MEMORY_SHARE * plan.free_memory / stores
+            size = plan.store_memory / stores * block_bytes / (block_bytes + INDEX_BYTES)
             if self.shares_only_rows:  # half for the store with the rows, and half for all the others
                 size /= 2 if self.rank == self.storing_rank else 2 * (self.sharers - 1)
         else:
@@ -110,7 +128,7 @@ class Place:
         needed = self.rows.capacity_tokens // self.layout.block_tokens if self.rank == self.storing_rank else 0
         if self.checkpoints is not None:
             needed += KEPT_CHECKPOINTS * self.checkpoints.blocks * self.checkpoints.max_requests
-        return min(int(size) // self.layout.block_bytes, needed)
+        return min(int(size) // block_bytes, needed)
 
 
 class RankShadow:
@@ -144,8 +162,14 @@ class RankShadow:
             raise
         #: where ranks of other hosts reach the store; empty if they cannot
         self.endpoint = "" if tcp_port is None else tcp_port.endpoint
-        spec = StoreSpec(args, key, layout, capacity, paths.channel(group, epoch, f"shadow{rank}"), tcp_port)
-        self.store = StoreClient(spec, self.counters, paths.shadow_counters(group, epoch, rank))
+        near = paths.channel(group, epoch, f"shadow{rank}")
+        spec, name = StoreSpec(args, key, layout, place.kept_layout, capacity, epoch, near, tcp_port), place.store_name
+        self.store = StoreClient(spec, paths.store(name), self.counters, paths.shadow_counters(group, epoch, rank))
+        files = weight_files(scheduler.server_args.model_path)
+        self.inheritance = Inheritance(paths.store_label(name), files, place.inherits)
+        own_store = StoreAddress(str(group), epoch, self.endpoint if args.shadow_transport == "tcp" else near)
+        #: the target while the group has no partner
+        self._fallback = own_store if place.keeps_own_kv else None
         #: the name of the weights; empty while they change
         self.content = ""
         #: whether other groups may still have KV from before a flush, and whether this one was flushed since the plan
@@ -197,7 +221,7 @@ class RankShadow:
         self._sender.start()
 
     def stop(self) -> None:
-        """Stop the threads and the store in the background. The stored KV is lost, as in a crash."""
+        """Stop the threads in the background. The stored KV stays, as after a crash."""
         # The thread must not reference `self`, which would keep the scheduler's pools and process groups alive.
         parts = (self._sender, self.store, self._network)
         threading.Thread(target=_end, args=parts, name="kevlar-shadow-end", daemon=True).start()
@@ -205,7 +229,6 @@ class RankShadow:
     @contextmanager
     def replicating_to_itself(self, content: str) -> Iterator[None]:
         """For the self-check. Contexts of any length are replicated, with checkpoints at the shortest interval."""
-        self.store.wait_until_started()
         sender, sent = LoopbackSender(self.store, self._layout), None
         if (checkpoints := self._checkpoints) is not None:
             sent = CheckpointSender(checkpoints, self._layout.block_tokens, sender, checkpoints.grid_tokens)
@@ -218,19 +241,27 @@ class RankShadow:
             self.exporter = self._serving_exporter
 
     def follow(self, plan: ShadowPlanReq) -> None:
-        if plan.content != self.content or (self._flushed and not plan.flushing):
-            # The stored KV is of other weights, and could only match if their name came back. Or it came from a group
-            # that was flushed later than this one.
+        is_first = not self.inheritance.is_decided
+        # The stored KV is of other weights, and could only match if their name came back. Or it came from a group that
+        # was flushed later than this one.
+        is_stale = is_first or plan.content != self.content or (self._flushed and not plan.flushing)
+        if is_stale and not self.inheritance.accepts(plan):
             self.store.clear()
             self._flushed = False
+        self.inheritance.follow(plan)
         self.content, self._flushing = plan.content, plan.flushing
         self.exporter.set_content(plan.content)
-        self._sender.retarget(None if plan.target is None else self._store_of(plan.target))
+        self._sender.retarget((plan.target and self._store_of(plan.target)) or self._fallback)
 
     def _store_of(self, target: ShadowTarget) -> StoreAddress | None:
         """The store of the target's corresponding rank. None if that rank has no store."""
         endpoint = target.endpoints[self._rank] if self._rank < len(target.endpoints) else ""
         return StoreAddress(target.name, target.epoch, endpoint) if endpoint else None
+
+    def stored_tokens(self, request: Any) -> int:
+        """Only a hint: the first plan may be in the same step as the request, and is not applied yet."""
+        offered = self.inheritance.offered
+        return self.lookups.stored_tokens(request, self.content if offered is None else offered.content)
 
     def local_sources(self) -> set[int]:
         """The groups of this launch that replicate to this rank, or did until they crashed."""
@@ -238,6 +269,8 @@ class RankShadow:
 
     def flushed(self) -> None:
         """The cache was flushed: clear this rank's store, and the replica of this rank's KV."""
+        if self.inheritance.offered is not None:
+            return  # a replayed weight update; the first plan says whether a client has asked for a flush
         self._flushed = True
         self.store.clear()
         self.exporter.forget()
@@ -248,6 +281,9 @@ class RankShadow:
         result: list[Any] = []
         content = "" if self._flushing else self.content
         for message in messages:
+            if isinstance(message, ShadowPlanReq) and self.inheritance.accepts(message):
+                self.follow(message)  # early, because the requests that have waited for this rank follow at once
+                content = self.content
             if isinstance(message, CopyKvEarlyReq):
                 # The last token is computed in any case, for its logits.
                 names = self.lookups.names_of(content, (message.extra_key, message.cache_salt), message.tokens[:-1])
@@ -309,24 +345,21 @@ def _end(sender: ShadowSender, store: StoreClient, network: Network) -> None:
 
 
 def start(
-    scheduler: Scheduler,
-    plan: LaunchPlan,
-    paths: Paths,
-    group: int,
-    epoch: int,
-    rank: int,
-    faults: FaultInjector | None = None,
+    scheduler: Scheduler, incarnation: Incarnation, rank: int, is_pool_persistent: bool, faults: FaultInjector | None
 ) -> tuple[RankShadow | None, Promoter | None]:
     """Start replication on this rank. ``faults`` damages the KV that is sent.
 
     A rank whose rows and checkpoints another rank sends and stores gets only a promoter. If replication is not
     possible, both results are None, and the log says why.
     """
-    if plan.kevlar.shadow_memory == 0 or (plan.kevlar.worker_groups == 1 and plan.kevlar.advertise is None):
+    args = incarnation.plan.kevlar
+    # A persistent pool keeps the KV through a crash without a copy.
+    keeps_own_kv = args.keep_kv != "off" and not is_pool_persistent
+    if args.shadow_memory == 0 or not (args.may_have_partner or keeps_own_kv):
         return None, None
     shadow = promoter = None
     try:
-        shadow, promoter = _make(scheduler, plan, paths, group, epoch, rank, faults)
+        shadow, promoter = _make(scheduler, incarnation, rank, keeps_own_kv, faults)
     except (ValueError, TransportError, keys.ClusterKeyError) as reason:
         logger.warning("KV cache replication is off: %s.", reason)
     # Promotion is a collective, so it must work on all ranks.
@@ -338,15 +371,10 @@ def start(
 
 
 def _make(
-    scheduler: Scheduler,
-    plan: LaunchPlan,
-    paths: Paths,
-    group: int,
-    epoch: int,
-    rank: int,
-    faults: FaultInjector | None,
+    scheduler: Scheduler, incarnation: Incarnation, rank: int, keeps_own_kv: bool, faults: FaultInjector | None
 ) -> tuple[RankShadow | None, Promoter]:
     """Raises ValueError, TransportError or ClusterKeyError with the reason why replication is not possible."""
+    plan = incarnation.plan
     description = describe(scheduler)
     stream = _stream_of_passes(scheduler, plan.pp_size)
     rows, checkpoints = PoolRows(description.only(Slots.FULL), stream), None
@@ -355,7 +383,10 @@ def _make(
     speculative = scheduler.step_tokens, kv_api.has_bigram_keys(scheduler.tree_cache)
     layout = _layout(scheduler, rows, checkpoints, plan)
     microbatches = plan.pp_size + get_parallel().pp_async_batch_depth if plan.pp_size > 1 else 1
-    place = Place(plan, paths, group, epoch, rank, rows, layout, *speculative, checkpoints, microbatches)
+    at = plan, incarnation.paths, incarnation.group, incarnation.epoch, rank
+    # After an operator's restart the fault may be in the stored KV.
+    inherits = plan.kevlar.keep_kv != "off" and not incarnation.afresh
+    place = Place(*at, rows, layout, *speculative, checkpoints, microbatches, inherits, keeps_own_kv)
     if place.sharers > 1:
         if plan.node is not None and len(plan.ranks) % place.sharers:
             raise ValueError("tensor-parallel ranks with the same KV (MLA) share one store, and are on several hosts")

@@ -22,10 +22,11 @@ def check_replication(trial: LoopbackTrial) -> CheckSteps:
         return
     keys = shadow.lookups.names_of(CHECK_CONTENT, (None, context.cache_salt), context.tokens[: context.length])
     slots = shadow.store.pin(keys)
+    stored = shadow.store.memory[slots] if slots else np.empty(0)
     shadow.store.unpin(keys[: len(slots)])
     parts = trial.promoter.description.only(Slots.FULL).parts
     blocks = [_bytes_of(rows).reshape(len(keys), -1) for part in parts for rows in trial.read(context, part)]
-    if not np.array_equal(shadow.store.memory[slots], np.concatenate(blocks, axis=1)):
+    if not np.array_equal(stored, np.concatenate(blocks, axis=1)):
         raise WrongResultError("the replicated KV differs from the pool's")
 
 

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import threading
 from array import array
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import msgspec
 import zmq
@@ -46,7 +48,7 @@ MAX_REPORTED_KEYS = 1 << 17
 MAX_BURST_MESSAGES = 256
 #: concurrent sources; a new session beyond this replaces the oldest
 MAX_SESSIONS = 64
-#: how often the thread checks its timers and whether to stop
+#: how often the thread checks its timers
 POLL_INTERVAL_MS = 500
 #: a session is closed if its source is silent for this long
 SESSION_TIMEOUT_S = 60.0
@@ -101,24 +103,28 @@ class ShadowServer:
         self._thread = threading.Thread(target=self._run, name="kevlar-shadow-server", daemon=True)
 
     def start(self) -> None:
+        self._wake = os.eventfd(0)
         self._thread.start()
 
     def stop(self) -> None:
+        """Returns at once, because a warm standby may be waiting for the store."""
         self._stopping = True
+        os.eventfd_write(self._wake, 1)
         self._thread.join()
+        os.close(self._wake)
 
     def sources(self) -> list[tuple[str, str]]:
         """The launch and the group of each open session. Any thread may call this."""
         return [_source(session.hello) for session in list(self._sessions.values())]
 
     def _run(self) -> None:
-        sockets = [(port.socket, int(zmq.POLLIN)) for port in self._ports]
+        sockets: Any = [(each, int(zmq.POLLIN)) for each in (self._wake, *(port.socket for port in self._ports))]
         while not self._stopping:
             timers_due_in_s = self._timers_run_at + POLL_INTERVAL_MS / 1000 - clock.monotonic()
             zmq.zmq_poll(sockets, max(0, math.ceil(timers_due_in_s * 1000)))
             self._step()
-        for session in self._sessions.values():
-            session.window.close()
+        for sender in list(self._sessions):
+            self._close(sender)
         for port in self._ports:
             port.socket.close()
 
@@ -193,7 +199,8 @@ class ShadowServer:
 
     def _share(self) -> int:
         """The blocks that each source may fill with running requests. Sources without any do not count."""
-        return max(1, len(self._store.memory) // max(1, sum(bool(each.running) for each in self._sessions.values())))
+        sources = sum(bool(each.running) for each in self._sessions.values())
+        return max(1, self._store.capacity(for_running=True) // max(1, sources))
 
     def _transport(self, sender: _Peer, name: str) -> Transport:
         for transport in self._ports[sender[0]].transports:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import itertools
 import mmap
 import threading
 from array import array
@@ -16,6 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sglang_kevlar.kv.replication.host_memory import INDEX_BYTES, Allowance
 from sglang_kevlar.kv.replication.index import Origin, StoreIndex
 from sglang_kevlar.kv.replication.keys import CHECKPOINT_SUFFIX, tokens_before
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
@@ -23,6 +25,8 @@ from sglang_kevlar.kv.transport import TransportError, checksum, checksums, dige
 
 #: KV that is written with one hold of the lock, for which a lookup may have to wait; at least one block
 WRITE_BYTES = 2 << 20
+#: likewise for the memory that is given back, in bytes and in blocks
+RELEASE_BYTES, RELEASE_BLOCKS = 64 << 20, 1024
 
 
 class DamagedBlockError(TransportError):
@@ -39,10 +43,14 @@ class Pinned(NamedTuple):
 class Store(abc.ABC):
     """What a rank does with its store. `ShadowStore` is the store itself, and `StoreClient` reaches its process."""
 
-    #: uint8 (blocks, block bytes)
+    #: uint8 (blocks, block bytes). A rank may use this and `descriptor` only while it has pinned a block.
     memory: np.ndarray
     #: the memfd of `memory`, which other ranks of this host can map; or -1
     descriptor: int
+
+    @abc.abstractmethod
+    def capacity(self, for_running: bool = False) -> int:
+        """How many blocks of finished, or of running, requests the store can hold with the memory that it has now."""
 
     @abc.abstractmethod
     def __contains__(self, key: bytes) -> bool: ...
@@ -103,7 +111,7 @@ class ShadowStore(Store):
         """``capacity`` is in blocks. ``descriptor``: a memfd of that size; without one, no other process can read."""
         self._index = StoreIndex(capacity)
         self.descriptor = descriptor
-        memory = mmap.mmap(descriptor, capacity * block_bytes)
+        memory = self._mapped = mmap.mmap(descriptor, capacity * block_bytes)
         # On virtual machines, the first write to small pages is slower. By default, Linux ignores this for a memfd.
         with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_HUGEPAGE)
@@ -124,6 +132,40 @@ class ShadowStore(Store):
 
     def __len__(self) -> int:
         return len(self._index)
+
+    def capacity(self, for_running: bool = False) -> int:
+        return self._index.running_limit if for_running else self._index.finished_limit
+
+    def follow_allowance(self, allowance: Allowance) -> bool:
+        """Limit the growth, and give back a part of what is free or too much. Returns whether more may be due."""
+        index, block_bytes = self._index, self.memory.shape[1]
+        finished, running = (size // (block_bytes + INDEX_BYTES) for size in allowance)
+        batch = max(1, min(RELEASE_BLOCKS, RELEASE_BYTES // block_bytes))
+        with self._lock:
+            for evicted in range(min(batch, len(index) - (index.allocated + finished))):
+                self._dropped += index.evict(live=evicted < -running)
+            slots = index.release_slots(batch)
+            self._release(sorted(slots))
+            index.finished_limit = min(index.capacity, index.allocated + max(0, finished))
+            index.running_limit = min(index.capacity, index.allocated + max(0, running))
+        return len(slots) == batch
+
+    def _release(self, slots: Sequence[int]) -> None:
+        """Give back the whole pages of these ascending slots."""
+        block_bytes, page = self.memory.shape[1], mmap.PAGESIZE
+        for _, consecutive in itertools.groupby(enumerate(slots), lambda each: each[1] - each[0]):
+            run = [slot for _, slot in consecutive]
+            begin, end = -(-run[0] * block_bytes // page) * page, (run[-1] + 1) * block_bytes // page * page
+            if begin < end:
+                self._mapped.madvise(mmap.MADV_REMOVE, begin, end - begin)
+
+    def hand_over(self) -> None:
+        """A new rank takes the store. Its predecessor reads nothing any more, and no source is connected."""
+        with self._lock:
+            self._index.unpin_all()
+            self._index.evicted = 0
+        self.unpin(())  # removes the damaged blocks that the pins have kept
+        self.take_dropped()
 
     def __contains__(self, key: bytes) -> bool:
         # Without the lock: one dictionary lookup, which is atomic, and only a hint by the time it is used.

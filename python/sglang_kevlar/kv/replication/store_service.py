@@ -1,8 +1,10 @@
-"""A shadow store together with its server and its sockets, as the store's process runs them."""
+"""A shadow store with its transports, and the server through which KV reaches the store while a rank is attached."""
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.config.plan import KevlarArgs
@@ -15,29 +17,60 @@ from sglang_kevlar.kv.replication.store import ShadowStore
 
 @dataclass(frozen=True)
 class StoreSpec:
+    """What a rank asks of its store."""
+
     args: KevlarArgs
     key: ClusterKey | None
+    #: what sources must match
     layout: Layout
-    #: in blocks
+    #: What the previous rank's blocks must match. Unlike `layout`, it has no TP rank if all have the same blocks.
+    kept_layout: Layout
+    #: In blocks. A store that is kept also keeps its size, because the size of a KV pool varies from start to start.
     capacity: int
+    epoch: int
     #: where ranks of the same launch connect, and where others do
     endpoint: str
     tcp_port: TcpPort | None
-    #: the memfd for the blocks; -1 for memory that no other process maps
-    descriptor: int = -1
+
+
+class StoreMemory(NamedTuple):
+    #: where a process of the same user opens the memory
+    path: str
+    blocks: int
 
 
 class StoreService:
-    def __init__(self, spec: StoreSpec) -> None:
-        network = self._network = Network(spec.key)
-        links, block_bytes = Links(spec.args, network), spec.layout.block_bytes
+    #: of the rank that has attached last
+    server: ShadowServer
+
+    def __init__(self, spec: StoreSpec, descriptor: int = -1) -> None:
+        """``descriptor``: an empty memfd for the blocks; without one, no other process can read them."""
+        self._spec, self._network = spec, Network(spec.key)
+        self._links = Links(spec.args, self._network)
+        if descriptor >= 0:
+            os.ftruncate(descriptor, spec.capacity * spec.layout.block_bytes)  # allocated on first write
+        self.store = ShadowStore(spec.capacity, spec.layout.block_bytes, descriptor)
+        self._counters = ShadowCounters()
+
+    def can_serve(self, spec: StoreSpec) -> bool:
+        return (spec.kept_layout, spec.key) == (self._spec.kept_layout, self._spec.key)
+
+    def attach(self, spec: StoreSpec) -> StoreMemory:
+        """Make the `server` for a rank. The previous server must have stopped."""
+        self.store.hand_over()
+        links = self._links
         ports = [Port(listen(spec.endpoint), [links.near])]
         if spec.tcp_port is not None:
-            largest = max(block_bytes, links.tcp.push_bytes)
-            ports.append(Port(network.listen(spec.tcp_port, largest), {links.far, links.tcp}))
-        self._counters = ShadowCounters()
-        self.store = ShadowStore(spec.capacity, block_bytes, spec.descriptor)
+            largest = max(spec.layout.block_bytes, links.tcp.push_bytes)
+            ports.append(Port(self._network.listen(spec.tcp_port, largest), {links.far, links.tcp}))
+        self._counters = ShadowCounters(store_tokens=len(self.store) * spec.layout.block_tokens)
         self.server = ShadowServer(ports, spec.layout, self.store, self._counters)
+        return StoreMemory(f"/proc/{os.getpid()}/fd/{self.store.descriptor}", len(self.store.memory))
 
     def counters(self) -> ShadowCounters:
         return self._counters
+
+    def close(self) -> None:
+        """The server must have stopped."""
+        self._network.close()
+        os.close(self.store.descriptor)

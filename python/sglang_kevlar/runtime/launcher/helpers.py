@@ -16,7 +16,7 @@ _RESTART_BACKOFF_S = (1.0, 300.0)
 
 class Helpers:
     def __init__(self, paths: Paths, modules: Sequence[str] = ()) -> None:
-        """Each of ``modules`` is run with ``--run-dir``, and is killed when the run directory is removed."""
+        """Each of ``modules`` is run with its arguments and ``--run-dir``, until the run directory is removed."""
         self._paths = paths
         self._backoffs = {module: Backoff(*_RESTART_BACKOFF_S) for module in modules}
         #: Each module is in one of these two: with the time of its next start, or with its process and start time.
@@ -39,7 +39,7 @@ class Helpers:
                 self._retry(module, describe_exit(status), now - started_at, now)
         for module in [module for module, due in self._due.items() if now >= due]:
             try:
-                child = spawn(module, [sys.executable, "-m", module, "--run-dir", self._paths.run_dir])
+                child = spawn(module, [sys.executable, "-m", *module.split(), "--run-dir", self._paths.run_dir])
             except OSError as error:
                 self._retry(module, f"cannot be started: {error}", 0.0, now)
                 continue

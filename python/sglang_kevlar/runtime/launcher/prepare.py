@@ -171,9 +171,7 @@ def prepare(
     )
     plan = _extend_plan(plan, launch, plugins)
     why_no_standby = _why_no_standby(plan, launch, node, plugins)
-    plan = msgspec.structs.replace(
-        plan, makes_next=why_no_standby is None, frontends=frontends, free_memory=capacity.memory
-    )
+    plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
     # The launch of a multi-node server passes that default to its frontend as a flag.
     is_default = not kevlar.worker_groups and kevlar.hold_timeout == SINGLE_GROUP_HOLD_TIMEOUT_S
     plan = msgspec.structs.replace(plan, measures_hold_timeout=is_default or "hold_timeout" in left_open)
