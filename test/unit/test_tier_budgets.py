@@ -54,10 +54,10 @@ def test_the_default_tier_imports_each_file_that_has_one_of_its_tests(tests):
 @pytest.mark.parametrize(
     ("tier", "seconds", "budgets"),
     [
-        ("default", 400, []),
-        ("default", 450, ["default tier"]),
-        ("gate", 2700, []),
-        ("gate", 2800, ["default and gate tiers"]),
+        ("default", 200, []),
+        ("default", 220, ["default tier"]),
+        ("gate", 1950, []),
+        ("gate", 2050, ["default and gate tiers"]),
         ("slow", 1600, []),
         ("slow", 1700, ["longest of 10 slow shards"]),  # one file runs on one worker, however many shards there are
     ],

@@ -14,7 +14,7 @@ import pytest
 
 from sglang_kevlar.upstream import releases
 
-pytestmark = pytest.mark.gate
+pytestmark = pytest.mark.slow
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 BASE = releases.tested_version()

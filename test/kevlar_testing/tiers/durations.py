@@ -13,10 +13,11 @@ from kevlar_testing.tiers.markers import TieredTest
 COMMITTED = "test/durations.json"
 #: Every run adds the durations of its tests to this file.
 MEASURED = "build/test-durations.json"
-#: Two workers share these seconds. Lint, types and collection take the rest of ten minutes.
-DEFAULT_BUDGET_S = 850
+#: Two workers share these seconds. On a machine that is half as fast as that of the records (test/README.md), the
+#: default tier then takes ten minutes with lint, types and collection.
+DEFAULT_BUDGET_S = 420
 #: For the default tier and the gate tier together.
-CI_BUDGET_S = 5500
+CI_BUDGET_S = 4000
 SLOW_SHARDS = 10
 #: Wall time, which leaves five minutes of an hour for lint, types and collection.
 SLOW_SHARD_BUDGET_S = 3300
