@@ -7,6 +7,7 @@ from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
 from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch
+from sglang_kevlar.upstream.adapter import flags_api
 
 
 def restart_outlook(launch: ResolvedLaunch) -> str:
@@ -35,7 +36,7 @@ def _why_no_daemon(launch: ResolvedLaunch) -> str | None:
         "speculative decoding": view.speculative_algorithm is not None,
         "--enable-eplb": view.enable_eplb,
         "--elastic-ep-backend": view.elastic_ep_backend not in (None, "none"),
-        "FP4 experts": getattr(model, "is_fp4_experts", False),
+        "FP4 experts": flags_api.has_fp4_experts(model),
         f"the quantization {model.quantization}": not is_ipc_quant_supported(model.quantization or "", quantized),
     }
     return next((name for name, holds in obstacles.items() if holds), None)

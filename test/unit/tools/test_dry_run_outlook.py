@@ -72,7 +72,7 @@ def test_a_dry_run_names_the_faster_load_that_fits_a_gpus_command(monkeypatch, f
     from sglang_kevlar.weights import dry_run as weights
 
     config = SimpleNamespace(quantization_config=model.get("config"))
-    model = SimpleNamespace(**{"quantization": None, "hf_config": config} | model)
+    model = SimpleNamespace(**{"quantization": None, "is_fp4_experts": False, "hf_config": config} | model)
     monkeypatch.setattr(weights.ModelConfig, "from_server_args", lambda _: model)
     view = dict.fromkeys(
         ("weight_cache_mode", "load_format", "speculative_algorithm", "enable_eplb", "elastic_ep_backend")

@@ -27,6 +27,10 @@ def attn_dp_size(resolved: Any) -> int:
     return int(resolved.attn_dp_size)
 
 
+def has_fp4_experts(model_config: Any) -> bool:
+    return bool(getattr(model_config, "is_fp4_experts", False))
+
+
 def multiplexes(resolved: Any) -> bool:
     return bool(resolved.enable_pdmux)
 

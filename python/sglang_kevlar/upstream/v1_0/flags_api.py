@@ -47,6 +47,11 @@ def attn_dp_size(resolved: Any) -> int:
     return int(resolved.attn_dp_size)
 
 
+def has_fp4_experts(model_config: Any) -> bool:
+    """Whether the routed experts are FP4, whatever the model's quantization method says."""
+    return bool(model_config.is_fp4_experts)
+
+
 def multiplexes(resolved: Any) -> bool:
     """Whether prefill and decode share a GPU side by side (``--enable-pdmux``, which SGLang 1.0 has removed)."""
     return False

@@ -31,6 +31,7 @@ from sglang_kevlar.core.weights_name import AT_START, CHANGING
 from sglang_kevlar.kv.persistent.startup import weight_files
 from sglang_kevlar.kv.replication.sockets import Network, is_network
 from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.weights.layout import size
 from sglang_kevlar.weights.rank import cache_daemon
 from sglang_kevlar.weights.rank.memory import LoadedWeights, NotCopyableError, WeightMemory
@@ -145,7 +146,7 @@ class StartWeights:
         if options["is_draft_worker"]:
             return self._load(**options)
         self._loaded, self._origin = None, FILES
-        if self.gpu_weights is not None and getattr(options["model_config"], "is_fp4_experts", False):
+        if self.gpu_weights is not None and flags_api.has_fp4_experts(options["model_config"]):
             # The originals would stay in the persistent memory, so the GPU would hold the experts twice.
             self.gpu_weights.give_up("SGLang replaces the tensors of FP4 experts after loading")
         elif self._shared is not None and _why_not(**options) is None:
