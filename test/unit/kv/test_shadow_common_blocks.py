@@ -108,3 +108,9 @@ def test_a_round_ends_at_a_block_that_one_rank_finds_damaged(shared: bool) -> No
     assert found == [[content(key).tobytes() for key in KEYS[:4]]] * 2 and stores[0].count(KEYS) == 4
     stores[0].clear()
     assert len(stores[0]) == 0, "a block is still pinned"
+
+
+def test_a_rank_finds_no_block_if_the_owner_of_its_store_has_just_crashed() -> None:
+    no_such_pid = 1 << 30
+    blocks = CommonBlocks(None, BLOCK, True, 0, 1, lambda _: np.array([[1, no_such_pid, 3, 0]]))
+    assert blocks.reserve(KEYS[:1]).slots == []

@@ -120,5 +120,9 @@ class CommonBlocks:
         reduced = self._least(local)
         _, process, descriptor, *slots = reduced[self._stage].tolist()
         if (count := int(reduced[:, 0].min())) and memory is None:
-            memory = np.memmap(f"/proc/{process}/fd/{descriptor}", np.uint8, "r").reshape(-1, self._block_bytes)
+            try:
+                memory = np.memmap(f"/proc/{process}/fd/{descriptor}", np.uint8, "r").reshape(-1, self._block_bytes)
+            except (FileNotFoundError, PermissionError):
+                # The owner has just crashed. The next collective says so, and no feature takes the blame.
+                return [], None
         return slots[:count], memory
