@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
+import os
+import threading
 from pathlib import Path
 
 
@@ -30,3 +34,16 @@ def command_line(pid: int) -> str:
 def name(pid: int) -> str:
     """Empty if there is no such process."""
     return _read(pid, "comm").strip().decode(errors="replace")
+
+
+def opened() -> set[object]:
+    """The open files and the threads of this process. Those of earlier tests may still be closing.
+
+    Not the descriptor that lists the files: it gets another number when one of those has closed.
+    """
+    gc.collect()
+    found: set[object] = {*threading.enumerate()}
+    for descriptor in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            found.add((descriptor, os.readlink(f"/proc/self/fd/{descriptor}")))
+    return found

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-import os
-import threading
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +10,7 @@ import pytest
 from kevlar_testing.fakes import frontend_fakes
 from kevlar_testing.fakes.cluster_world import made_key
 from kevlar_testing.fakes.shadow_world import LAYOUT, Source
+from kevlar_testing.processes import opened
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import KevlarArgs
@@ -21,12 +19,6 @@ from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport.tcp import Tcp
 
 pytestmark = pytest.mark.gate
-
-
-def opened() -> set[object]:
-    """The open files and the threads of this process. Those of earlier tests may still be closing."""
-    gc.collect()
-    return {*os.listdir("/proc/self/fd"), *threading.enumerate()}
 
 
 @pytest.mark.parametrize("transport", ["shm", "mooncake"])
@@ -43,10 +35,10 @@ def test_a_shadow_that_cannot_start_leaves_nothing_open(monkeypatch: pytest.Monk
     before = opened()
     with pytest.raises(TransportError):
         RankShadow(scheduler, place)
-    eventually(lambda: opened() <= before)
+    eventually(lambda: opened() <= before, said=lambda: opened() - before)
 
 
 def test_a_stopped_sender_leaves_nothing_open(tmp_path: Any) -> None:
     before = opened()
     Source(tmp_path, "launch", Tcp()).sender.stop()
-    eventually(lambda: opened() <= before)
+    eventually(lambda: opened() <= before, said=lambda: opened() - before)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import signal
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
@@ -15,7 +14,7 @@ import numpy as np
 import pytest
 
 from kevlar_testing.fakes.shadow_world import LAYOUT, Source, content, sequence
-from kevlar_testing.processes import alive
+from kevlar_testing.processes import alive, opened
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.files import read_json_if_exists
 from sglang_kevlar.config.plan import KevlarArgs, Paths
@@ -276,10 +275,6 @@ def test_no_call_takes_the_reply_to_an_interrupted_one_and_no_flush_is_lost_mean
 
 
 def test_a_rank_that_has_stopped_has_no_file_or_thread_left(launcher):
-    def opened():
-        gc.collect()
-        return {*os.listdir("/proc/self/fd"), *threading.enumerate()}
-
     before = opened()
     with Pair(launcher) as pair:
         pair.fill()
