@@ -23,6 +23,7 @@ from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.kv.replication.blocks import pack
 from sglang_kevlar.kv.replication.connector import ReplicationConnector
 from sglang_kevlar.kv.replication.exporter import Exporter
+from sglang_kevlar.kv.replication.inheritance import Inheritance
 from sglang_kevlar.kv.replication.keys import KeyChain, block_tokens, root_key
 from sglang_kevlar.kv.replication.link_state import ShadowLink, Span
 from sglang_kevlar.kv.replication.lookup import PromoteReq
@@ -155,7 +156,7 @@ class Shadow:
     """Stands in for `RankShadow`: exports KV, and receives none from other groups."""
 
     awaited = ()
-    inheritance = SimpleNamespace(unproven_passes=0)
+    inheritance = Inheritance("/nowhere/label", [], is_wanted=False)
 
     def __init__(self, exporter: Exporter) -> None:
         self.exporter = exporter
@@ -209,7 +210,8 @@ class Answers:
 class LocalReplication(ReplicationConnector):
     """The product's exporter and promoter, with `Copies` between them."""
 
-    def __init__(self) -> None: ...
+    def __init__(self) -> None:
+        self._incarnation = SimpleNamespace(afresh=False)
 
     def add_init_info(self, info: dict[str, Any]) -> None: ...
 
