@@ -23,7 +23,7 @@ CASES = [request(tokens(30, seed), 200, sampling={"ignore_eos": False}) for seed
 def retracting_groups(server: Server) -> list[int]:
     """The group of each retraction so far."""
     log = server.log.read_text(errors="replace")
-    return [int(group) for group in re.findall(r"group (\d)[^]]*\] KV cache pool is full\. Retract", log)]
+    return [int(group) for group in re.findall(r"group (\d)[^]\n]*\] KV cache pool is full\. Retract", log)]
 
 
 @pytest.mark.parametrize("keep_kv", ["off", pytest.param("on", marks=pytest.mark.slow)])
