@@ -82,10 +82,12 @@ BUGS = {
         OVERTAKEN,
     ),
 }
+#: With an earlier seed, the same bug breaks another invariant first.
+FIRST_SEEDS = {"waiting is inferred from our estimate of KV": 1}
 
 
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_noticed(monkeypatch, bug):
     world, kind, name, replacement, error = BUGS[bug]
     monkeypatch.setattr(kind, name, replacement)
-    assert_bug_is_detected(partial(simulate, **world), error)
+    assert_bug_is_detected(partial(simulate, **world), error, FIRST_SEEDS.get(bug, 0))

@@ -680,7 +680,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float | None,
         Flag(
             "With cache_aware: minimum fraction of the prompt that must be cached. Below it, the request goes to the "
-            "least loaded group. Default: 0.3 for a router, otherwise 0.",
+            "least loaded group. Default: 0.3.",
             _fraction,
             metavar="SHARE",
             relay_mode=True,

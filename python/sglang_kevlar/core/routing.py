@@ -22,7 +22,7 @@ KEYED_POLICIES = frozenset({"manual", "session_aware"})
 #: how many routing keys are remembered
 MAX_ROUTING_KEYS = 1 << 18
 #: as in sglang-router; otherwise one short system prompt would send all requests to one worker
-ROUTER_CACHE_THRESHOLD = 0.3
+DEFAULT_CACHE_THRESHOLD = 0.3
 #: for comparing a worker that does not report the size of its KV cache
 ASSUMED_CAPACITY_TOKENS = 500_000
 #: A group that is this many times slower than others gets only the requests for which they have no capacity.
@@ -214,7 +214,7 @@ class RequestRouter:
     def _cache_threshold(self) -> float:
         if (given := self._args.cache_threshold) is not None:
             return given
-        return ROUTER_CACHE_THRESHOLD if self._args.only_routes else 0.0
+        return DEFAULT_CACHE_THRESHOLD
 
     def _without_prefix(self, groups: Collection[int]) -> int | None:
         """The choice of a policy that does not look at prompts; None if this one does."""

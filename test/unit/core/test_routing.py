@@ -64,6 +64,15 @@ def test_request_goes_to_the_group_with_its_cached_prefix():
     assert r.choose(block_hashes(tokens(1)[:-1])) == 0  # less than a block is not remembered
 
 
+def test_twelve_chats_with_one_short_system_prompt_run_as_six_and_six():
+    r = router(capacity=100_000)
+    for chat in range(12):
+        prompt_ids = [*range(70), *tokens(4, seed=chat + 1)]
+        blocks = block_hashes(prompt_ids)
+        r.started(r.choose(blocks, len(prompt_ids)), len(prompt_ids), blocks)
+    assert [load.requests for load in r.groups.values()] == [6, 6]
+
+
 def test_the_longest_prefix_wins():
     r = router(3)
     r.started(1, 10, prompt(1))
