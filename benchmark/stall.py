@@ -4,7 +4,7 @@
     python benchmark/stall.py [--quick] [--model DIR] [--ways replicated pool copies computed before]
                               [--before CHECKOUT]
 
-Servers with two groups take turns. In each server, the surviving group gets the failed group's KV by another method.
+Servers take turns. In each, the surviving group or the warm standby gets the failed group's KV by another method.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ NEW_TOKENS = 400
 #: How the surviving group gets the KV, and the flags for each method.
 WAYS = {
     "replicated": [],
-    "pool": ["--shadow-memory", "0"],
+    "pool": ["--keep-kv", "on"],
     "copies": ["--standby-groups", "1", "--keep-kv", "off"],
     "computed": [],
     "before": [],
@@ -55,6 +55,8 @@ class Bench:
     async def kill(self, context: int, way: str) -> list[dict[str, Any]]:
         """Run streams through the kill of one group, and return the stalls of the migrated streams."""
         await asyncio.to_thread(self._server.wait_ready)
+        while self._args.groups == 1 and self._server.status()["groups"][0]["next_epoch"] != "ready":
+            await asyncio.sleep(0.1)
         await asyncio.sleep(2)  # until the replication link is up
         async with Load(self._session, self._server.url) as load:
             for _ in range(self._args.streams):
@@ -108,6 +110,7 @@ def main() -> None:
     parser.add_argument("--contexts", type=int, nargs="+", default=list(CONTEXTS))
     parser.add_argument("--ways", nargs="+", choices=list(WAYS), default=["replicated", "copies", "computed"])
     parser.add_argument("--before", type=Path, help="a checkout of an older commit, for `--ways before`")
+    parser.add_argument("--groups", type=int, choices=(1, 2), default=2)
     parser.add_argument("--streams", type=int, default=1, help="concurrent streams, over both groups")
     parser.add_argument("--turns", type=int, default=2, help="starts of each server")
     parser.add_argument("--kills", type=int, default=3, help="kills per start and context length")
@@ -125,7 +128,9 @@ def main() -> None:
             for way in args.ways * args.turns:
                 older = {"PYTHONPATH": str(args.before / "python")} if way == "before" else None
                 log = Path(directory) / "log"
-                with Server(args.model, args.port, log, *flags, *WAYS[way], variables=older) as server:
+                with Server(
+                    args.model, args.port, log, *flags, *WAYS[way], groups=args.groups, variables=older
+                ) as server:
                     server.wait_ready()
                     asyncio.run(measure(server, args, way, rounds))
     print(f"{report.describe(machine)}\n\n{table(rounds, args)}")

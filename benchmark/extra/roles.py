@@ -47,7 +47,7 @@ _JOINED = "joined-"
 #: The flags of each configuration; None for SGLang's own servers. If the name begins with `_JOINED`, the decode group
 #: is a remote group with its own launcher.
 WAYS: dict[str, tuple[str, ...] | None] = {
-    "roles-memory": ("--prefill-groups", "1"),
+    "roles-replication": ("--prefill-groups", "1"),
     "roles-transfer": ("--prefill-groups", "1", *_TRANSFER),
     f"{_JOINED}copies": ("--prefill-groups", "1"),
     f"{_JOINED}transfer": ("--prefill-groups", "1", *_TRANSFER),
@@ -258,7 +258,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=10, help="time after which no further kill begins")
     parser.add_argument("--port", type=int, default=30530, help="the first of three ports; below ip_local_port_range")
     parser.add_argument("--seed", type=int, default=1)
-    args = parse_with_quick(parser, ways=["roles-memory", "sglang-pair"], seconds=1, interval=1, long=300, alone=1)
+    args = parse_with_quick(parser, ways=["roles-replication", "sglang-pair"], seconds=1, interval=1, long=300, alone=1)
     if any("transfer" in way or WAYS[way] is None for way in args.ways):
         try:
             transport.require("mooncake")

@@ -33,6 +33,7 @@ from kevlar_testing.e2e.corruption import (
     zero_shared_weights,
 )
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import PERSISTENT
 from kevlar_testing.e2e.token_requests import tokens
 from sglang_kevlar.integrity.scores import HALF_FLOOR
 
@@ -92,7 +93,7 @@ def test_subtle_corruption_of_smollm2_is_found_within_three_audits(tmp_path: Pat
         "all KV is noise": lambda server: in_all_groups(server, prefix, CachedKv.fill_with_noise),
         "one weight matrix is zero": lambda server: zero_shared_weights(server, MATRIX),
     }
-    with Server(smollm2(), tmp_path / "log", *BF16, "--on-corruption", "restart", groups=groups) as server:
+    with Server(smollm2(), tmp_path / "log", *BF16, *PERSISTENT, "--on-corruption", "restart", groups=groups) as server:
         expected = [generate(server.url, prompts, number, 4) for number in range(len(prompts))]
 
         def error_of(response) -> float:
@@ -255,7 +256,7 @@ def test_no_false_alarm_with_smollm2(tmp_path: Path) -> None:
 @pytest.mark.timeout(7200)
 def test_in_emulated_fp8_rounding_is_no_finding_and_noise_in_a_shared_prefix_is(tmp_path: Path, audits: int) -> None:
     env = {warm.BROKEN: "emulated_fp8"}
-    with Server(smollm2(), tmp_path / "log", *BF16, "--next-epoch", "off", groups=1, env=env) as server:
+    with Server(smollm2(), tmp_path / "log", *BF16, *PERSISTENT, "--next-epoch", "off", groups=1, env=env) as server:
         assert {(row["state"], row["reason"]) for row in server.status()["features"]} == {("on", "")}
         count_healthy_audits(server, prose(), audits, (100, 110))
         flush(server)

@@ -12,13 +12,11 @@ from pathlib import Path
 
 import httpx
 import pytest
-import torch
 
 from kevlar_testing.conformance.client import EventReader
 from kevlar_testing.e2e.audits import ctl, flush, one_of_three_workers_is_named
 from kevlar_testing.e2e.chaos import run_chaos
 from kevlar_testing.e2e.corruption import (
-    CachedKv,
     Clients,
     Response,
     audit,
@@ -66,11 +64,11 @@ def metric(server: Server, name: str, *labels: str) -> float:
 
 
 def test_noise_in_a_shared_prefix_is_repaired_with_default_flags(models: Path, tmp_path: Path) -> None:
-    with Server(models / "llama-f32", tmp_path / "log", "--enable-metrics", groups=1) as server:
+    with Server(models / "llama-f32", tmp_path / "log", "--enable-metrics", "--allow-chaos", groups=1) as server:
         expected = baselines(server)
         with Clients(2, lambda number: ask(server, number)) as clients:
             server.wait(lambda status: status["integrity"]["audits"]["healthy"] > 1, "an audit of the healthy prefix")
-            CachedKv(server, 0, PREFIX, torch.float32).fill_with_noise()
+            inject(server, 0, CorruptKVCommand(fill="noise"))
             corrupted_at = time.monotonic()
             [finding] = wait_repaired(server)
             print(f"repaired after {time.monotonic() - corrupted_at:.1f} s")
@@ -84,7 +82,7 @@ def test_noise_in_a_shared_prefix_is_repaired_with_default_flags(models: Path, t
         assert metric(server, "sglang_kevlar_audits_total", 'kind="kv"', 'result="corrupt"') == 1
         assert "silent corruption (KV cache audit" in ctl(server, "status").stdout
 
-        # Neither the next rank nor its persistent pool brings the noise back.
+        # Neither the next rank nor its store brings the noise back.
         server.kill(0)
         server.wait_ready()
         assert all(is_healthy(response, expected) for response in baselines(server))
@@ -117,7 +115,6 @@ def test_an_audit_leaves_no_trace_in_cache_metrics_or_request_log(two_groups: Se
     assert [metric(server, name) for name in counters] == before and min(before) > 0
     assert server.log.read_text().count("Receive: obj=") == logged > 0
     assert ask(server, 0).meta_info["cached_tokens"] == 0
-    assert not any(group["kv"]["copied_tokens"] for group in server.status()["groups"])
 
 
 def test_a_running_request_is_marked_and_survives_the_discard(two_groups: Server) -> None:
@@ -130,7 +127,7 @@ def test_a_running_request_is_marked_and_survives_the_discard(two_groups: Server
         lines = iter(EventReader(stream))
         assert "kevlar" not in next(lines)["meta_info"]
         group = server.serving_group()
-        CachedKv(server, group, PREFIX, torch.float32).fill_with_noise()
+        inject(server, group, CorruptKVCommand(fill="noise"))
 
         audit(server)  # a background audit may be first
 

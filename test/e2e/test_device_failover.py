@@ -270,7 +270,7 @@ def test_a_dry_run_says_what_each_loss_would_lead_to(models: Path, tmp_path: Pat
 
 @pytest.mark.slow
 def test_a_lone_replica_whose_ranks_share_their_kv_keeps_it_in_a_smaller_layout(models: Path, tmp_path: Path) -> None:
-    flags = *TP2_AS_M, "--disable-features", "persistent-kv"
+    flags = TP2_AS_M
     with Host(models / "mla-f32", tmp_path, *flags, groups=1) as server:
         cases = [request(tokens(400, seed), 60) for seed in range(2)]
         expected = run_all(server, cases)

@@ -11,7 +11,7 @@ import pytest
 from kevlar_testing.e2e.dp_attention import CASES, FLAGS
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import run_through_a_kill
-from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens
+from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, flush, request, run_all, tokens
 
 pytestmark = pytest.mark.gate
 
@@ -30,8 +30,8 @@ def test_requests_resume_exactly_when_a_rank_crashes(server: Server) -> None:
     answers = run_through_a_kill(server, CASES)
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
     assert [answer.redirects for answer in answers] == [1] * len(CASES)
-    # Whichever DP rank resumes a request either has its KV or copies it from the other DP rank.
-    assert max(answer.recomputed for answer in answers) <= 2, [answer.recomputed for answer in answers]
+    # Each request resumes on the DP rank whose store has its KV.
+    assert max(answer.recomputed for answer in answers) <= RECOMPUTED, [answer.recomputed for answer in answers]
 
 
 def test_both_dp_ranks_serve_requests(server: Server) -> None:

@@ -1,4 +1,4 @@
-"""KV cache persistence and copies between pools with speculative decoding, for the target and the draft model."""
+"""A persistent KV pool and KV cache replication with speculative decoding, for the target and the draft model."""
 
 from __future__ import annotations
 
@@ -7,14 +7,13 @@ from pathlib import Path
 import httpx
 import pytest
 
-from kevlar_testing.e2e.peer_kv_copy import NO_REPLICATION
-from kevlar_testing.e2e.peer_kv_copy import check as check_moved
+from kevlar_testing.e2e.migrations import check_moved
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import PERSISTENT, kill
 from kevlar_testing.e2e.single_group import check as check_alone
-from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.speculation import ALGORITHMS, command_line
 from kevlar_testing.e2e.streams import Streams
-from kevlar_testing.e2e.token_requests import CHECKS, flush, request, tokens
+from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, flush, request, tokens
 
 #: With EAGLE, a page's hash also covers the token that follows the page. So one more page is recomputed.
 MOST = 2
@@ -49,13 +48,13 @@ def check_drafts(server: Server) -> None:
 def test_kv_is_reused_after_a_crash_with_speculative_decoding(
     models: Path, tmp_path: Path, algorithm: str, page: int
 ) -> None:
-    flags = [*command_line(models, algorithm), "--page-size", str(page), *NO_REPLICATION]
-    for groups, check in ((1, check_alone), (2, check_moved)):
-        log = tmp_path / f"log{groups}"
-        with Server(models / ALGORITHMS[algorithm].target, log, *flags, groups=groups, env=CHECKS) as server:
-            check(server, MOST * page, 1)
-            if groups == 1 and algorithm != "NGRAM":  # NGRAM has no draft KV, and learns from each response
-                check_drafts(server)
+    model, flags = models / ALGORITHMS[algorithm].target, [*command_line(models, algorithm), "--page-size", str(page)]
+    with Server(model, tmp_path / "alone", *flags, *PERSISTENT, groups=1, env=CHECKS) as server:
+        check_alone(server, MOST * page, 1)
+        if algorithm != "NGRAM":  # NGRAM has no draft KV, and learns from each response
+            check_drafts(server)
+    with Server(model, tmp_path / "pair", *flags, env=CHECKS) as server:
+        check_moved(server, RECOMPUTED + page)
 
 
 @pytest.mark.slow

@@ -35,8 +35,6 @@ from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
 
-#: As on a GPU with default flags. On a CPU, the persistent pool would keep the KV.
-STORE_ONLY = ("--disable-features", "persistent-kv")
 CASES = [scored(length, 120, length) for length in (700, 1037, 1600)]
 PROMPT_TOKENS = 800
 slow = pytest.mark.slow
@@ -83,7 +81,7 @@ def through_two_kills(server: Server, cases: list[Case], kill_rank) -> list[Answ
 def test_streams_resume_from_the_store_through_two_kills(models: Path, tmp_path: Path, model: str, flags: str) -> None:
     more = speculation.command_line(models, flags) if flags in speculation.ALGORITHMS else flags.split()
     cases = [scored(length, 300, length) for length in (700, 1037)] if flags in speculation.ALGORITHMS else CASES
-    with Server(models / model, tmp_path / "log", *STORE_ONLY, *more, groups=1, env=CHECKS) as server:
+    with Server(models / model, tmp_path / "log", *more, groups=1, env=CHECKS) as server:
         through_two_kills(server, cases, lambda: kill(server))
 
 
@@ -96,8 +94,8 @@ def test_a_remote_replica_that_serves_alone_resumes_from_its_store(models: Path,
         joined.wait_ready(server)
 
     cluster = Cluster(tmp_path)
-    server = Server(models / "llama-f32", tmp_path / "log", *cluster.listen, *STORE_ONLY, groups=0)
-    joined = cluster.join("alone", *STORE_ONLY)
+    server = Server(models / "llama-f32", tmp_path / "log", *cluster.listen, groups=0)
+    joined = cluster.join("alone")
     try:
         with server:
             joined.wait_ready(server)
@@ -113,7 +111,7 @@ def model(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def lone(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    flags = *STORE_ONLY, "--next-epoch", "off", "--hang-timeout", "3", "--load-format", "presharded"
+    flags = "--next-epoch", "off", "--hang-timeout", "3", "--load-format", "presharded"
     with Server(model, tmp_path_factory.mktemp("lone") / "log", *flags, groups=1) as server:
         yield server
 
@@ -162,7 +160,7 @@ def test_a_hung_store_costs_a_restarted_rank_only_its_kv(lone: Server) -> None:
 
 @pytest.fixture(scope="module")
 def pair(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with Server(models / "llama-f32", tmp_path_factory.mktemp("pair") / "log", *STORE_ONLY) as server:
+    with Server(models / "llama-f32", tmp_path_factory.mktemp("pair") / "log") as server:
         yield server
 
 

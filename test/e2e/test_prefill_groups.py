@@ -9,13 +9,17 @@ import pytest
 
 from kevlar_testing.e2e.cases import Answer, Case, native
 from kevlar_testing.e2e.handoffs import LONG, TRANSFER, check_handed_over, kill_after_handoff
+from kevlar_testing.e2e.images import about, png
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens
+from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens, wait_linked
+from kevlar_testing.release_lines import needs_checkpoints
 from sglang_kevlar.kv import transport
 
 pytestmark = pytest.mark.gate
 
 PREFILL, DECODE = 0, 1
+ROLES = ("prefill", "decode")
+slow = pytest.mark.slow
 
 EAGLE = (
     "--speculative-algorithm", "EAGLE", "--speculative-num-steps", "3", "--speculative-eagle-topk", "1",
@@ -62,16 +66,18 @@ def test_responses_are_handed_off_and_survive_a_crash_of_either_group(models: Pa
             check_killed(server, cases, expected, victim)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("model", "recomputed", "flags"),
     [
-        ("qwen3-next-f32", 64, ()),
-        ("mellum-f32", 32, ()),
-        ("mla-f32", 64, ("--tp-size", "2", "--page-size", "16")),
-        ("llama-f32", 32, ("--pp-size", "2")),
-        ("llama-f32", 32, ("--enable-hierarchical-cache",)),
+        pytest.param("qwen3-next-f32", 256, (), marks=needs_checkpoints),
+        pytest.param("mellum-f32", 256, (), marks=[slow, needs_checkpoints]),
+        pytest.param("mla-f32", 64, ("--tp-size", "2", "--page-size", "16"), marks=slow),
+        pytest.param("mla-moe-f32", 32, ("--tp-size", "2", "--attn-dp-size", "2"), marks=slow),
+        pytest.param("llama-f32", 32, ("--pp-size", "2"), marks=slow),
+        pytest.param("llama-f32", 32, ("--enable-hierarchical-cache",), marks=slow),
+        pytest.param("llama-f32", 32, ("--keep-kv", "on"), marks=slow),
+        pytest.param("llama-f32", 32, ("--keep-kv", "off"), marks=slow),
     ],
 )
 def test_handoff_works_with_other_kv_cache_types(
@@ -81,6 +87,33 @@ def test_handoff_works_with_other_kv_cache_types(
         expected = baseline(server, LONG)
         check_handed_over(server, LONG, expected, recomputed)
         check_killed(server, LONG, expected, PREFILL)
+
+
+@slow
+@pytest.mark.timeout(600)
+def test_a_request_with_images_is_handed_off_with_its_kv(models: Path, tmp_path: Path) -> None:
+    cases = [about(png(448, 448, seed), tokens=200) for seed in range(len(LONG))]
+    with Server(models / "vision-f32", tmp_path / "log", *FLAGS) as server:
+        check_handed_over(server, cases, baseline(server, cases), recomputed=32)
+
+
+@pytest.mark.timeout(600)
+def test_without_replication_a_handoff_is_recomputed(models: Path, tmp_path: Path) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", *FLAGS, "--shadow-memory", "0") as server:
+        check_handed_over(server, LONG, baseline(server, LONG), recomputed=1000)
+        assert server.status()["hand_overs"]["recomputed_tokens"] > 1500
+        assert "a decode group recomputes the context of each request" in server.log.read_text()
+
+
+@slow
+@pytest.mark.timeout(600)
+def test_a_decode_group_without_a_prefill_partner_does_both_roles(models: Path, tmp_path: Path) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", *FLAGS, groups=3) as server:
+        wait_linked(server)
+        partner = server.group(PREFILL)["shadow"]["to"]
+        assert server.group(partner)["work"] == "decode" and server.group(3 - partner)["work"] not in ROLES
+        assert {answer.status for answer in run_all(server, LONG)} == {200}
+        assert server.status()["hand_overs"]["done"] > 0
 
 
 @pytest.mark.timeout(600)

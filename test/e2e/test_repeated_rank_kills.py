@@ -1,4 +1,4 @@
-"""Ranks crash at random token counts and their persistent KV cache is reused: no response may change."""
+"""Ranks crash at random token counts and their KV is reused: no response may change."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from kevlar_testing.e2e.dp_attention import CASES, FLAGS
 from kevlar_testing.e2e.losing_ranks import MANY
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.single_group import HOST_TIER
+from kevlar_testing.e2e.single_group import HOST_TIER, PERSISTENT
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import CHECKS, assert_same, run_all
 from kevlar_testing.plugins.tiers import short_and_soak
@@ -29,6 +29,7 @@ STAGES = ("--pp-size", "2")
         ("llama-f32", STAGES),
         ("mla-f32", (*STAGES, "--page-size", "16", "--chunked-prefill-size", "96")),
         ("llama-f32", HOST_TIER),
+        ("llama-f32", (*STAGES, *PERSISTENT)),
     ],
 )
 def test_responses_are_unchanged_by_repeated_rank_crashes(

@@ -38,11 +38,9 @@ from sglang_kevlar.kv import transport
 
 pytestmark = pytest.mark.gate
 
-#: as on GPUs: a restarted rank has no KV, and no pool makes up for KV that was not replicated
+#: a restarted rank has an empty store, so all KV that it finds has come from the other group
 COPIES = ("--keep-kv", "off")
 BLANK = {"KEVLAR_TEST_BROKEN": "blank_shadow"}
-#: KV of other tenants or weights must not be reused on any of three paths: from a shadow, by a restarted rank
-#: (test_single_group_recovery.py), or from another group's pool (test_peer_kv_copy.py). Each commit tests one of them.
 
 
 def wait_shadowed(server: Server, group: int, shadowed: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""A single worker group without a failover target: the rank that replaces a crashed one reuses its KV cache."""
+"""A single worker group with a persistent KV pool (``--keep-kv on``). test_lone_replica.py has the default flags."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.single_group import HOST_TIER, check, kill, run_through_a_kill
+from kevlar_testing.e2e.single_group import HOST_TIER, PERSISTENT, check, kill, run_through_a_kill
 from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens, update
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.heartbeat import Phase
@@ -24,7 +24,7 @@ PROMPT = 600
 
 @pytest.fixture(scope="module")
 def server(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    flags = ("--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16")
+    flags = (*PERSISTENT, "--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16")
     with Server(models / "llama-f32", tmp_path_factory.mktemp("lone") / "log", *flags, groups=1, env=CHECKS) as server:
         yield server
 
@@ -90,14 +90,14 @@ def test_without_persistent_kv_the_warm_standby_has_its_own_pool(models: Path, t
     ],
 )
 def test_kv_persists_in_every_layout(models: Path, tmp_path: Path, model: str, flags: tuple[str, ...]) -> None:
-    with Server(models / model, tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
+    with Server(models / model, tmp_path / "log", *PERSISTENT, *flags, groups=1, env=CHECKS) as server:
         check(server, int(flags[flags.index("--page-size") + 1]) if "--page-size" in flags else 1, 3)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_kv_loaded_back_from_the_host_tier_persists(models: Path, tmp_path: Path) -> None:
-    with Server(models / "llama-f32", tmp_path / "log", *HOST_TIER, groups=1, env=CHECKS) as server:
+    with Server(models / "llama-f32", tmp_path / "log", *PERSISTENT, *HOST_TIER, groups=1, env=CHECKS) as server:
         case = request(tokens(900, 900), 200)
         expected = case.run(server.url)
         run_all(server, [request(tokens(900, seed), 8) for seed in range(6)])
@@ -112,6 +112,7 @@ def test_kv_survives_a_supervisor_crash(server: Server) -> None:
     kill(server, "supervisor")
     again = case.run(server.url)
     assert again.cached == PROMPT - 1 and again.token_ids == answer.token_ids
+    assert server.group(0)["kv"]["kept_tokens"] >= PROMPT
 
 
 def test_persistent_kv_is_reused_only_by_eligible_requests(server: Server) -> None:

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from kevlar_testing.e2e.family import check_answers, check_resumes_exactly, engine_of, reference
-from kevlar_testing.e2e.peer_kv_copy import NO_REPLICATION
-from kevlar_testing.e2e.peer_kv_copy import check as check_moved
+from kevlar_testing.e2e.migrations import check_moved
 from kevlar_testing.e2e.resume_engine import ResumeEngine
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.single_group import check as check_alone
-from kevlar_testing.e2e.token_requests import CHECKS
+from kevlar_testing.e2e.single_group import check_restarted
+from kevlar_testing.e2e.token_requests import CHECKS, max_recomputed, wait_linked
+from kevlar_testing.release_lines import needs_checkpoints
 
 pytestmark = pytest.mark.gate
 
@@ -56,15 +56,17 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("family", ["mellum", pytest.param("gpt-oss", marks=pytest.mark.slow)])
 @pytest.mark.feature_kill("models")
+@needs_checkpoints
 def test_migrated_requests_reuse_their_kv_and_sliding_windows(models: Path, tmp_path: Path, family: str) -> None:
-    """From the crashed group's pool. test_shadow_checkpoints.py tests replication."""
-    with Server(models / f"{family}-f32", tmp_path / "log", "--page-size", "16", *NO_REPLICATION) as server:
-        check_moved(server, 16, 1)
+    with Server(models / f"{family}-f32", tmp_path / "log", "--page-size", "16") as server:
+        wait_linked(server)
+        check_moved(server, max_recomputed(server))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("flags", [(), ("--page-size", "16"), ("--tp-size", "2", "--disable-overlap-schedule")])
+@needs_checkpoints
 def test_a_restarted_rank_reuses_kv_and_sliding_windows(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
     with Server(models / "mellum-f32", tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
-        check_alone(server, 16 if "--page-size" in flags else 1, 3)
+        check_restarted(server)

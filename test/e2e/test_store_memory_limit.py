@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 MIB = 1 << 20
 #: The tiny model has 1 KiB of KV for each token, so each store would grow to 128 MiB.
 POOL_TOKENS, PROMPT_TOKENS = 131_072, 256
-FLAGS = ("--disable-features", "persistent-kv", "--next-epoch", "off", "--max-total-tokens", str(POOL_TOKENS))
+FLAGS = ("--next-epoch", "off", "--max-total-tokens", str(POOL_TOKENS))
 HEADROOM_BYTES = 300 * MIB
 
 

@@ -20,12 +20,12 @@ from sglang.srt.mem_cache.kv.alloc.demand import window_retire_to
 
 from sglang_cpu.pacing import Pace
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.kv.common.keys import block_tokens
 from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
 from sglang_kevlar.kv.replication.checkpoints import Checkpoints
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.host_memory import MAX_SHARE
-from sglang_kevlar.kv.replication.keys import block_tokens
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.protocol import Layout

@@ -20,7 +20,6 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from kevlar_testing.sim import (
-    copy_world,
     device_pool_world,
     failover_world,
     frontends_world,
@@ -38,7 +37,6 @@ WORLDS: dict[str, tuple[Simulate, int, float]] = {
     "shadow": (shadow_sim.simulate, shadow_sim.STEPS, 0.2),
     "reform": (reform_world.simulate, reform_world.STEPS, 0.1),
     "ahead": (warm_standby_world.simulate, warm_standby_world.STEPS, 0.1),
-    "copy": (copy_world.simulate, copy_world.STEPS, 0.1),
     "pool": (pool_world.simulate, pool_world.STEPS, 0.05),
     "device pool": (device_pool_world.simulate, pool_world.STEPS, 0.05),
     "session": (session_sim.simulate, session_sim.STEPS, 0.1),

@@ -14,8 +14,8 @@ import pytest
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from kevlar_testing.sim.shadow_pool import Copied
 from kevlar_testing.sim.shadow_sim import ShadowWorld, simulate
+from sglang_kevlar.kv.common.keys import root_key
 from sglang_kevlar.kv.replication import exporter, link_state, lookup, store
-from sglang_kevlar.kv.replication.keys import root_key
 from sglang_kevlar.kv.replication.link_state import ShadowLink
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.server import ShadowServer

@@ -17,7 +17,7 @@ from sglang_kevlar.kv.replication import protocol as shadow
 
 BY_NAME = """
 ShadowCounters ranks to linked lag_tokens lag_ms token_bytes sent_tokens sent_bytes shadowed_tokens saved_tokens
-  dropped_tokens resyncs store_tokens store_capacity_tokens evicted_tokens rejected_frames lookups hits
+  dropped_tokens resyncs store_tokens store_capacity_tokens inherited_tokens evicted_tokens rejected_frames lookups hits
   promoted_tokens promoted_ahead_tokens audited_blocks wrong_blocks scheduler_cpu_s running_tokens covered_tokens
   checkpoint_bytes checkpoint_interval_tokens
 Identity kind name host instance url

@@ -331,8 +331,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Literal["auto", "on", "off"],
         Flag(
             "Keep a warm standby for each worker group: replacement processes that start while the group serves, so "
-            "that its requests resume almost immediately after a crash. They share the group's weights and KV cache "
-            "and use a few hundred MB of their own. auto: on CPUs only. on: also on GPUs, with --keep-kv on (tested "
+            "that its requests resume almost immediately after a crash. They share the group's weights, and use a "
+            "few hundred MB of their own. auto: on CPUs only. on: also on GPUs, with --keep-kv on (tested "
             "on a simulated GPU only). off: replacement processes, including the frontend's, start only after a "
             "crash.",
             remote="inherited",
@@ -342,10 +342,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     keep_kv: Annotated[
         Literal["auto", "on", "off"],
         Flag(
-            "How a rank's KV cache survives a crash. auto: on GPUs in host memory, to which it is replicated; on CPUs "
-            "in a persistent KV pool, from which other worker groups also copy the KV that replication does not bring. "
-            "on: a persistent pool also on GPUs, where the weights persist too (tested on a simulated GPU only). "
-            "off: a new rank starts with an empty cache.",
+            "How a rank's KV cache survives a crash. auto: in host memory, to which it is replicated. on: plain KV "
+            "stays in the rank's KV pool, which saves that copy; on GPUs the weights stay too (tested on a simulated "
+            "GPU only). off: a new rank starts with an empty cache.",
             remote="inherited",
         ),
     ] = "auto"

@@ -188,7 +188,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def pools(self) -> list[str]:
         """Memory names of all ranks' KV pools. If the pools are not persistent, only their sizes outlive the ranks."""
-        needed = (self.kevlar.keep_kv != "off" and not self.is_displaced) or self.makes_next
+        needed = (self.kevlar.keep_kv == "on" and not self.is_displaced) or self.makes_next
         ranks = range(self.tp_size * self.pp_size if needed else 0)
         return [pool_name(group, rank) for group in range(self.kevlar.worker_groups) for rank in ranks]
 

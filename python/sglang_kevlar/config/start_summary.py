@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.config.support_matrix import option
 from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, Kind, Served
 
@@ -90,6 +90,16 @@ def kv_reuse(tokens: Mapping[str, int]) -> str:
     if not reused:
         return "After a worker group's crash, no KV cache is reused: the context of each resumed request is recomputed"
     return f"After a worker group's crash, KV cache is reused: {', or '.join(reused)}. The rest is recomputed"
+
+
+def handoff_warning(plan: LaunchPlan, tokens: Mapping[str, int]) -> str:
+    """Empty unless requests are handed off without their KV. ``tokens``: as for `kv_reuse`."""
+    if not plan.kevlar.prefill_groups or plan.transfers_kv or tokens.get("kv-replication"):
+        return ""
+    return (
+        "--prefill-groups: KV cache replication is off, so a decode group recomputes the context of each request that "
+        "is handed off to it"
+    )
 
 
 def flag_warnings(used: Sequence[Served]) -> list[str]:

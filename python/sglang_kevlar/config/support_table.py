@@ -218,8 +218,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "Sets the number of worker groups (`--worker-groups`), each a full model replica. 1 is the same as unset.",
         ran="test/unit/upstream/test_upstream_commands.py",
     ),
-    Served("tp_size", _RANKS, ran="test/e2e/test_peer_kv_copy.py"),
-    Served("pp_size", _RANKS, ran="test/e2e/test_peer_kv_copy.py"),
+    Served("tp_size", _RANKS, ran="test/e2e/test_layout_failover.py"),
+    Served("pp_size", _RANKS, ran="test/e2e/test_layout_failover.py"),
     Served(
         "ep_size",
         "Within a group, across its tensor-parallel ranks. " + _GROUP_RESTARTS,
@@ -321,7 +321,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served(
         "disable_overlap_schedule",
         "Needed only if a custom logit processor reads the output. Penalties are exact with overlap too.",
-        ran="test/e2e/test_peer_kv_copy.py",
+        ran="test/e2e/test_layout_failover.py",
     ),
     Served(
         "enable_deterministic_inference",
@@ -333,7 +333,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "chunked_prefill_size",
         "Use at least 4096 for deterministic inference with Triton or FlashInfer. With less, SGLang never schedules a "
         "prompt longer than the chunk size, nor the requests queued behind it.",
-        ran="test/e2e/test_peer_kv_copy.py",
+        ran="test/e2e/test_layout_failover.py",
     ),
     Served(
         "dtype",

@@ -34,8 +34,6 @@ START_S = "start_s"
 KV_REUSE_TOKENS = "kv_reuse_tokens"
 #: the address at which ranks of other hosts reach the rank's shadow store
 SHADOW_ENDPOINT = "shadow_endpoint"
-#: whether the first rank can copy KV from other groups of its launch
-COPIES_KV = "copies_kv"
 #: where the first rank of a prefill group serves KV by SGLang's transfer; empty in a decode group
 KV_SOURCE = "kv_source"
 #: the address at which other hosts reach the rank for that transfer; empty if they cannot

@@ -39,7 +39,7 @@ HISTORY_REQUESTS = 20_000
 
 @dataclass
 class GroupTraffic:
-    """Lasts across the epochs of a group, as its persistent KV cache does."""
+    """Lasts across the epochs of a group, as its KV does."""
 
     budget: Budget
     candidates: Candidates = field(default_factory=Candidates)

@@ -19,9 +19,10 @@ class CopyKvEarlyReq(BaseReq, kw_only=True, tag="CopyKvEarlyReq"):  # type: igno
     cache_salt: str | None
     #: prompt and output
     tokens: array  # type: ignore[type-arg]
-    #: True: the KV is replicated from another host into this group's shadow store. False: the KV is in the pool of
-    #: another group of the same launch.
-    arrives: bool = False
+    #: Always True. Groups of earlier versions look into their store only then.
+    arrives: bool = True
+    #: with DP attention: the only DP rank that gets this message (`worker.dp_attention`)
+    for_dp_rank: int | None = None
 
 
 class CopiedKvOutput(BaseReq, kw_only=True, tag="CopiedKvOutput"):  # type: ignore[call-arg, misc]

@@ -74,7 +74,7 @@ KV_GAUGES = {
     "shadow_wrong_blocks": "Compared blocks that differed from what the model computes.",
     "shadow_rejected_frames": "Messages with KV that the ranks of the group did not accept.",
     "kv_kept_tokens": "Tokens whose KV was there when the group started.",
-    "kv_copied_tokens": "Tokens whose KV the group copied from other groups of its launch.",
+    "kv_copied_tokens": "Always 0. KV from other groups counts in shadow_promoted_tokens.",
 }
 
 

@@ -6,7 +6,7 @@ import logging
 import math
 
 from sglang_kevlar.config.plan import LaunchPlan
-from sglang_kevlar.config.start_summary import kv_reuse
+from sglang_kevlar.config.start_summary import handoff_warning, kv_reuse
 from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, START_S
 from sglang_kevlar.core.group_source import Channel
@@ -34,3 +34,5 @@ class StartHooks(RequestHooks):
         if isinstance(tokens := ready.init_info.get(KV_REUSE_TOKENS), dict) and not self._has_logged:
             self._has_logged = True
             logger.info("%s.", kv_reuse(tokens))
+            if warning := handoff_warning(self._plan, tokens):
+                logger.warning("%s.", warning)

@@ -38,7 +38,7 @@ OPTIONAL = {
     "kv-replication": "KV cache replication is off, so resumed requests may be recomputed",
     "kv-promotion": "Replicated KV is not used, so resumed requests may be recomputed",
     "kv-copy-kernel": "Replicated KV is copied layer by layer, which takes more of the scheduler's time",
-    "persistent-kv": "KV cache persistence is off, so resumed requests may be recomputed",
+    "persistent-kv": "The KV pool is not persistent, whatever --keep-kv says",
     "forced-decode": "The last tokens of a resumed request are prefilled, which rounds differently in half precision",
     "self-check": "Optional features run without having been checked on this model and device",
     "warm-standby": "No warm standby is prepared, so a crashed worker group takes longer to restart",

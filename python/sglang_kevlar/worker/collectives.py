@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import numpy as np
@@ -9,6 +10,8 @@ import torch
 from sglang.srt.runtime_context import get_parallel
 
 T = TypeVar("T")
+#: the element-wise minimum over some ranks, such as `min_over_ranks`
+Least = Callable[[np.ndarray], np.ndarray]
 
 
 def min_over_ranks(numbers: np.ndarray) -> np.ndarray:

@@ -95,7 +95,10 @@ class DpAttentionRouter:
         if any(isinstance(message, REQUESTS) for message in messages):
             self._choice.observe(self._published_loads())
         for message in messages:
-            yield self._choose_dp_rank(message) if isinstance(message, REQUESTS) else None, message
+            if isinstance(message, REQUESTS):
+                yield self._choose_dp_rank(message), message
+            else:
+                yield getattr(message, "for_dp_rank", None), message
 
     def _choose_dp_rank(self, request: Any) -> int:
         tokens = len(request.input_ids or ())

@@ -15,7 +15,6 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sglang_kevlar.core.group_messages import (
-    COPIES_KV,
     IS_PREFILL,
     KV_ADDRESS,
     REDUCED_LAYOUT,
@@ -37,7 +36,7 @@ logger = logging.getLogger(__name__)
 #: How long the supervisor may take to end all ranks of a warm standby that cannot be prepared now.
 _STANDBY_EXIT_TIMEOUT_S = 10.0
 #: What a rank reports when it is ready, unless a feature says otherwise.
-_DEFAULT_INIT_INFO = {COPIES_KV: False, KV_ADDRESS: "", WEIGHTS_FROM: "files", WEIGHTS_AT: "", WEIGHTS_NAME: ""}
+_DEFAULT_INIT_INFO = {KV_ADDRESS: "", WEIGHTS_FROM: "files", WEIGHTS_AT: "", WEIGHTS_NAME: ""}
 
 
 class EpochFeatures(NamedTuple):

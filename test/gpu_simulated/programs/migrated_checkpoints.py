@@ -25,13 +25,13 @@ from kevlar_testing.gpu_simulated.driven_scheduler import (
     run,
     server_args,
 )
+from sglang_kevlar.kv.common.keys import block_tokens
 from sglang_kevlar.kv.replication import checkpoints as checkpoints_module
 from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
 from sglang_kevlar.kv.replication.checkpoints import Checkpoints
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.description import Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
-from sglang_kevlar.kv.replication.keys import block_tokens
 from sglang_kevlar.kv.replication.lookup import CheckpointShape, Lookups
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows

@@ -19,10 +19,9 @@ import torch
 from kevlar_testing.e2e.server import Server
 from sglang_kevlar.chaos.processes import send_command
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.kv.persistent.memory import _DESCRIBED, _WORDS, Description
-from sglang_kevlar.kv.persistent.namespaces import NamespaceTable
-from sglang_kevlar.kv.persistent.page_hashes import hashes_behind, rows_of, words_of
-from sglang_kevlar.kv.persistent.reader import PoolReader
+from sglang_kevlar.kv.persistent.memory import PoolMemory
+from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, NamespaceTable
+from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, rows_of
 from sglang_kevlar.weights.rank import persistent_host
 
 TIMEOUT_S = 300.0
@@ -44,23 +43,24 @@ def inject(server: Server, group: int, command: Any) -> None:
 
 
 class CachedKv:
-    """The KV of some tokens in the persistent pool of a group with one rank and --page-size 1."""
+    """The KV of some tokens in the persistent pool of a group with one rank, --page-size 1 and --keep-kv on."""
 
     def __init__(self, server: Server, group: int, tokens: Sequence[int], dtype: torch.dtype) -> None:
-        path = paths_of(server).pool(group, 0)
-        reader = PoolReader(path, None, 1, 0)
-        table, namespaces = reader.refresh(), NamespaceTable(reader.view.pieces["roots"]).read()
-        root = next(root for root, namespace in namespaces.items() if namespace[1:] == (None, None))
-        hashes = hashes_behind(root, rows_of(np.array(tokens, np.int64), 1, 0))
-        self.slots = torch.from_numpy(table.find(words_of(hashes))).long()
-        assert len(self.slots) == len(tokens), f"group {group} has the KV of {len(self.slots)} tokens only"
-        memory = np.memmap(path, np.uint8, "r+")
-        length = int(memory[: 8 * _WORDS].view(np.uint64)[_DESCRIBED])
+        info = server.get("/server_info").json()
+        config = json.loads((Path(info["model_path"]) / "config.json").read_text())
+        head = config.get("head_dim") or config["hidden_size"] // config["num_attention_heads"]
+        row_bytes, slots = config["num_key_value_heads"] * head * dtype.itemsize, info["max_total_num_tokens"] + 1
+        # The pieces are taken in the rank's order.
+        memory = PoolMemory(paths_of(server).pool(group, 0), in_use=True)
+        pieces = [memory.take(slots * row_bytes, "") for _ in range(2 * config["num_hidden_layers"])]
         #: the keys of all layers, and then their values
-        self.buffers = [
-            torch.from_numpy(memory[rows.begin :][: rows.slots * rows.row_bytes]).view(dtype).view(rows.slots, -1)
-            for rows in Description.decoded(memory[8 * _WORDS :][:length].tobytes()).kv
-        ]
+        self.buffers = [torch.frombuffer(piece, dtype=dtype).view(slots, -1) for piece in pieces]
+        table = PageHashTable(memory.take, slots, 1)
+        namespaces = NamespaceTable(memory.take(NAMESPACES_BYTES, "")).read()
+        memory.close()
+        root = next(root for root, namespace in namespaces.items() if namespace[1:] == (None, None))
+        self.slots = torch.from_numpy(table.paths([root]).along(root, rows_of(np.array(tokens, np.int64), 1, 0)))
+        assert len(self.slots) == len(tokens), f"group {group} has the KV of {len(self.slots)} tokens only"
 
     def fill_with_noise(self, layer: int | None = None) -> None:
         random = torch.Generator().manual_seed(0)

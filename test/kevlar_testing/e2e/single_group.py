@@ -1,4 +1,4 @@
-"""Kills of a server with one group, whose restarted ranks find their persistent KV cache."""
+"""Kills of a server with one group, whose restarted ranks find their KV in its store or its persistent pool."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 
 from kevlar_testing.e2e.cases import Answer, Case
+from kevlar_testing.e2e.migrations import uncached
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.e2e.token_requests import flush, request, run_all, tokens
+from kevlar_testing.e2e.token_requests import assert_same, flush, max_recomputed, request, run_all, tokens, wait_linked
 
 #: the KV of `check` fits into the pool, and not much more
 HOST_TIER = ("--enable-hierarchical-cache", "--hicache-size", "1", "--max-total-tokens", "5008")
+PERSISTENT = ("--keep-kv", "on")
 
 
 def kill(server: Server, process: str = "rank", sig: int = signal.SIGKILL) -> None:
@@ -35,6 +37,7 @@ def run_through_a_kill(server: Server, cases: list[Case], sig: int = signal.SIGK
 
 
 def check(server: Server, page: int, kills: int) -> None:
+    """For a server with a persistent pool."""
     cases = [request(tokens(length, length), 200) for length in (40, 300, 900, 1500)]
     cases.append(request([*tokens(900, 900)[:680], *tokens(20, 20)], 200))  # part of it is computed twice
     expected = run_all(server, cases)
@@ -46,3 +49,14 @@ def check(server: Server, page: int, kills: int) -> None:
         # The token that was sampled last has no KV yet, and a partial page has no hash.
         assert max(answer.recomputed for answer in answers) <= page + 1, [answer.recomputed for answer in answers]
         assert cases[2].run(server.url).cached >= 900 - page
+
+
+def check_restarted(server: Server) -> None:
+    """For a server whose rank gets its KV back from the store."""
+    expected = run_all(server, uncached(0))
+    for number in range(1, 4):
+        wait_linked(server)
+        answers = run_through_a_kill(server, uncached(number))
+        assert_same(expected, answers)
+        recomputed = [answer.recomputed for answer in answers]
+        assert 0 < min(recomputed) <= max(recomputed) <= max_recomputed(server), recomputed

@@ -22,7 +22,7 @@ from kevlar_testing.fakes.lifecycles import begin
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_messages import COPIES_KV, KV_SOURCE, REQUEST_PLACES
+from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, KV_SOURCE, REQUEST_PLACES
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.kv.messages import ShadowPlanReq
@@ -55,7 +55,7 @@ class World(ResponseSink):
         self.discards: list[float] = []
         self.unprepared: str | None = None
         self.connects = True
-        self.copies_kv = True
+        self.replicates = True
         #: whether SGLang's KV transfer copies KV from the first group to the others
         self.transfers = False
         self.hook: Callable[[], None] | None = None
@@ -127,8 +127,8 @@ class World(ResponseSink):
         self, *groups: int, epoch: int = 1, capacity: int = 10_000, places: int = 0, **more: object
     ) -> None:
         for group in groups:
-            said: dict[str, object] = {"max_total_num_tokens": capacity, COPIES_KV: self.copies_kv}
-            said[REQUEST_PLACES] = places
+            said: dict[str, object] = {"max_total_num_tokens": capacity, REQUEST_PLACES: places}
+            said[KV_REUSE_TOKENS] = {"kv-replication": capacity} if self.replicates else {}
             if self.transfers:
                 said[KV_SOURCE] = "" if group else "host:1"
             self.actor.on_event(GroupReady(begin(self.known[group], epoch), said | more))

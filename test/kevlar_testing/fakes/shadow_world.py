@@ -23,7 +23,7 @@ from sglang_kevlar.kv.replication.sockets import Network, listen
 torchvision_shim.install()
 
 from sglang_kevlar.config.plan import window_name  # noqa: E402
-from sglang_kevlar.kv.replication.keys import KeyChain, root_key  # noqa: E402
+from sglang_kevlar.kv.common.keys import KeyChain, root_key  # noqa: E402
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import Staged  # noqa: E402
 from sglang_kevlar.kv.replication.protocol import (  # noqa: E402

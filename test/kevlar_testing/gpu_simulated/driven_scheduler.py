@@ -20,11 +20,11 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 
 from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.kv.common.keys import KeyChain, block_tokens, root_key
 from sglang_kevlar.kv.replication.blocks import pack
 from sglang_kevlar.kv.replication.connector import ReplicationConnector
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.inheritance import Inheritance
-from sglang_kevlar.kv.replication.keys import KeyChain, block_tokens, root_key
 from sglang_kevlar.kv.replication.link_state import ShadowLink, Span
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.pool_rows import PoolRows, Staged

@@ -16,7 +16,7 @@ from kevlar_testing.fakes.frontend_fakes import (
     tokens_of,
 )
 from kevlar_testing.sim.failover_weights import Roll, Rolled
-from sglang_kevlar.core.group_messages import COPIES_KV, REQUEST_PLACES, GroupReportMessage, ProcessRef
+from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, REQUEST_PLACES, GroupReportMessage, ProcessRef
 from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
@@ -128,7 +128,10 @@ class SimGroup:
         members = [] if phase == "down" else [ProcessRef("rank0", 2, self.epoch)]
         report = GroupReportMessage(
             group=self.id, epoch=self.epoch, phase=phase, supervisor=ProcessRef("supervisor", 1, 1), members=members,
-            init_info={"max_total_num_tokens": self.sim.capacity, COPIES_KV: True, REQUEST_PLACES: self.sim.places},
+            init_info={
+                "max_total_num_tokens": self.sim.capacity, REQUEST_PLACES: self.sim.places,
+                KV_REUSE_TOKENS: {"kv-replication": self.sim.capacity} if self.sim.replicates else {},
+            },
             cause="sim",
         )  # fmt: skip
         self.sim.dispatch(self.sim.membership.on_report(report, self.sim.loop.now))

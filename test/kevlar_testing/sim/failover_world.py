@@ -99,6 +99,8 @@ class Sim(ResponseSink):
         self.args = KevlarArgs(
             worker_groups=3, standby_groups=standbys, prefill_groups=int(seed % 4 == 3), hold_timeout=2.0, hold_queue=8
         )
+        #: without replication, a handoff is recomputed, and goes to any decode group
+        self.replicates = seed % 8 != 3
         self.membership = GroupMembership(self.args)
         self.known = self.membership.groups
         self.groups = [SimGroup(self, i, external=i < seed % 5) for i in range(3)]

@@ -14,8 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from sglang_kevlar.kv.replication.index import Origin
-from sglang_kevlar.kv.replication.keys import KeyChain, root_key
+from sglang_kevlar.kv.common.keys import KeyChain, Origin, root_key
 from sglang_kevlar.kv.replication.protocol import SHADOW_VERSION, Layout
 
 BLOCK = 4

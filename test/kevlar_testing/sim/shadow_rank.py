@@ -13,8 +13,8 @@ import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from kevlar_testing.sim.shadow_pool import BLOCK, LAYOUT, Node, Pool, Tree, first_kv, kv_of
+from sglang_kevlar.kv.common.keys import Origin
 from sglang_kevlar.kv.messages import ShadowPlanReq
-from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.rank import Place, RankShadow
 

@@ -31,10 +31,10 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv import transport
-from sglang_kevlar.kv.persistent import insertion
+from sglang_kevlar.kv.common import insertion
+from sglang_kevlar.kv.common.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication import exporter, links, sender, store_service
 from sglang_kevlar.kv.replication import rank as rank_module
-from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.plans import ShadowPlans
 from sglang_kevlar.kv.replication.store_client import StoreClient
 from sglang_kevlar.kv.transport import choose

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from sglang_kevlar.kv.persistent import speculation
+from sglang_kevlar.kv.persistent.host_pool import accepted_tokens
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, rows_of
 
 NAMESPACE = b"r" * 16
@@ -44,5 +44,5 @@ def test_only_accepted_drafts_are_new_tokens() -> None:
     result = SimpleNamespace(
         next_token_ids=torch.arange(8), speculative_num_draft_tokens=4, accept_lens=torch.tensor([1, 3])
     )
-    assert speculation.accepted(result, False) == [[0], [4, 5, 6]]
-    assert speculation.accepted(SimpleNamespace(next_token_ids=torch.tensor([7, 8])), True) == [[7], [8]]
+    assert accepted_tokens(result, False) == [[0], [4, 5, 6]]
+    assert accepted_tokens(SimpleNamespace(next_token_ids=torch.tensor([7, 8])), True) == [[7], [8]]

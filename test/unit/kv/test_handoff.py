@@ -10,6 +10,7 @@ import pytest
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.group_messages import KV_SOURCE
 from sglang_kevlar.kv.disaggregation import handoff
 from sglang_kevlar.kv.disaggregation.handoff import (
     COPY_TIMEOUT_S,
@@ -190,10 +191,21 @@ def test_requests_waiting_for_capacity_are_not_all_compared_with_all_groups(monk
     play(script, ARGS)
 
 
-def test_groups_that_cannot_copy_kv_do_both_prefill_and_decode(caplog: Any) -> None:
+def test_without_replication_a_request_is_handed_off_at_once() -> None:
     async def script(world: World) -> None:
-        world.copies_kv = False
+        world.replicates = False
         await world.ready(0, 1)
+        await begin(world)
+        assert world.attempt().group == DECODE and not asked(world)
+
+    play(script, ARGS)
+
+
+def test_groups_without_a_path_for_kv_do_both_prefill_and_decode(caplog: Any) -> None:
+    async def script(world: World) -> None:
+        world.replicates = False
+        await world.ready(0, **{KV_SOURCE: "host:1"})
+        await world.ready(1)
         assert not world.actor.groups.router.roles and "--prefill-groups has no effect" in caplog.text
 
     play(script, ARGS)

@@ -36,14 +36,14 @@ class Rank:
         kv = SimpleNamespace(k_buffer=[], v_buffer=[])
         self.allocator = kind(*size, torch.float32, "cpu", kv, False)
         self.slots = torch.zeros(REQUESTS, LONGEST + page, dtype=torch.int32)
-        rows = SimpleNamespace(req_to_token=self.slots, free=lambda req: None)
+        rows = SimpleNamespace(req_to_token=self.slots)
         scheduler = SimpleNamespace(
             page_size=page, tree_cache=None, token_to_kv_pool_allocator=self.allocator, req_to_token_pool=rows
         )
         scheduler.spec_algorithm = SpeculativeAlgorithm.NONE
         self.pool = HostPool(scheduler, PoolMemory(path), "model", lambda numbers: numbers)
         self.pool.follow("weights")
-        self.rows, self.running = rows, []
+        self.running = []
         #: for each page, the weights that computed its KV
         self.computed_by = {}
         self.changed = False
@@ -92,13 +92,11 @@ class Rank:
         for req in [*self.running]:
             if length(req) > LONGEST - 2 or self.chance.random() < 0.05:
                 self.running.remove(req)
-                self.rows.free(req)
 
     def judge(self, req):
         pages = self.slots[req.kv.req_pool_idx, : length(req) // self.page * self.page : self.page].numpy() // self.page
-        place = self.pool._requests._places.get(req.rid)
         if req.sampling_params.custom_params:
-            assert place is None
+            assert not hasattr(req, "kevlar_hashed")
             return
         rows = rows_of(np.array(req.origin_input_ids + req.output_ids), self.page, 0)
         found = [self.pool._hashes.hash_of(page) for page in pages]
@@ -111,7 +109,6 @@ class Rank:
             assert all(each in (None, one) for each, one in zip(found, right, strict=True))
         else:
             assert found == right
-            assert not found or self.pool._requests.pages(place, 0, len(pages)).tolist() == pages.tolist()
 
 
 def length(req):

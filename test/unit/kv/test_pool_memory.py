@@ -11,8 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from sglang_kevlar.kv.persistent import memory as memory_module
-from sglang_kevlar.kv.persistent.memory import PoolMemory, PoolView, disown
+from sglang_kevlar.kv.persistent.memory import PoolMemory, disown, restored_tokens
 from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
 from sglang_kevlar.kv.persistent.page_hashes import HASH_BYTES, PageHashTable, Written
 from sglang_kevlar.runtime.processes import persistent_memory
@@ -49,7 +48,7 @@ def test_memory_survives_a_killed_process(path):
 def test_different_owner_or_size_invalidates_the_memory_permanently(path, owner, words):
     memory, kept = open_pieces(path)
     assert not memory.recognise("model")
-    memory.sign("model")
+    memory.sign()
     kept[:] = KEPT
     assert not open_pieces(path, words)[0].recognise(owner)
     # The rank with the other layout may have written to the memory and crashed before it signed.
@@ -59,7 +58,8 @@ def test_different_owner_or_size_invalidates_the_memory_permanently(path, owner,
 @pytest.mark.parametrize(("proven", "afresh"), [(True, False), (False, False), (True, True)])
 def test_unproven_restore_or_fresh_start_frees_all_memory(path, proven, afresh):
     memory, kept = open_pieces(path)
-    memory.sign("model")
+    memory.recognise("model")
+    memory.sign()
     kept[:], memory.budget = KEPT, 77
     memory.prove(False)
     if proven:
@@ -71,78 +71,20 @@ def test_unproven_restore_or_fresh_start_frees_all_memory(path, proven, afresh):
     assert found.any() == stays
 
 
-def pool_at(path, slots, row_bytes=8, owner="model"):
-    """A signed pool, in which each slot's KV is the number of slots."""
-    memory = PoolMemory(path)
-    piece = np.frombuffer(memory.take(2 * slots * row_bytes, "k and v"), np.uint8)
-    for begin in (slots * row_bytes, 0):  # not in file order
-        memory.add_kv(piece.ctypes.data + begin, slots, row_bytes)
-    memory.take(100, "names")
-    if not memory.recognise(owner):
-        memory.sign(owner)
-        memory.kv[0][:], memory.kv[1][:] = slots % 256, slots % 256 + 1
-    return memory
-
-
-@pytest.fixture
-def other(tmp_path):
-    (descriptor,) = persistent_memory.create(f"{tmp_path}/pools", ["g1.rank0"])
-    yield f"{tmp_path}/pools/g1.rank0"
-    os.close(descriptor)
-
-
-def test_peer_reads_a_pool_of_any_size(path, other):
-    view = PoolView(other, pool_at(path, 10).description("model"))
-    assert not view.refresh(), "nobody was there yet"
-    for slots in (20, 200, 5):
-        pool_at(other, slots)
-        assert view.refresh() and len(view.pieces["names"]) == 100
-        assert [rows.shape for rows in view.kv] == [(slots, 8)] * 2
-        assert [rows.min() for rows in view.kv] == [rows.max() for rows in view.kv] == [slots, slots + 1]
-
-
-@pytest.mark.parametrize("different", [{"row_bytes": 16}, {"owner": "other model"}])
-def test_incompatible_pool_is_not_read(path, other, different):
-    pool_at(other, 10, **different)
-    assert not PoolView(other, pool_at(path, 10).description("model")).refresh()
-
-
-def test_pool_of_another_format_version_is_not_read(other, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(memory_module, "FORMAT", memory_module.FORMAT + 1)
-        pool_at(other, 10)
-        assert PoolView(other, None).refresh()
-    assert not PoolView(other, None).refresh()
-
-
-def test_reader_survives_the_end_of_the_pool(path, other):
-    memory = pool_at(other, 10_001)
-    view = PoolView(other, pool_at(path, 10).description("model"))
-    assert view.refresh()
-    kept = view.kv[0]
-    del memory
-    PoolMemory(other, afresh=True)
-    assert not kept.any() and not view.refresh()
-    os.unlink(other)
-    assert not PoolView(other, pool_at(path, 10).description("model")).refresh()
-
-
 def test_flush_invalidates_the_persistent_kv(path):
     disown(path)  # no rank has used the memory yet
     memory, _ = open_pieces(path)
-    memory.sign("model")
-    view = PoolView(path, None)
-    view.refresh()
-    assert "kv" in view.pieces
+    memory.recognise("model")
+    memory.sign()
+    assert restored_tokens(path) == 0
 
     starting, _ = open_pieces(path)
     assert starting.recognise("model")
     disown(path)
-    view.refresh()
-    assert not starting.is_signed and not view.pieces
+    assert not starting.is_signed and restored_tokens(path) is None
     starting.sign_again()
-    view.refresh()
-    assert starting.is_signed and "kv" in view.pieces
+    starting.count_restored(7)
+    assert starting.is_signed and restored_tokens(path) == 7
 
     disown(path)
     assert not open_pieces(path)[0].recognise("model")
@@ -151,9 +93,9 @@ def test_flush_invalidates_the_persistent_kv(path):
 def test_smaller_pool_frees_the_excess_memory(path):
     memory, kept = open_pieces(path, 1 << 20)
     kept[:] = 1
-    memory.sign("model")
+    memory.sign()
     memory, _ = open_pieces(path)
-    memory.sign("model")
+    memory.sign()
     assert os.stat(path).st_blocks * 512 < 1 << 20
 
 
@@ -223,8 +165,8 @@ def test_a_search_for_many_hashes_takes_little_longer_than_one_for_few():
     chance = np.random.default_rng(0)
     hashes._hashes[:] = chance.integers(1, 1 << 63, hashes._hashes.shape)
     wanted = hashes._hashes[chance.choice(1_000_000, 100_000, replace=False)].copy()
-    assert len(hashes.find(wanted)) == len(wanted)
-    assert cost(lambda: hashes.find(wanted)) < 16 * cost(lambda: hashes.find(wanted[:100]))
+    assert (hashes._search(wanted) >= 0).all()
+    assert cost(lambda: hashes._search(wanted)) < 16 * cost(lambda: hashes._search(wanted[:100]))
 
 
 def test_restore_does_not_scan_all_pages_for_each_salt():

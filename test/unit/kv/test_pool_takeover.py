@@ -21,6 +21,7 @@ torchvision_shim.install()
 from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator, TokenToKVPoolAllocator  # noqa: E402
 from sglang.srt.mem_cache.base_prefix_cache import EvictParams, MatchPrefixParams  # noqa: E402
 from sglang.srt.mem_cache.cache_init_params import CacheInitParams  # noqa: E402
+from sglang.srt.mem_cache.radix_cache import RadixKey  # noqa: E402
 from sglang.srt.mem_cache.unified_cache.components import ComponentType  # noqa: E402
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache  # noqa: E402
 
@@ -79,7 +80,7 @@ class Pool(PersistentPool):
         return np.concatenate([before, pages])
 
     def cached(self, namespace: Namespace, tokens: np.ndarray) -> list[int]:
-        key = self.key_of(array("q", tokens.tobytes()), namespace)
+        key = RadixKey(array("q", tokens.tobytes()), namespace.extra_key, cache_salt=namespace.cache_salt)
         return kv_api.matched_slots(self.tree, self.tree.match_prefix(MatchPrefixParams(key=key))).tolist()
 
 
@@ -129,7 +130,7 @@ def test_most_recently_used_prefix_is_evicted_last(path):
     after.follow("weights")
     for count in range(1, 10):
         after.tree.evict(EvictParams(num_tokens=30))
-        keys = [after.key_of(array("q", [100 * number]), NAMESPACES[0]) for number in order]
+        keys = [RadixKey(array("q", [100 * number])) for number in order]
         left = [after.tree.tree_core.match_full_device_prefix(key)[0] for key in keys]
         assert left == [0] * count + [1] * (10 - count)
 

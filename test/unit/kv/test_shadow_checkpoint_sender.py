@@ -13,6 +13,8 @@ import torch
 
 from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.fakes.scheduler_fakes import TextRequest
+from sglang_kevlar.kv.common.keys import belong
+from sglang_kevlar.kv.messages import CopyKvEarlyReq
 from sglang_kevlar.kv.replication import checkpoints
 from sglang_kevlar.kv.replication.blocks import pack
 from sglang_kevlar.kv.replication.budget import StoreBudget
@@ -20,11 +22,11 @@ from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
-from sglang_kevlar.kv.replication.keys import belong
 from sglang_kevlar.kv.replication.link_state import ShadowLink, Span, contents_of
 from sglang_kevlar.kv.replication.lookup import CheckpointShape, Lookups, PromoteReq
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds, checkpoint_interval
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.kv.replication.prefetch import KvPrefetcher
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
@@ -156,6 +158,26 @@ def test_each_checkpoint_replaces_the_older_of_two(kind: Slots) -> None:
     assert len(rank.sender.store) == 1296 // BLOCK + 2 * rank.checkpoints.blocks
     assert rank.counters.covered_tokens == 1280
     assert [name for name, *_ in rank.sender.store.running()] == [b"0"]
+
+
+@pytest.mark.parametrize("kind", [Slots.WINDOW, Slots.STATE])
+def test_a_handoff_waits_for_the_checkpoint_that_is_due_and_for_no_later_one(kind: Slots) -> None:
+    rank = Rank(kind)
+    rank.decode(100, req := rank.start(300, 300))
+    rank.tree.tree_core.match_full_device_prefix = lambda key: (len(key), 0, 0)  # all rows have arrived
+    prefetcher = KvPrefetcher(rank.lookups(), BLOCK, BLOCK_BYTES)
+    prefetcher.checkpoint_interval_tokens = GRID
+
+    def missing(length: int) -> list[int]:
+        tokens = array("q", [*req.origin_input_ids, *[7] * (length - 300)])
+        prefetcher.add(CopyKvEarlyReq(rid="a", extra_key=None, cache_salt=None, tokens=tokens), "weights")
+        assert prefetcher.next() is None
+        return [reply.missing for reply in prefetcher.take_replies()]
+
+    assert missing(500) == [0]
+    assert missing(600) == [] and len(prefetcher) == 1
+    rank.decode(200, req)
+    assert missing(600) == [0, 0]
 
 
 def test_a_prefill_may_leave_its_checkpoint_within_a_block() -> None:

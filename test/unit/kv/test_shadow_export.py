@@ -13,8 +13,8 @@ import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from kevlar_testing.fakes.scheduler_fakes import TextRequest
+from sglang_kevlar.kv.common.keys import KeyChain, belong, root_key
 from sglang_kevlar.kv.replication.exporter import DECODE_INTERVAL_STEPS, LARGE_BATCH_SIZE, Exporter
-from sglang_kevlar.kv.replication.keys import KeyChain, belong, root_key
 from sglang_kevlar.kv.replication.link_state import MAX_RESENDS, SentSequence, ShadowLink, Span
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.kv.replication.keys import KEY_BYTES, MIN_BLOCK_TOKENS, KeyChain, belong, block_tokens, root_key
+from sglang_kevlar.kv.common.keys import KEY_BYTES, MIN_BLOCK_TOKENS, KeyChain, belong, block_tokens, root_key
 
 BLOCK = 4
 #: few values, so that equal prefixes are common; and large ones, to detect truncation

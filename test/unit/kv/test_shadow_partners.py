@@ -32,6 +32,12 @@ def test_prefill_groups_replicate_to_serving_decode_groups(hosts, prompts, stand
     assert partners(up, [], {}) == expected
 
 
+def test_each_decode_group_gets_a_prefill_group_whatever_the_previous_plan():
+    up = {group: Place(str(group), "a", local=True, is_prefill=group < 3) for group in range(6)}
+    targets = partners(up, (), {0: 3, 1: 3, 2: 5, 3: 4, 4: 5, 5: 4})
+    assert {targets[group] for group in range(3)} == {3, 4, 5}
+
+
 def test_unreachable_group_is_not_a_target():
     here = {0: Place("0"), 1: Place("1")}
     there = {2: Place("b", "b", local=False), 3: Place("c", "c", local=False, endpoints=("tcp://c:1",))}

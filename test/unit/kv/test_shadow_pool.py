@@ -18,9 +18,9 @@ from sglang.srt.mem_cache import memory_pool  # noqa: E402
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool  # noqa: E402
 
 from kevlar_testing.real_geometry import Launches  # noqa: E402
+from sglang_kevlar.kv.common.keys import block_tokens  # noqa: E402
 from sglang_kevlar.kv.replication.blocks import pack  # noqa: E402
 from sglang_kevlar.kv.replication.description import Description, Part, Slots  # noqa: E402
-from sglang_kevlar.kv.replication.keys import block_tokens  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
 from sglang_kevlar.kv.replication.pools import describe_pool  # noqa: E402
 from sglang_kevlar.kv.replication.rank import _stream_of_passes  # noqa: E402

@@ -13,19 +13,19 @@ import pytest
 import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
+from sglang_kevlar.kv.common import insertion
+from sglang_kevlar.kv.common.keys import KeyChain, root_key
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
-from sglang_kevlar.kv.persistent import insertion
-from sglang_kevlar.kv.persistent.prefetch import KvPrefetcher
 from sglang_kevlar.kv.replication import lookup, promotion_queue
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.inheritance import Inheritance
-from sglang_kevlar.kv.replication.keys import KeyChain, root_key
 from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq, PromoteRoundReq
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds
+from sglang_kevlar.kv.replication.prefetch import ARRIVAL_TIMEOUT_S, KvPrefetcher
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.promotion_queue import PromotionQueue
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run, ShadowCounters
-from sglang_kevlar.kv.replication.rank import ARRIVAL_TIMEOUT_S, RankShadow
+from sglang_kevlar.kv.replication.rank import RankShadow
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import checksum
@@ -53,7 +53,7 @@ class World:
         self.rank.store = self.store
         self.rank._ahead_at = 0.0
         self.rank.lookups = Lookups(self.store, BLOCK, BLOCK_BYTES, tree, lambda: self.audit, self.counters)
-        self.rank.awaited = KvPrefetcher(self.rank.lookups)
+        self.rank.awaited = KvPrefetcher(self.rank.lookups, BLOCK, BLOCK_BYTES)
         self.rank.promotions = PromotionQueue(self.rank.lookups, BLOCK_BYTES, lambda: True)
         self.rank.content, self.rank._fallback = "old", None
         self.rank.inheritance = Inheritance("/nowhere/label", [], is_wanted=False)
@@ -283,7 +283,7 @@ def test_blocks_that_some_rank_lacks_are_offered_again_after_a_delay(monkeypatch
 
 def test_a_step_promotes_at_most_one_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     world = PendingHandoff(monkeypatch)
-    world.rank.lookups._piece = 3
+    world.rank.awaited._piece_blocks = 3
     world.put(LONG)
     assert world.take() == [(0, 3)] and world.take() == [(3, 1)]
     assert world.take() == [] and world.missing() == [0]

@@ -121,7 +121,7 @@ def test_the_rank_finds_and_reads_what_the_process_has_received(launcher):
         pair.fill()
         store = pair.store
         assert KEYS[-1] in store and sequence(2, 1)[0] not in store
-        assert store.sources() == [("launch", "3")]
+        assert store.blocks() == len(KEYS)
         ((_, leaf, blocks),) = store.running()
         assert blocks == len(KEYS) and store.sequence(leaf)[0] == KEYS
         assert pair.is_intact(store.pin(KEYS))
@@ -236,7 +236,7 @@ def test_without_a_process_the_store_is_empty_and_only_the_self_check_waits(tmp_
     with Pair(launcher) as pair, ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(pair.store.wait_until_started)
         is_waiting = bool(wait([waiting], 0.3).not_done)
-        assert KEYS[0] not in pair.store and pair.store.running() == pair.store.sources() == []
+        assert KEYS[0] not in pair.store and pair.store.running() == [] and pair.store.blocks() == 0
         launcher.start()
         waiting.result()
         assert is_waiting and pair.store.capacity() == 8

@@ -6,8 +6,8 @@ import pytest
 
 from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd, KvPath, kv_path
 
-MEMORY = KvEnd("a", reads_memory=True)
-FAR = KvEnd("b", reads_memory=True)
+NEAR, FAR = KvEnd("a"), KvEnd("b")
+UNREPLICATED = KvEnd("a", replicates=False)
 
 
 def ends(source: str, target: str, there: str = "b") -> tuple[KvEnd, KvEnd]:
@@ -18,11 +18,14 @@ def ends(source: str, target: str, there: str = "b") -> tuple[KvEnd, KvEnd]:
 @pytest.mark.parametrize(
     ("source", "target", "keeps_shadow", "way"),
     [
-        (MEMORY, MEMORY, True, "memory"),
-        (MEMORY, KvEnd("a"), True, None),
-        (MEMORY, FAR, True, "copies"),
-        (MEMORY, FAR, False, None),
-        (MEMORY, KvEnd("b", version="2"), True, None),
+        (NEAR, NEAR, True, "copies"),
+        (NEAR, NEAR, False, None),
+        (UNREPLICATED, UNREPLICATED, True, "recompute"),
+        (UNREPLICATED, FAR, True, None),
+        (KvEnd("a", replicates=False, takes=True), KvEnd("a", replicates=False, takes=True), True, None),
+        (NEAR, FAR, True, "copies"),
+        (NEAR, FAR, False, None),
+        (NEAR, KvEnd("b", version="2"), True, None),
         (*ends("nowhere", "nowhere", there="a"), False, "transfer"),
         (*ends("nowhere", "nowhere"), False, None),
         (*ends("network", "network"), False, "transfer"),

@@ -11,7 +11,7 @@ from sglang_kevlar.kv.persistent.memory import PoolMemory
 memory = PoolMemory(sys.argv[1])
 kept = np.frombuffer(memory.take(8000, "kv"), np.uint64)
 assert not memory.recognise("model")
-memory.sign("model")
+memory.sign()
 kept[:] = np.arange(1000)
 memory.budget = 77
 os.kill(os.getpid(), signal.SIGKILL)

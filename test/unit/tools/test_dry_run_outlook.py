@@ -43,7 +43,7 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
         f"llama-f32 {two} --shadow-memory 0": "is off: --shadow-memory 0",
         f"llama-f32 {two} --disable-features kv-promotion": "is off: the optional feature kv-promotion",
         "llama-f32 --worker-groups 2": "is on. Its kind of KV pool (MHATokenToKVPool)",
-        "llama-f32 --worker-groups 1 --disable-features persistent-kv --load-format presharded": "is on, to this host",
+        "llama-f32 --worker-groups 1 --load-format presharded": "is on, to this host",
         "llama-f32 --worker-groups 1 --tp-size 2": "is possible, once there is a second worker group",
     }
     done = warm.program(UNIT_PROGRAMS / "print_outlooks.py", *(f"--model-path {models}/{case}" for case in cases))

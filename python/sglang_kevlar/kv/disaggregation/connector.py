@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.config.plan import LaunchPlan
-from sglang_kevlar.core.group_messages import COPIES_KV, KV_ADDRESS, KV_SOURCE
+from sglang_kevlar.core.group_messages import KV_ADDRESS, KV_SOURCE
 from sglang_kevlar.kv.messages import TransferKvReq
 from sglang_kevlar.kv.replication.links import LOOPBACK
 from sglang_kevlar.runtime.supervisor.commands import meeting_port
@@ -48,7 +48,7 @@ class DisaggregationConnector(KVConnector):
         return True
 
     def add_init_info(self, info: dict[str, Any]) -> None:
-        info |= {KV_SOURCE: self._transfers.address, KV_ADDRESS: self._plan.kevlar.advertise or "", COPIES_KV: True}
+        info |= {KV_SOURCE: self._transfers.address, KV_ADDRESS: self._plan.kevlar.advertise or ""}
 
     def after_messages(self) -> None:
         if self._transfers:

@@ -10,7 +10,9 @@ from __future__ import annotations
 import math
 import secrets
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from sglang_kevlar.core import clock
@@ -20,11 +22,11 @@ from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.weights_name import WeightsName
+from sglang_kevlar.kv.common.request_context import context_of
 from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
 from sglang_kevlar.kv.disaggregation.roles import MAX_MISSING_TOKENS, successor
 from sglang_kevlar.kv.disaggregation.transfer_paths import KvPath
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, TransferKvReq
-from sglang_kevlar.kv.persistent.request_context import context_of
 from sglang_kevlar.observability.events import HandoffRecord
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
@@ -73,6 +75,8 @@ class _Progress:
     #: the prefill group, and when the client got its last token from there
     source: int = -1
     last_token_at: float = 0.0
+    #: with DP attention: the DP rank that runs the request, and so the one to which its KV is replicated
+    dp_rank: int | None = None
 
 
 class Handoffs(RequestHooks):
@@ -83,8 +87,7 @@ class Handoffs(RequestHooks):
         self._requests = failover.dispatcher
         self._groups = failover.groups
         self._roles = failover.hook(PdRoles)
-        # With DP attention only the request itself names its DP rank, so its KV cannot be prefetched.
-        self._can_prefetch = failover.plan.attn_dp_size == 1
+        self._has_dp_ranks = failover.plan.attn_dp_size > 1
         self.record = HandoffRecord(failover.metrics)
         self._progress: WeakKeyDictionary[InFlight, _Progress] = WeakKeyDictionary()
         #: keyed by the request's id on its prefill group
@@ -96,6 +99,11 @@ class Handoffs(RequestHooks):
         if self._groups.router.roles:
             async with self._lock:
                 self.check_pending()
+
+    def on_outputs(self, batch: Any, rows: Mapping[int, InFlight]) -> None:
+        if self._has_dp_ranks and batch.dp_ranks:
+            for row, request in rows.items():
+                self._progress.setdefault(request, _Progress()).dp_rank = batch.dp_ranks[row]
 
     def on_first_output(self, request: InFlight) -> None:
         assert isinstance(request, SglangRequest)
@@ -154,23 +162,22 @@ class Handoffs(RequestHooks):
             if too_large is not None:
                 too_large[kind] = entry.reserved_tokens
             return
-        if not self._copy(request, attempt, group, paths[group]) and paths[group] == "memory":
-            self._hand_off(request, group)  # the decode group reads the KV from the pool when the request arrives
+        if paths[group] == "recompute":
+            self._hand_off(request, group)
+        else:
+            self._copy(request, attempt, group, paths[group])
 
-    def _copy(self, request: SglangRequest, attempt: Attempt, group: int, path: KvPath, catch_ups: int = 0) -> bool:
-        """Ask ``group`` to prefetch the KV of a running request. Returns False if the KV cannot be prefetched."""
+    def _copy(self, request: SglangRequest, attempt: Attempt, group: int, path: KvPath, catch_ups: int = 0) -> None:
+        """Ask ``group`` to prefetch the KV of a running request. If that is impossible, the request stays."""
         source, channel, entry = self._groups.channels[attempt.group], self._groups.channels[group], request.entry
-        order = _copy_request(request, path, self._roles.ends[attempt.group].source) if self._can_prefetch else None
-        if order is None:
-            return False
-        if path == "transfer" and not self._groups.send(source, order):
-            return True  # the prefill group is lost
+        order = _copy_request(request, path, self._roles.ends[attempt.group].source, self._progress[request].dp_rank)
+        if order is None or (path == "transfer" and not self._groups.send(source, order)):
+            return
         deadline = clock.monotonic() + COPY_TIMEOUT_S
         needs, has = entry.reserved_tokens, entry.context_tokens
         copy = _Copy(request, attempt, group, channel.epoch, path, needs, has, deadline, catch_ups)
         self._copies[attempt.wire_rid] = copy
         self._groups.send(channel, order)
-        return True
 
     def copied(self, channel: Channel, message: CopiedKvOutput) -> None:
         """Handle a decode group's report that it has copied as much of the KV as it could."""
@@ -191,8 +198,7 @@ class Handoffs(RequestHooks):
         current = request.entry.attempt is copy.attempt and self._may_migrate(request)
         if not current or copy.group not in self._groups.router.with_weights(request.entry.weights):
             return
-        # On the memory path, the decode group reads the remaining KV when the request arrives.
-        lag_tokens = 0 if copy.path == "memory" else request.entry.context_tokens - copy.context
+        lag_tokens = request.entry.context_tokens - copy.context
         if lag_tokens > MAX_LAG_TOKENS and copy.catch_ups < MAX_CATCH_UP_COPIES:
             self._copy(request, copy.attempt, copy.group, copy.path, copy.catch_ups + 1)
         else:
@@ -222,18 +228,19 @@ def _shares_kv(request: SglangRequest) -> bool:
     return not (isinstance(custom, dict) and custom.get("kevlar_shadow") is False)
 
 
-def _copy_request(request: SglangRequest, path: KvPath, source: str) -> CopyKvEarlyReq | TransferKvReq | None:
+def _copy_request(
+    request: SglangRequest, path: KvPath, source: str, dp_rank: int | None
+) -> CopyKvEarlyReq | TransferKvReq | None:
     """Build the message that makes a decode group prefetch the request's KV.
 
-    Returns None if only the request itself can identify that KV. ``source`` is the prefill group's address for SGLang's
-    KV transfer; the other paths ignore it.
+    Returns None if tokens do not identify that KV. ``source`` is the prefill group's address for SGLang's KV transfer.
     """
-    attempt = request.entry.attempt
-    if attempt is None or request.message.mm_inputs is not None or (context := context_of(request.message)) is None:
+    attempt, has_media = request.entry.attempt, request.message.mm_inputs is not None
+    if attempt is None or (has_media and path == "transfer") or (context := context_of(request.message)) is None:
         return None
     (extra_key, cache_salt), tokens = context
     tokens.extend(request.entry.delivered)
     fields = {"rid": attempt.wire_rid, "extra_key": extra_key, "cache_salt": cache_salt, "tokens": tokens}
     if path == "transfer":
         return TransferKvReq(**fields, source=source, room=secrets.randbits(62))
-    return CopyKvEarlyReq(**fields, arrives=path == "copies")
+    return CopyKvEarlyReq(**fields, for_dp_rank=dp_rank)

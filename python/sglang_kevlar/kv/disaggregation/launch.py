@@ -28,7 +28,7 @@ def decided(
 ) -> LaunchPlan:
     """Return the plan with ``transfers_kv``: whether SGLang's KV transfer moves KV from prefill to decode groups.
 
-    Without it, decode groups read the KV from shared memory where they can, or from copies sent by other hosts.
+    Without it, KV cache replication brings the KV.
 
     ``view``: the values in effect. ``copies``: whether KV can be copied at all. ``few``: why there are no more groups.
     ``others``: whether groups of other launches may serve too. Raises LaunchRefusedError if the flags ask for something
@@ -60,7 +60,7 @@ def decided(
 
 
 def _why_not(plan: LaunchPlan, view: Any) -> str | None:
-    from sglang_kevlar.kv.persistent import speculation  # SGLang is loaded by now
+    from sglang_kevlar.kv.common import speculation  # SGLang is loaded by now
 
     backend = view.disaggregation_transfer_backend
     reasons = {

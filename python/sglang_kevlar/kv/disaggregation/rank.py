@@ -13,8 +13,8 @@ from sglang.srt.mem_cache.common import kv_to_page_indices
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.messages import TransferKvReq
-from sglang_kevlar.kv.persistent.allocation import Least
 from sglang_kevlar.upstream.adapter import kv_api
+from sglang_kevlar.worker.collectives import Least
 
 #: a transfer that takes longer is aborted
 TRANSFER_TIMEOUT_S = 60.0

@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Mapping
+from typing import Any
 
 from sglang_kevlar.config.addresses import is_loopback
-from sglang_kevlar.core.group_messages import COPIES_KV, KV_ADDRESS, KV_SOURCE
+from sglang_kevlar.core.group_messages import KV_ADDRESS, KV_REUSE_TOKENS, KV_SOURCE
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
@@ -78,13 +79,16 @@ class PdRoles(RequestHooks):
         self.on_groups_changed()
 
 
-def _kv_end(channel: Channel, info: Mapping[str, object]) -> KvEnd:
-    """``info``: what the group's first rank reported when it became ready."""
+def _kv_end(channel: Channel, info: Mapping[str, Any]) -> KvEnd:
+    """``info``: what the group's first rank reported when it became ready.
+
+    A remote group without replication has no endpoints, and so never becomes a partner.
+    """
     transfers, address = KV_SOURCE in info, str(info.get(KV_ADDRESS) or "")
     return KvEnd(
         launch=channel.place.name if channel.remote else "",
         version=channel.place.version,
-        reads_memory=not transfers and not channel.remote and bool(info.get(COPIES_KV)),
+        replicates=channel.remote or "kv-replication" in info.get(KV_REUSE_TOKENS, ()),
         source=str(info.get(KV_SOURCE) or ""),
         takes=transfers and not info[KV_SOURCE],
         reached_from="nowhere" if not address else "host" if is_loopback(address) else "network",

@@ -1,17 +1,16 @@
-"""Connects a scheduler to the persistent KV cache: its own pool, and the pools of other groups on this host."""
+"""Connects a scheduler to its persistent KV pool (``--keep-kv on``)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from sglang.srt.runtime_context import get_parallel
 
-from sglang_kevlar.core.group_messages import COPIES_KV, KV_REUSE_TOKENS
-from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq
-from sglang_kevlar.kv.persistent.peer_copy import CopyKvReq, PeerPools
+from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS
+from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.self_check import check_restore
 from sglang_kevlar.kv.persistent.startup import PoolStart
@@ -40,8 +39,6 @@ class PersistentKVConnector(KVConnector):
         self._weight_writers = (*WEIGHT_WRITERS, *weight_fetches)
         #: None before `start`, and if the pool cannot outlive the rank
         self.pool: PersistentPool | None = None
-        #: None if no other pool can be read
-        self.peers: PeerPools | None = None
         #: Whether restored pages may enter the radix tree on demand. Must be False if anything else looks up the tree
         #: to find out which KV to load, or if the ranks do not see the same requests in the same step.
         self.restores_lazily = False
@@ -56,13 +53,12 @@ class PersistentKVConnector(KVConnector):
         return {ShadowPlanReq: self._on_plan}
 
     def start(self, scheduler: Scheduler) -> bool:
-        self.pool, self.peers = self._pool_start.take_over(scheduler)
+        self.pool = self._pool_start.take_over(scheduler)
         if self.pool is None:
             return False
         parallel = get_parallel()
         self._scheduler, self._pool, self._pipelined = scheduler, self.pool, parallel.pp_size > 1
-        only_source = self.peers is None and not scheduler.enable_hierarchical_cache
-        self.restores_lazily = only_source and parallel.attn_dp_size == 1 and not self._pipelined
+        self.restores_lazily = not (scheduler.enable_hierarchical_cache or parallel.attn_dp_size > 1 or self._pipelined)
         return True
 
     def self_checks(self) -> Mapping[str, Check]:
@@ -115,59 +111,3 @@ class PersistentKVConnector(KVConnector):
 
     def on_crash(self) -> None:
         self._pool.after_exception()
-
-
-class PeerCopyConnector(KVConnector):
-    """Copies the KV that a request lacks from the pools of other groups (`kv.persistent.peer_copy`)."""
-
-    exposes_kv = True
-    needs = ("persistent-kv",)
-
-    _peers: PeerPools
-
-    def __init__(self, persistent: PersistentKVConnector, replicated: Callable[[], Collection[int] | None]) -> None:
-        """``persistent`` must be before this connector in the scheduler's list.
-
-        ``replicated`` returns the groups that replicate their KV to this rank, or None while replication is off.
-        """
-        self._persistent, self._replicated = persistent, replicated
-        #: messages that wait for the next step, because a plan in this step must be applied first
-        self._deferred: Sequence[Any] = ()
-
-    def handlers(self) -> Mapping[type, Handler]:
-        # Only `rewrite_messages` makes a `CopyKvReq`, and then the connector is active on all ranks.
-        return {
-            CopyKvReq: lambda order: None if self._persistent.pool is None else self._peers.copy(order),
-            # This arrives only if the connector that would have taken it is switched off.
-            CopyKvEarlyReq: lambda request: CopiedKvOutput(rid=request.rid, missing=len(request.tokens)),
-        }
-
-    def start(self, scheduler: Scheduler) -> bool:
-        if self._persistent.peers is None:
-            return False
-        self._scheduler, self._peers = scheduler, self._persistent.peers
-        return True
-
-    def add_init_info(self, info: dict[str, Any]) -> None:
-        info[COPIES_KV] = True
-
-    def rewrite_messages(self, messages: list[Any]) -> list[Any]:
-        if not (messages or self._deferred or self._peers.early):
-            return messages
-        messages, self._deferred = self._peers.until_plan([*self._deferred, *messages])
-        messages = self._peers.with_copies(messages, self._replicated())
-        for reply in self._peers.early.take_replies():
-            self._scheduler.send_to_frontend(reply)
-        return messages
-
-    def has_pending_work(self) -> bool:
-        return bool(self._deferred or self._peers.early)
-
-    def lockstep_types(self) -> tuple[type, ...]:
-        return (CopyKvReq,)
-
-    def on_idle(self) -> bool:
-        return bool(self._deferred or self._peers.early)
-
-    def switch_off(self) -> list[Any]:
-        return [*self._deferred]

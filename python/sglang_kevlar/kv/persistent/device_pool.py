@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import torch
 
-from sglang_kevlar.kv.persistent.allocation import Least, buffers_of
+from sglang_kevlar.kv.persistent.allocation import buffers_of
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
 from sglang_kevlar.kv.persistent.memory import PoolMemory
 from sglang_kevlar.kv.persistent.page_hashing import still_holds_kv
 from sglang_kevlar.kv.persistent.pool import PersistentPool
+from sglang_kevlar.worker.collectives import Least
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +50,8 @@ class DevicePool(PersistentPool):
             raise OSError(tensors.problem)
         self._numbers = numbers
         self._given_out = int(self._numbers.max())
-        self._begin(f"{owner} {[(buffer.shape[1:], buffer.dtype) for buffer in buffers_of(self.auxiliary.kv)]}")
+        buffers = buffers_of(self.allocator.get_kvcache())
+        self._begin(f"{owner} {[(buffer.shape[1:], buffer.dtype) for buffer in buffers]}")
         memory.prove(True)  # the weights fit beside the pool
         self._watch_allocations()
 

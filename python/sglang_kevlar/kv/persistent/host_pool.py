@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
-from sglang_kevlar.kv.persistent import speculation
-from sglang_kevlar.kv.persistent.allocation import Least, buffers_of
-from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
-from sglang_kevlar.kv.persistent.memory import Description, PoolMemory
-from sglang_kevlar.kv.persistent.namespaces import Namespace
-from sglang_kevlar.kv.persistent.page_hashes import Written
+from sglang_kevlar.kv.persistent.memory import PoolMemory
 from sglang_kevlar.kv.persistent.page_hashing import EndedPass, still_holds_kv
 from sglang_kevlar.kv.persistent.pool import PersistentPool
-from sglang_kevlar.kv.persistent.reader import PoolReader
-from sglang_kevlar.kv.persistent.request_table import RequestTableWriter
+from sglang_kevlar.worker.collectives import Least
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
@@ -25,84 +18,31 @@ if TYPE_CHECKING:
 
 
 class HostPool(PersistentPool):
-    """Any process on this host can read this pool."""
-
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        memory: PoolMemory,
-        owner: str,
-        least: Least,
-        auxiliary: type[AuxiliaryStates] = AuxiliaryStates,
-    ) -> None:
-        """``owner`` identifies the model and shard of the KV. The other parameters are those of `PersistentPool`."""
-        super().__init__(scheduler, memory, least, auxiliary)
-        slots: np.ndarray = scheduler.req_to_token_pool.req_to_token.numpy()
-        self._slots = slots
-        self._requests = RequestTableWriter(memory.take, len(slots), slots.shape[1] // self.page + 1, self.page)
-        buffers = [*buffers_of(self.auxiliary.kv), *speculation.buffers(scheduler, buffers_of)]
-        #: how many of the first buffers in `kv` are indexed by hashed pages; the others hold auxiliary state
-        self.buffers = len(buffers)
-        for buffer in (*buffers, *self.auxiliary.more_kv()):
-            memory.add_kv(buffer.data_ptr(), len(buffer), buffer[0].nbytes)
+    def __init__(self, scheduler: Scheduler, memory: PoolMemory, owner: str, least: Least) -> None:
+        """``owner`` identifies the model and shard of the KV. ``least``: the element-wise minimum over all ranks."""
+        super().__init__(scheduler, memory, least)
+        self._slots: np.ndarray = scheduler.req_to_token_pool.req_to_token.numpy()
         self._begin(owner)
         self._watch_allocations()
-        self._watch_ends(scheduler.req_to_token_pool)
-
-    # -- hashing new pages
-
-    @property
-    def kv(self) -> list[np.ndarray]:
-        """All KV buffers, each with one row of bytes per slot."""
-        return self._memory.kv
-
-    def reader(self, path: str, own: Description) -> PoolReader:
-        return PoolReader(path, own, self.page, self.ahead)
-
-    def add_copies(self, namespace: Namespace, copies: Written, hashes: np.ndarray) -> None:
-        """Pages were copied from another pool, where they had these hashes."""
-        if self._namespaces.add(namespace) is not None:
-            self._hashes.keep_copies(copies, hashes)
-        self._counts = self._counts._replace(copied=self._counts.copied + copies.tokens.size)
-        self._memory.count(self._counts)
 
     def _give_out(self, slots: torch.Tensor) -> None:
         pages = slots.numpy()
         self._hashes.allocate(pages if self.page == 1 else pages // self.page)
 
-    def _watch_ends(self, requests: Any) -> None:
-        """Hook the call in which a finished, aborted or retracted request frees its row."""
-        free = requests.free
+    def begin_pass(self, batch: ScheduleBatch) -> tuple[int, torch.Tensor]:
+        return self._hashes.allocations, batch.out_cache_loc
 
-        def free_and_end(req: Req) -> None:
-            free(req)
-            self._requests.end(req.rid)
-
-        requests.free = free_and_end
-
-    def begin_pass(self, batch: ScheduleBatch) -> tuple[int, torch.Tensor, Any]:
-        return self._hashes.allocations, batch.out_cache_loc, self.auxiliary.begin_pass(batch)
-
-    def _hash_pages(self, batch: ScheduleBatch, result: Any, begun: tuple[int, torch.Tensor, Any]) -> None:
-        allocations, slots, auxiliary_begun = begun
+    def _hash_pages(self, batch: ScheduleBatch, result: Any, begun: tuple[int, torch.Tensor]) -> None:
+        allocations, slots = begun
         if batch.forward_mode.is_decode() and batch.spec_algorithm.is_none():
-            reqs = self._hasher.hash_next_pages(self._ended(allocations), batch.reqs, slots.numpy() // self.page)
-            self._note_next(reqs)
+            self._hasher.hash_next_pages(self._ended(allocations), batch.reqs, slots.numpy() // self.page)
         elif batch.reqs:
             self._hash_new_pages(batch, result, self._ended(allocations))
-        self.auxiliary.end_pass(auxiliary_begun, self._hashes.hash_of)
-
-    def _note_next(self, reqs: Sequence[Req]) -> None:
-        """Record in the request table that each of these requests has one more hashed page."""
-        if reqs:
-            pages, counts = np.array([(req.kevlar_hashed.page, req.kevlar_hashed.pages) for req in reqs]).T
-            for number in self._requests.note_next([req.rid for req in reqs], pages, counts):
-                self._note(reqs[number], moving=False)
 
     def _hash_new_pages(self, batch: ScheduleBatch, result: Any, ended: EndedPass) -> None:
         """Hash the pages that a prefill or accepted draft tokens have filled."""
         extended = batch.forward_mode.is_extend()
-        new = None if batch.spec_algorithm.is_none() else speculation.accepted(result, extended)
+        new = None if batch.spec_algorithm.is_none() else accepted_tokens(result, extended)
         for number, req in enumerate(batch.reqs):
             if not still_holds_kv(req):
                 continue
@@ -116,18 +56,21 @@ class HostPool(PersistentPool):
                 end = len(req.origin_input_ids) + len(req.output_ids) - 1 + max(1, len(accepted))
                 pages = self._pages_of(req, req.kevlar_hashed.pages, end)
                 self._hasher.hash_behind(ended, req, pages, accepted)
-            if hasattr(req, "kevlar_hashed"):
-                self._note(req, moving=extended)
 
     def _pages_of(self, req: Req, first: int, tokens: int) -> np.ndarray:
         """The request's pages, from page ``first`` on, that its first ``tokens`` tokens fill completely."""
         slots = self._slots[req.kv.req_pool_idx, first * self.page : tokens // self.page * self.page : self.page]
         return slots.astype(np.int64) // self.page
 
-    def _note(self, req: Req, moving: bool) -> None:
-        if req.kevlar_hashed.pages:
-            self._requests.note(req.rid, self._slots[req.kv.req_pool_idx], req.kevlar_hashed.pages, moving)
 
-    def _forget_all(self) -> None:
-        super()._forget_all()
-        self._requests.clear()
+def accepted_tokens(result: Any, extended: bool) -> list[list[int]]:
+    """Each request's new tokens in a speculative pass: the accepted draft tokens, and the target's bonus token.
+
+    The pass has written KV for all draft tokens, and only that of the accepted ones is kept. The draft model's KV uses
+    the same slots, so it persists with them.
+    """
+    tokens: list[int] = result.next_token_ids.tolist()
+    if extended:
+        return [[token] for token in tokens]
+    width = result.speculative_num_draft_tokens
+    return [tokens[row * width : row * width + count] for row, count in enumerate(result.accept_lens.tolist())]

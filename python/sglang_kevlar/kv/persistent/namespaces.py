@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sglang_kevlar.kv.replication.keys import root_key
+from sglang_kevlar.kv.common.keys import root_key
 
 logger = logging.getLogger(__name__)
 
@@ -50,9 +50,6 @@ class NamespaceTable:
         self._word = np.frombuffer(memory, np.uint64, 1)
         self._memory = memory
         self._hashes: dict[Namespace, bytes] = {}
-        self._namespaces: dict[bytes, Namespace] = {}
-        #: how far `read` has got: generation, and bytes of records
-        self._seen = (-1, 0)
         #: new namespaces to wait for before `compact_if_full` compacts the table again
         self._adds_until_compaction = 0
         self._was_full = False
@@ -116,23 +113,16 @@ class NamespaceTable:
         self._hashes = {namespace: hash_ for namespace in namespaces if (hash_ := self._hashes.get(namespace))}
 
     def read(self) -> dict[bytes, Namespace]:
-        """The recorded namespaces by hash. Raises ValueError if the table is being rewritten."""
+        """The recorded namespaces by hash."""
         generation, used = self._state()
-        seen, at = self._seen
-        if seen != generation:
-            self._hashes, self._namespaces, at = {}, {}, 0
-        records = self._records(generation)
+        records, at = self._records(generation), 0
+        self._hashes = {}
         while at < used:
             begin = at + _LENGTH_BYTES
             at = begin + int.from_bytes(records[at:begin], "little")
-            fields = json.loads(bytes(records[begin:at]))
-            if not isinstance(fields, list) or len(fields) != len(Namespace._fields):
-                raise ValueError("the namespace table is being rewritten")
-            namespace = Namespace(*fields)
-            hash_ = self._hashes[namespace] = namespace.hash
-            self._namespaces[hash_] = namespace
-        self._seen = generation, used
-        return self._namespaces
+            namespace = Namespace(*json.loads(bytes(records[begin:at])))
+            self._hashes[namespace] = namespace.hash
+        return {hash_: namespace for namespace, hash_ in self._hashes.items()}
 
 
 def _record_of(namespace: Namespace) -> bytes:

@@ -1,7 +1,7 @@
 """The page hash table, which records the content of each page of a KV pool. It lives in the persistent memory.
 
 A page gets a hash once all of its KV is written. The hash covers the page's tokens and the hash of the previous page,
-its parent. So equal hashes mean equal KV, and the hashes form a radix tree. `kv.replication.keys` derives block keys in
+its parent. So equal hashes mean equal KV, and the hashes form a radix tree. `kv.common.keys` derives block keys in
 the same way.
 
 The order of writes keeps every hash valid whenever the rank crashes. An allocation clears the hashes of its pages, then
@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sglang_kevlar.kv.common.keys import KEY_BYTES, keys_behind
 from sglang_kevlar.kv.persistent.page_paths import PagePaths, Runs
-from sglang_kevlar.kv.replication.keys import KEY_BYTES, keys_behind
 
 HASH_BYTES = KEY_BYTES
 _HASH = np.dtype((np.void, HASH_BYTES))
@@ -73,7 +73,6 @@ class PageHashTable:
             size = int(np.prod(shape)) * np.dtype(kind).itemsize
             return np.frombuffer(take(size, what), kind, int(np.prod(shape))).reshape(shape)
 
-        # The piece names are part of the memory's format, so they must not be changed.
         #: two words of 64 bits each; the first one is 0 if the page has no hash
         self._hashes = array("names", np.uint64, pages, 2)
         self._before = array("names before", np.uint64, pages, 2)
@@ -155,12 +154,6 @@ class PageHashTable:
         self._store_unless_reallocated(allocations, pages, pages_before, rows, _joined(before), _joined(hashes))
         return hashes
 
-    def keep_copies(self, copies: Written, hashes: np.ndarray) -> None:
-        """Record pages that were copied whole from a peer, with the ``hashes`` that they had there."""
-        before = np.concatenate([words_of([copies.before]), hashes[:-1]])
-        tokens, before, hashes = map(_elements, (copies.tokens, before, hashes))
-        self._keep(copies.pages, copies.pages_before, tokens, before, hashes)
-
     def _store_unless_reallocated(self, allocations: int, *written: np.ndarray) -> None:
         """Like `_keep`, but skips pages that were reallocated after allocation number ``allocations``."""
         ours = self._allocated[written[0]] <= allocations
@@ -179,19 +172,7 @@ class PageHashTable:
         self._second[pages] = words[1::2]
         self._first[pages] = words[::2]
 
-    def has(self, page_hash: bytes) -> bool:
-        return bool((self._hashes[:, 0] == words_of([page_hash])[0, 0]).any())
-
-    def find(self, hashes: np.ndarray, better: np.ndarray | None = None) -> np.ndarray:
-        """The pages with these hashes, up to the first hash that is missing. Validate the result with `proof`.
-
-        Among pages with the same hash, one that is marked in ``better`` is preferred.
-        """
-        pages = self._search(hashes, better)
-        missing = np.flatnonzero(pages < 0)
-        return pages[: missing[0]] if len(missing) else pages
-
-    def _search(self, hashes: np.ndarray, better: np.ndarray | None = None) -> np.ndarray:
+    def _search(self, hashes: np.ndarray) -> np.ndarray:
         """The page for each hash, or -1. ``hashes`` must have no duplicates."""
         order = np.argsort(hashes[:, 0])
         wanted = hashes[order, 0]
@@ -199,8 +180,6 @@ class PageHashTable:
         there = self._hashes[near, 0]
         at = np.minimum(np.searchsorted(wanted, there), len(wanted) - 1)
         hits = np.flatnonzero(wanted[at] == there)
-        if better is not None:
-            hits = hits[np.argsort(better[near[hits]], kind="stable")]  # the last hit wins
         pages = np.full(len(hashes), -1)
         pages[order[at[hits]]] = near[hits]
         return pages
@@ -210,34 +189,6 @@ class PageHashTable:
         words = words_of(hashes)
         near = _candidates(self._before, words)
         return np.isin(words[:, 0], self._before[near[self._hashes[near, 0] != 0], 0])
-
-    def proof(self, pages: np.ndarray) -> np.ndarray:
-        """A version stamp, as in a seqlock: if it is equal before and after a read, the pages were not modified.
-
-        Each row is a page's hash (two columns, the first zero if there is no hash) and its allocation number.
-        """
-        # Read the allocation number first: a hash that is read after it cannot predate that allocation.
-        allocated = self._allocated[pages]
-        return np.column_stack([self._hashes[pages], allocated])
-
-    def written(self, pages: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """The parent hash and the tokens of each page.
-
-        They match the page's hash if `proof` is the same before and after this call.
-        """
-        return self._before[pages], self._tokens[pages]
-
-    def hashes_along(self, before: bytes, pages: np.ndarray, tokens: np.ndarray) -> np.ndarray:
-        """The hashes of ``pages``, as far as they form a chain from parent hash ``before`` and hold ``tokens``.
-
-        ``tokens`` is in the format of `rows_of`. The owning rank may write to the pages concurrently.
-        """
-        proof = self.proof(pages)
-        parent, held = self.written(pages)
-        right = (parent == np.concatenate([words_of([before]), proof[:-1, :2]])).all(axis=1)
-        right &= (proof[:, 0] != 0) & (held == tokens).all(axis=1) & (proof == self.proof(pages)).all(axis=1)
-        wrong = np.flatnonzero(~right)
-        return proof[: wrong[0] if len(wrong) else None, :2]
 
     def agree(self, least: Callable[[np.ndarray], np.ndarray]) -> None:
         """Clear each hash on which the ranks disagree. ``least`` is an all-reduce (minimum) over int64 arrays."""
@@ -266,24 +217,19 @@ class PageHashTable:
         """A sort key: pages that were allocated earlier come first."""
         return int(self._allocated[page]), page
 
-    def paths(self, namespaces: Sequence[bytes], better: np.ndarray | None = None) -> PagePaths:
+    def paths(self, namespaces: Sequence[bytes]) -> PagePaths:
         """All paths in the namespaces with these hashes. Pages that have lost an ancestor are in no path.
 
-        KV that was computed twice is in two paths, or only in the one with the ``better`` pages (see `find`).
+        KV that was computed twice is in two paths.
         """
         there, at = self._first != 0, self._page_before.copy()
         pages = np.flatnonzero(there)
-        if better is not None:
-            pages = pages[np.argsort(~better[pages], kind="stable")]  # the first page wins
-            pages = np.sort(pages[np.unique(self._first[pages], return_index=True)[1]])
-            there = np.isin(np.arange(len(there)), pages, kind="table")
-            at[~there[at]] = 0  # page 0 has no hash
         # With "clip", numpy takes half as long.
         first, second = (self._hashes.take(at, axis=0, mode="clip") != self._before).T
         moved = np.flatnonzero(there & (first | second))
         before = self._before[moved]
         _, some, same = np.unique(before[:, 0], return_index=True, return_inverse=True)
-        found = self._search(before[some], there)[same]
+        found = self._search(before[some])[same]
         at[moved] = np.where((self._hashes[found] == before).all(axis=1), found, -1)
         at = at[pages]
         runs = Runs(pages, np.where(at < 0, -1, np.cumsum(there, dtype=np.int32)[at] - 1))

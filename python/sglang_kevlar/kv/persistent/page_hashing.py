@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from sglang_kevlar.kv.common.request_context import is_found_by_tokens, tokens_of
 from sglang_kevlar.kv.persistent.namespaces import Namespace, NamespaceTable
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, Written, hashes_behind, rows_of
-from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
@@ -98,11 +98,10 @@ class PageHasher:
         self._hashes.keep(Written(before, pages, rows, hashed.page), ended.allocations)
         hashed.add(len(pages), int(pages[-1]), self._hashes.hash_of(pages[-1]) or b"")
 
-    def hash_next_pages(self, ended: EndedPass, reqs: Sequence[Req], pages: np.ndarray) -> list[Req]:
+    def hash_next_pages(self, ended: EndedPass, reqs: Sequence[Req], pages: np.ndarray) -> None:
         """Hash the pages that a decode step has completed. The step wrote one token per request into ``pages``.
 
-        Returns the requests with a newly hashed page. This is batched, because calling `hash_behind` for each request
-        after every decode step would be too slow.
+        This is batched, because calling `hash_behind` for each request after every decode step would be too slow.
         """
         filled, at, before, tokens = [], [], [], []
         for number, req in enumerate(reqs):
@@ -121,7 +120,6 @@ class PageHasher:
             found = self._hashes.keep_next(before, parents, pages, tokens, ended.allocations)
             for req, page, last in zip(filled, pages.tolist(), found, strict=True):
                 req.kevlar_hashed.add(1, page, last)
-        return filled
 
     def _parent_hash(self, req: Req, hashed: Hashed) -> bytes | None:
         """The parent hash for the request's next page. None if it is lost, or if the namespace table is full.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from array import array
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -14,16 +13,15 @@ from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixPara
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.kv.persistent.allocation import Least
-from sglang_kevlar.kv.persistent.auxiliary_states import AuxiliaryStates
+from sglang_kevlar.kv.common.request_context import is_found_by_tokens, tokens_of
 from sglang_kevlar.kv.persistent.lazy_restore import CountedAsEvictable, LazyRestore
-from sglang_kevlar.kv.persistent.memory import Counts, PoolMemory
+from sglang_kevlar.kv.persistent.memory import PoolMemory
 from sglang_kevlar.kv.persistent.namespaces import NAMESPACES_BYTES, Namespace, NamespaceTable
 from sglang_kevlar.kv.persistent.page_hashes import PageHashTable, rows_of
 from sglang_kevlar.kv.persistent.page_hashing import EndedPass, PageHasher
 from sglang_kevlar.kv.persistent.page_paths import PagePaths
-from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
 from sglang_kevlar.upstream.adapter import kv_api
+from sglang_kevlar.worker.collectives import Least
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
@@ -37,10 +35,8 @@ _ALLOCATIONS = ("alloc", "alloc_extend", "alloc_decode")
 class PersistentPool:
     """The scheduler calls all methods, on its thread."""
 
-    def __init__(
-        self, scheduler: Scheduler, memory: PoolMemory, least: Least, auxiliary: type[AuxiliaryStates] = AuxiliaryStates
-    ) -> None:
-        """``least``: the element-wise minimum over all ranks. ``auxiliary``: see `startup.auxiliary_states_of`."""
+    def __init__(self, scheduler: Scheduler, memory: PoolMemory, least: Least) -> None:
+        """``least``: the element-wise minimum over all ranks."""
         #: tokens per page
         self.page = int(scheduler.page_size)
         self._tree = scheduler.tree_cache
@@ -48,9 +44,7 @@ class PersistentPool:
         #: because the draft model's KV of a token also depends on the next token.
         self.ahead = int(kv_api.has_bigram_keys(self._tree))
         self._memory = memory
-        #: the state that a prefix needs besides its KV pages
-        self.auxiliary: AuxiliaryStates = auxiliary(scheduler, memory, lambda pages: self._hashes.proof(pages)[:, :2])
-        self.allocator = self.auxiliary.allocator
+        self.allocator = scheduler.token_to_kv_pool_allocator
         #: includes page 0, which SGLang never allocates
         self._pages = int(self.allocator.size) // self.page + 1
         self._hashes = PageHashTable(memory.take, self._pages, self.page, self.ahead)
@@ -70,17 +64,15 @@ class PersistentPool:
         self._rest_namespaces: dict[bytes, Namespace] = {}
         self._counted: CountedAsEvictable | None = None
         self._proven = False
-        self._counts = Counts(restored=0, copied=0)
         self._allocate = self.allocator.alloc
 
     def _begin(self, owner: str) -> None:
         """Call this once all memory is allocated. ``owner`` identifies the model and shard of the KV."""
-        self._memory.count(self._counts)
+        self._memory.count_restored(0)
         if not self._memory.recognise(owner):
             self._forget_all()
-            self._memory.sign(owner)
-        if self.auxiliary.plain:  # hybrid models need the free slots to find their pages
-            self._left = self._find_left()  # overlaps with the frontend's connecting to this rank
+            self._memory.sign()
+        self._left = self._find_left()  # overlaps with the frontend's connecting to this rank
 
     def follow(self, content: str, at_once: bool = True) -> None:
         """Set the name of the weights. The first name restores the previous rank's KV.
@@ -99,7 +91,7 @@ class PersistentPool:
         if content and not self._taken_over:
             self._taken_over = True
             self._take_over()
-            if at_once or not self.auxiliary.plain:
+            if at_once:
                 self._place_rest()
             elif self._rest is not None:
                 self._counted = CountedAsEvictable(self._tree, self._rest, self.page, self.place_some)
@@ -114,7 +106,6 @@ class PersistentPool:
         found_by_all = bool(self._least(np.array([self._left is not None], np.int64))[0])
         left, self._left = self._left, None
         if left is None or not found_by_all:
-            self.auxiliary.begin_takeover(self._least)
             left = self._find_left()
         every_slot = self._allocate(slots)
         assert every_slot is not None
@@ -128,8 +119,7 @@ class PersistentPool:
         free[0] = False
         self._free_pages(free)
         restored = slots - self.allocator.available_size()
-        self._counts = self._counts._replace(restored=restored)
-        self._memory.count(self._counts)
+        self._memory.count_restored(restored)
         if restored:
             self._memory.prove(False)
             logger.info(
@@ -138,7 +128,7 @@ class PersistentPool:
 
     def _find_left(self) -> PagePaths:
         self._agree()
-        return self._hashes.paths(sorted(self._namespaces.read()), self.auxiliary.better_pages())
+        return self._hashes.paths(sorted(self._namespaces.read()))
 
     def _free_pages(self, free: np.ndarray) -> None:
         """Free pages. ``free``: a mask over all pages."""
@@ -172,8 +162,7 @@ class PersistentPool:
         while len(rest):
             rest.place_some()
         self._end_takeover()
-        self._free_pages(rest.unplaced)  # no prefix can end in these pages
-        self.auxiliary.end_takeover()
+        self._free_pages(rest.unplaced)  # their prefix was evicted
 
     def _end_takeover(self) -> None:
         self._rest = None
@@ -182,28 +171,23 @@ class PersistentPool:
             self._counted = None
 
     def _place(self, namespace: bytes, pages: np.ndarray, had: int) -> int:
-        key = self.key_of(array("q", self._hashes.tokens_of(pages).tobytes()), self._rest_namespaces[namespace])
+        tokens = array("q", self._hashes.tokens_of(pages).tobytes())
+        _, extra_key, cache_salt = self._rest_namespaces[namespace]
+        key = RadixKey(tokens, extra_key, is_bigram=bool(self.ahead), cache_salt=cache_salt)
         if had and self._counted is not None:
             found = self._tree.match_prefix(MatchPrefixParams(key=key[: had * self.page]))
             if len(kv_api.matched_slots(self._tree, found)) < had * self.page:
                 return had  # the tree has since evicted the prefix, so the rest is unreachable
-        return self.auxiliary.insert(pages, had, partial(self._insert, key, pages))
+        self._tree.insert(InsertParams(key=key, value=self._slots_of(pages), prev_prefix_len=had * self.page))
+        return len(pages)
 
     def _agree(self) -> None:
         """Forget the hashes that not all ranks have."""
         self._hashes.agree(self._least)
 
-    def key_of(self, tokens: array[int], namespace: Namespace) -> RadixKey:
-        """The radix key of ``tokens``. It covers `ahead` fewer slots than there are tokens."""
-        return RadixKey(tokens, namespace.extra_key, is_bigram=bool(self.ahead), cache_salt=namespace.cache_salt)
-
-    def _insert(self, key: RadixKey, pages: np.ndarray, had: int, end: int, **more: Any) -> Any:
-        value = self._slots_of(pages[:end])
-        key = key[: end * self.page]
-        return self._tree.insert(InsertParams(key=key, value=value, prev_prefix_len=had * self.page, **more))
-
     def _slots_of(self, pages: np.ndarray) -> torch.Tensor:
-        return self.auxiliary.slots_of(pages)
+        slots = pages if self.page == 1 else (pages[:, None] * self.page + np.arange(self.page)).reshape(-1)
+        return torch.from_numpy(slots)
 
     # -- hashing new pages
 
@@ -264,8 +248,7 @@ class PersistentPool:
     def begin_anew(self) -> None:
         """For the self-check: become a pool whose rank has just started. The next `follow` restores its pages."""
         self.content, self._cached_of, self._taken_over = "", None, False
-        self._counts = Counts(restored=0, copied=0)
-        self._memory.count(self._counts)
+        self._memory.count_restored(0)
         self._memory.prove(True)
 
     def stop(self) -> None:
@@ -279,4 +262,3 @@ class PersistentPool:
         self._end_takeover()
         self._hashes.clear()
         self._namespaces.clear()
-        self.auxiliary.clear()

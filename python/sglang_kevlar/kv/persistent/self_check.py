@@ -1,4 +1,4 @@
-"""The self-check of the persistent KV cache."""
+"""The self-check of the persistent KV pool."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.kv.persistent.insertion import cached_slots
+from sglang_kevlar.kv.common.insertion import cached_slots
+from sglang_kevlar.kv.common.keys import CHECK_CONTENT
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.upstream.adapter import kv_api
 from sglang_kevlar.worker.interfaces import CheckSteps
@@ -14,9 +15,6 @@ from sglang_kevlar.worker.self_check import CannotCheckError, WrongResultError, 
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
-
-#: the name of the weights during a check; no frontend uses it
-CHECK_CONTENT = "self-check"
 
 
 def check_restore(scheduler: Scheduler, pool: PersistentPool) -> CheckSteps:
@@ -37,6 +35,5 @@ def check_restore(scheduler: Scheduler, pool: PersistentPool) -> CheckSteps:
     finally:
         pool.clear()
         pool.begin_anew()
-    # A hybrid model's prefix is restored only up to a checkpoint.
-    if after[: len(before)] != before[: len(after)] or (pool.auxiliary.plain and len(after) < len(before)):
+    if after[: len(before)] != before:
         raise WrongResultError(f"the {len(after)} restored slots are not the {len(before)} that held the request's KV")

@@ -1,4 +1,4 @@
-"""The supervisor's share of a persistent KV cache on GPUs.
+"""The supervisor's share of a persistent KV pool on GPUs.
 
 `kv.persistent.memory` is imported on first use: it loads numpy, which would delay the start of the supervisor.
 """

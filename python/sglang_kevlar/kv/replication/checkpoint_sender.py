@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from sglang_kevlar.kv.replication.keys import checkpoint_keys, checkpoint_name, checkpoint_tokens
+from sglang_kevlar.kv.common.keys import checkpoint_keys, checkpoint_name, checkpoint_tokens
 from sglang_kevlar.kv.replication.link_state import MAX_RESENDS, SentSequence, ShadowLink
 
 if TYPE_CHECKING:

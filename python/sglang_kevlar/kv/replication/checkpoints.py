@@ -16,9 +16,9 @@ import torch
 from sglang.srt.mem_cache.base_prefix_cache import InsertParams, MatchPrefixParams
 from sglang.srt.mem_cache.unified_cache.components import ComponentType
 
-from sglang_kevlar.kv.persistent.insertion import cached_slots
+from sglang_kevlar.kv.common.insertion import cached_slots
+from sglang_kevlar.kv.common.keys import block_tokens
 from sglang_kevlar.kv.replication.description import Description, Slots
-from sglang_kevlar.kv.replication.keys import block_tokens
 from sglang_kevlar.kv.replication.payoff import checkpoint_interval
 from sglang_kevlar.kv.replication.pool_rows import PoolRows, Staged
 from sglang_kevlar.upstream.adapter import kv_api

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 if TYPE_CHECKING:
-    from sglang_kevlar.kv.persistent.allocation import Least
     from sglang_kevlar.kv.replication.store import Store
+    from sglang_kevlar.worker.collectives import Least
 
 #: the neutral element of the all-reduce (minimum)
 _NO_VALUE = np.iinfo(np.int64).max

@@ -19,8 +19,8 @@ import torch
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.kv.persistent.insertion import cached_slots
-from sglang_kevlar.kv.persistent.request_context import is_found_by_tokens, tokens_of
+from sglang_kevlar.kv.common.insertion import cached_slots
+from sglang_kevlar.kv.common.request_context import is_found_by_tokens, tokens_of
 from sglang_kevlar.kv.replication.budget import StoreBudget
 from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
 from sglang_kevlar.kv.replication.copy_kernel import to_device

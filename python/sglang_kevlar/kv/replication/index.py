@@ -15,10 +15,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from sglang_kevlar.kv.replication.keys import STEM_BYTES
-
-#: ``extra_key`` and ``cache_salt`` of a sequence
-Origin = tuple[str | None, str | None]
+from sglang_kevlar.kv.common.keys import STEM_BYTES, Origin
 
 
 class Block(msgspec.Struct, gc=False):

@@ -13,8 +13,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from sglang_kevlar.kv.replication.index import Origin
-from sglang_kevlar.kv.replication.keys import KeyChain, root_key
+from sglang_kevlar.kv.common.keys import KeyChain, Origin, root_key
 from sglang_kevlar.kv.replication.protocol import UNLIMITED, Run
 
 #: how often a sequence's KV is resent after the target has dropped some of it; a full store would drop it forever

@@ -13,16 +13,14 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from array import array
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.kv.persistent.prefetch import PIECE_BYTES, Context
-from sglang_kevlar.kv.persistent.request_context import context_of
+from sglang_kevlar.kv.common.keys import KeyChain, Origin, checkpoint_keys, keys_behind, root_key
+from sglang_kevlar.kv.common.request_context import context_of
 from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS
-from sglang_kevlar.kv.replication.index import Origin
-from sglang_kevlar.kv.replication.keys import KeyChain, checkpoint_keys, keys_behind, root_key
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.store import Store
 
@@ -99,7 +97,6 @@ class Lookups:
         self._is_bigram = is_bigram
         #: the limit of tokens promoted ahead in one step, which an arriving request has to wait for
         self._max_ahead_tokens = max(1, AHEAD_BYTES // block_bytes) * block
-        self._piece = max(1, PIECE_BYTES // block_bytes)
         #: for each running request: how many blocks need no lookup, because they are in the pool or were declined
         self._reached: dict[bytes, int] = {}
         self._declined: set[bytes] = set()
@@ -121,7 +118,7 @@ class Lookups:
     def _find_rows(self, content: str, origin: Origin, tokens: array[int]) -> PromoteReq | None:
         # The last token is computed in any case, for its logits.
         usable = (len(tokens) - 1) // self._block
-        first = self._cached_blocks(tokens, origin)
+        first = self.cached_blocks(tokens, origin)
         if first >= usable:
             return None
         self._counters.lookups += 1
@@ -130,7 +127,7 @@ class Lookups:
         if chain.keys[first] not in self._store:
             return None
         chain.grow(tokens[(first + 1) * self._block : usable * self._block])
-        return self._promotion(tokens, origin, first, chain.keys[first:])
+        return self.promotion(tokens, origin, first, chain.keys[first:])
 
     def _find_checkpoints(
         self, shape: CheckpointShape, content: str, origin: Origin, tokens: array[int]
@@ -140,12 +137,10 @@ class Lookups:
         if not (first_key := self.names_of(content, origin, tokens[: self._block])) or first_key[0] not in self._store:
             return None
         keys = self.names_of(content, origin, tokens)
-        stored = self._store.checkpoints(keys[: self._store.count(keys)], self._block)
-        begun = (each for each in stored if each <= len(tokens) - shape.tail_tokens)
-        whole = (each for each in begun if checkpoint_keys(keys, each, self._block, shape.blocks)[-1] in self._store)
+        whole = (each for each in self._whole_checkpoints(keys) if each <= len(tokens) - shape.tail_tokens)
         if not (found := tuple(itertools.islice(whole, KEPT_CHECKPOINTS))):
             return None
-        first, end = min(self._cached_blocks(tokens, origin), self._tail(found)), -(-found[0] // self._block)
+        first, end = min(self.cached_blocks(tokens, origin), self._tail(found)), -(-found[0] // self._block)
         context = tokens[: found[0] + self._is_bigram]
         return PromoteReq(context, *origin, first, keys[first:end], is_bigram=self._is_bigram, checkpoints=found)
 
@@ -166,7 +161,7 @@ class Lookups:
         The last part of an order with checkpoints has those, and the rows that cannot be inserted before them.
         """
         end = self._tail(order.checkpoints) - order.first if order.checkpoints else len(order.keys)
-        begin = min(end, self._cached_blocks(order.tokens, (order.extra_key, order.cache_salt)) - order.first)
+        begin = min(end, self.cached_blocks(order.tokens, (order.extra_key, order.cache_salt)) - order.first)
         while 0 <= begin < end and order.keys[begin] in coming:
             begin += 1
         if begin < 0 or begin == len(order.keys):
@@ -196,7 +191,7 @@ class Lookups:
                 continue
             keys, tokens, origin = sequence
             keys = keys[: len(keys) - self._is_bigram]  # the token after the last block is not known here
-            first = self._cached_blocks(tokens, origin)
+            first = self.cached_blocks(tokens, origin)
             declined = first < self._reached[request] and request not in self._declined
             if declined or self.names_of(content, origin, tokens[: self._block]) != keys[:1]:
                 # A rank had no capacity for the last offer, or the blocks were evicted, or they are of other weights.
@@ -208,7 +203,7 @@ class Lookups:
             part = keys[first : first + budget] if blocks - first >= min_blocks else []
             self._reached[request] = first + len(part)
             if part:
-                promotions.append(dataclasses.replace(self._promotion(tokens, origin, first, part), ahead=True))
+                promotions.append(dataclasses.replace(self.promotion(tokens, origin, first, part), ahead=True))
                 budget -= len(part)
         return promotions
 
@@ -217,29 +212,25 @@ class Lookups:
         whole = tokens[: len(tokens) // self._block * self._block]
         return keys_behind(root_key(content, *origin), whole.tobytes(), self._block * tokens.itemsize)
 
-    # -- for requests that are handed over to this group (`kv.persistent.prefetch`)
+    def last_checkpoint(self, keys: Sequence[bytes]) -> int:
+        """The position of the last whole checkpoint that the store has within these blocks; 0 if it has none."""
+        return next(self._whole_checkpoints(keys), 0)
 
-    def next_piece(self, context: Context) -> PromoteReq | None:
-        first = self._cached_blocks(context.tokens, context.origin)
-        if context.done == first + 1:
-            # The last offer failed: a rank lacked the blocks or the capacity. Skip one step before retrying.
-            context.done = 0
-            return None
-        if first >= len(context.keys) or context.keys[first] not in self._store:
-            return None
-        context.done = first + 1
-        return self._promotion(context.tokens, context.origin, first, list(context.keys[first : first + self._piece]))
+    def _whole_checkpoints(self, keys: Sequence[bytes]) -> Iterator[int]:
+        """The positions, the last first."""
+        assert self._checkpoint is not None
+        for position in self._store.checkpoints(keys[: self._store.count(keys)], self._block):
+            if checkpoint_keys(keys, position, self._block, self._checkpoint.blocks)[-1] in self._store:
+                yield position
 
-    def missing(self, context: Context) -> int:
-        return max(0, len(context.keys) - self._cached_blocks(context.tokens, context.origin)) * self._block
-
-    def _cached_blocks(self, tokens: array[int], origin: Origin) -> int:
+    def cached_blocks(self, tokens: array[int], origin: Origin) -> int:
         extra_key, cache_salt = origin
         # This lookup must not change the tree, because only this rank makes it.
         cached, _, _ = self._tree.tree_core.match_full_device_prefix(RadixKey(tokens, extra_key, cache_salt=cache_salt))
         return int(cached) // self._block
 
-    def _promotion(self, tokens: array[int], origin: Origin, first: int, keys: list[bytes]) -> PromoteReq:
+    def promotion(self, tokens: array[int], origin: Origin, first: int, keys: list[bytes]) -> PromoteReq:
+        """The order for as many of ``keys`` as the store has. They name the blocks from ``first`` on."""
         keys = keys[: self._store.count(keys)]
         end = (first + len(keys)) * self._block + self._is_bigram
         return PromoteReq(tokens[:end], *origin, first, keys, is_bigram=self._is_bigram)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from itertools import product
 
@@ -18,13 +17,21 @@ def partners(up: Mapping[int, Place], draining: Collection[int], before: Mapping
     group. The remaining candidates share the load evenly, with few changes to ``before``.
     """
     choices = _choices(up, draining)
+    # A decode group gets handoffs only from prefill groups that replicate to it, so those are spread first.
+    prefill = {source: choices.pop(source) for source in sorted(up) if up[source].is_prefill}
+    load = dict.fromkeys(up, 0)
+    return _spread(prefill, before, load) | _spread(choices, before, load)
+
+
+def _spread(choices: Mapping[int, list[int]], before: Mapping[int, int], load: dict[int, int]) -> dict[int, int]:
+    """One of its ``choices`` for each source. ``load``: how many shadows each group holds, which is updated."""
     targets = {
         source: before[source]
         for source, possible in choices.items()
         if before.get(source) != source and before.get(source) in possible
     }
-    #: how many shadows each group holds
-    load = dict.fromkeys(up, 0) | Counter(targets.values())
+    for target in targets.values():
+        load[target] += 1
 
     def least_loaded(source: int) -> int:
         """The candidate that holds the fewest shadows; ties go to the next group in the ring."""

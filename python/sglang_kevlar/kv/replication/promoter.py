@@ -12,9 +12,9 @@ import numpy as np
 import torch
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.kv.persistent.insertion import insert_copies
+from sglang_kevlar.kv.common.insertion import insert_copies
+from sglang_kevlar.kv.common.keys import checkpoint_keys
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks, Reserved
-from sglang_kevlar.kv.replication.keys import checkpoint_keys
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.payoff import Payoff
 from sglang_kevlar.kv.replication.pool_rows import PoolRows

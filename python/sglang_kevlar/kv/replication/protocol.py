@@ -213,6 +213,8 @@ class ShadowCounters(msgspec.Struct, kw_only=True):
     #: from here on: counters of this rank as a store
     store_tokens: int = 0
     store_capacity_tokens: int = 0
+    #: what the previous rank has left in the store
+    inherited_tokens: int = 0
     evicted_tokens: int = 0
     rejected_frames: int = 0
     #: how often a prefix was looked up that the radix tree did not have; the first rank counts for all

@@ -19,7 +19,7 @@ import msgspec
 import zmq
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.kv.replication.keys import belong
+from sglang_kevlar.kv.common.keys import belong
 from sglang_kevlar.kv.replication.protocol import (
     SHADOW_VERSION,
     AcceptMessage,
@@ -112,10 +112,6 @@ class ShadowServer:
         os.eventfd_write(self._wake, 1)
         self._thread.join()
         os.close(self._wake)
-
-    def sources(self) -> list[tuple[str, str]]:
-        """The launch and the group of each open session. Any thread may call this."""
-        return [_source(session.hello) for session in list(self._sessions.values())]
 
     def _run(self) -> None:
         sockets: Any = [(each, int(zmq.POLLIN)) for each in (self._wake, *(port.socket for port in self._ports))]

@@ -83,6 +83,7 @@ def _store_summary(every: list[ShadowCounters], ranks: list[ShadowCounters]) -> 
     return {
         "tokens": min(rank.store_tokens for rank in ranks),
         "capacity_tokens": min(rank.store_capacity_tokens for rank in ranks),
+        "inherited_tokens": min(rank.inherited_tokens for rank in ranks),
         "evicted_tokens": max(rank.evicted_tokens for rank in ranks),
         "rejected_frames": sum(rank.rejected_frames for rank in every),
         "lookups": sum(rank.lookups for rank in leaders),

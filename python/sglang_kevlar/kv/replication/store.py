@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sglang_kevlar.kv.common.keys import CHECKPOINT_SUFFIX, Origin, tokens_before
 from sglang_kevlar.kv.replication.host_memory import INDEX_BYTES, Allowance
-from sglang_kevlar.kv.replication.index import Origin, StoreIndex
-from sglang_kevlar.kv.replication.keys import CHECKPOINT_SUFFIX, tokens_before
+from sglang_kevlar.kv.replication.index import StoreIndex
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
 from sglang_kevlar.kv.transport import TransportError, checksum, checksums, digest
 

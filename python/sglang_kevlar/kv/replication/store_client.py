@@ -26,8 +26,8 @@ import msgspec
 import numpy as np
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.kv.common.keys import Origin
 from sglang_kevlar.kv.replication.counters import CountersFile
-from sglang_kevlar.kv.replication.index import Origin
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.store import Pinned, Store
 from sglang_kevlar.kv.replication.store_service import StoreMemory, StoreSpec
@@ -96,6 +96,9 @@ class StoreClient(Store):
     def count(self, keys: Sequence[bytes]) -> int:
         return self._call(0, "store.count", keys)
 
+    def blocks(self) -> int:
+        return self._call(0, "store.__len__")
+
     def checkpoints(self, keys: Sequence[bytes], block: int) -> list[int]:
         return self._call([], "store.checkpoints", keys, block)
 
@@ -149,9 +152,6 @@ class StoreClient(Store):
 
     def remove_damaged(self, key: bytes) -> None:
         self._call(None, "store.remove_damaged", key)
-
-    def sources(self) -> list[tuple[str, str]]:
-        return self._call([], "server.sources")
 
     def _fetch_counters(self) -> ShadowCounters | None:
         return self._call(None, "counters")

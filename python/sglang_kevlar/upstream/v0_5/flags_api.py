@@ -11,7 +11,7 @@ from sglang_kevlar.upstream.translation import Translation
 
 IS_0_5_21 = tested_version() == "0.5.21"
 
-SERVES_MEDIA = SPECULATES = TRANSFERS_KV = KEEPS_HYBRID_KV = not IS_0_5_21
+SERVES_MEDIA = SPECULATES = TRANSFERS_KV = not IS_0_5_21
 
 SCHEDULER_INPUTS = {"scheduler_input_ipc_name": "scheduler", "rpc_ipc_name": "rpc"}
 

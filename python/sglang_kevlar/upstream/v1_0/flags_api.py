@@ -8,7 +8,6 @@ from typing import Any
 from sglang_kevlar.upstream.v1_0.removed_options import current_keywords, current_value, translate
 
 __all__ = [
-    "KEEPS_HYBRID_KV",
     "SCHEDULER_INPUTS",
     "SERVES_MEDIA",
     "SPECULATES",
@@ -30,8 +29,6 @@ SERVES_MEDIA = True
 SPECULATES = True
 #: whether SGLang's KV transfer works between our groups (`kv.disaggregation`)
 TRANSFERS_KV = True
-#: whether sliding windows and recurrent states outlive their rank (`kv.persistent`)
-KEEPS_HYBRID_KV = True
 
 #: the fields of ``PortArgs`` with a socket at which the scheduler receives, and our name for each socket
 SCHEDULER_INPUTS = {"scheduler_input_ipc_name": "scheduler"}

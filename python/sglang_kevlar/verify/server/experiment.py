@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import aiohttp
 import msgspec
@@ -255,10 +256,16 @@ def _methods_in_effect(system: Kevlar, earlier_pids: set[int]) -> list[str]:
     samples = (sample for family in families for sample in family.samples if sample.value)
     formed = {sample.labels["how"] for sample in samples if sample.name == "sglang_kevlar_groups_formed_total"}
     effects = {
-        "--keep-kv": any(kv["kept_tokens"] + kv["copied_tokens"] for group in groups if (kv := group["kv"])),
+        "--keep-kv": any(map(_has_restored_its_pool, groups)),
         "--next-epoch": "ahead" in formed,
         "--reform": "reformed" in formed,
         "--spare-ranks": "reformed" in formed
         and all(earlier_pids.issuperset(group["pids"]["ranks"]) for group in groups),
     }
     return [flag for flag, has_effect in effects.items() if has_effect]
+
+
+def _has_restored_its_pool(group: dict[str, Any]) -> bool:
+    """The kept tokens include those in the group's store, which needs no flag."""
+    in_store = group["shadow"]["store"]["inherited_tokens"] if group["shadow"] else 0
+    return bool(group["kv"] and group["kv"]["kept_tokens"] > in_store)

@@ -25,10 +25,10 @@ from sglang.srt.runtime_context import get_exec, get_model
 from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
 from sglang_kevlar.config import keys
+from sglang_kevlar.config.files import weight_files
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.weights_name import AT_START, CHANGING
-from sglang_kevlar.kv.persistent.startup import weight_files
 from sglang_kevlar.kv.replication.sockets import Network, is_network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.upstream.adapter import flags_api

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
-from sglang_kevlar.kv.replication.index import Origin
+from sglang_kevlar.kv.common.keys import Origin
 from sglang_kevlar.upstream.adapter import kv_api
-from sglang_kevlar.worker.messages import ResumedGenerateReqInput, is_audit_probe
+from sglang_kevlar.worker.messages import is_audit_probe, resume_of
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
@@ -29,17 +29,12 @@ def context_of(message: Any) -> tuple[Origin, array[int]] | None:
         if named is None:
             return None
         tokens = array("q", named)
-    if is_moved(message):
-        tokens.extend(message.resume.output_ids)
+    if (resume := resume_of(message)) is not None:
+        tokens.extend(resume.output_ids)
     extra_key = message.extra_key
     if message.lora_id is not None:
         extra_key = (extra_key or "") + message.lora_id  # as Req does
     return (extra_key, message.cache_salt), tokens
-
-
-def is_moved(message: Any) -> bool:
-    """Whether the request has migrated here from another group."""
-    return isinstance(message, ResumedGenerateReqInput) and message.resume is not None
 
 
 def is_found_by_tokens(req: Req) -> bool:

@@ -1,4 +1,4 @@
-"""Inserts KV that is copied from another pool or a shadow store into a rank's pool and radix tree."""
+"""Inserts KV that is copied from a store or another replica into a rank's pool and radix tree."""
 
 from __future__ import annotations
 

@@ -20,7 +20,12 @@ STEM_BYTES = 14
 #: minimum tokens per block; larger pages make larger blocks
 MIN_BLOCK_TOKENS = 16
 CHECKPOINT_SUFFIX = b"\0checkpoint"
+#: the name of the weights during a self-check; no frontend uses it
+CHECK_CONTENT = "self-check"
 _EMPTY_DIGEST = blake2b(digest_size=KEY_BYTES)
+
+#: ``extra_key`` and ``cache_salt`` of a sequence
+Origin = tuple[str | None, str | None]
 
 
 def block_tokens(page_size: int) -> int:
