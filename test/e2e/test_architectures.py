@@ -14,7 +14,7 @@ from kevlar_testing.e2e.family import NEW_TOKENS, reference
 from kevlar_testing.e2e.resume_cases import prompt
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import through_a_kill
-from kevlar_testing.e2e.token_requests import assert_same, max_recomputed, request, run_all
+from kevlar_testing.e2e.token_requests import assert_same, flush, max_recomputed, request, run_all
 from model_parts import copy_tokenizer, write_json
 
 LENGTHS = (20, 90, 300, 600)
@@ -26,8 +26,8 @@ def check_resumes_exactly(model: Path, *flags: str, env: dict[str, str] | None =
     """Returns the responses."""
     with Server(model, model.with_name("log"), "--max-total-tokens", "8000", *flags, env=env) as server:
         cases = [request(prompt(length, length), 80) for length in LENGTHS]
-        # A flush would restart the replication links, and might cost the next requests their first checkpoint.
-        expected = run_all(server, [request(case.body["input_ids"], 80, cache_salt="baseline") for case in cases])
+        expected = run_all(server, cases)
+        flush(server)
         answers, recomputed = through_a_kill(server, cases), max_recomputed(server)
     assert_same(expected, answers)
     moved = [answer.recomputed for answer in answers if answer.redirects]

@@ -44,7 +44,6 @@ def through_two_kills(server: Server, cases: list[Case], kill_rank) -> list[Answ
     """Checks what each of the kills has recomputed."""
     expected = run_all(server, cases)
     flush(server)
-    run_all(server, [request(tokens(600, 1), 20)])  # the link restarts after a flush, and loses a checkpoint
     wait_linked(server)
     streams, bound, before = Streams(server, cases), max_recomputed(server), [0] * len(cases)
     streams.wait(20)

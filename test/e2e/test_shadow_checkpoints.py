@@ -42,15 +42,9 @@ def interval_of(server: Server) -> int:
     return status["groups"][0]["shadow"]["checkpoint_interval_tokens"]
 
 
-def flush_and_relink(server: Server) -> None:
-    """The link of group 0 restarts after a flush, with its next KV at the latest, and loses that KV's checkpoint."""
-    flush(server)
-    start_on(server, 0, [scored(2 * interval_of(server), 20, 1000)], 1).answers()
-
-
 def through_a_kill(server: Server, cases: list[Case], generated: int) -> list[Answer]:
     wait_linked(server)
-    flush_and_relink(server)
+    flush(server)
     streams = start_on(server, 0, cases, generated)
     server.kill(0)
     answers = streams.answers()
@@ -132,7 +126,7 @@ def test_a_checkpoint_may_exceed_the_staging_memory_and_a_round(models: Path, tm
     with serving(models / f"{family}-f32", tmp_path, *flags, KEVLAR_TEST_BROKEN="large_checkpoints") as server:
         cases = [scored(4 * interval_of(server) + seed, 600, seed) for seed in range(2)]
         expected = run_all(server, cases)
-        flush_and_relink(server)
+        flush(server)
         streams = start_on(server, 0, cases, 200)
         server.kill(0)
         answers = streams.answers()
@@ -244,7 +238,7 @@ def test_a_standby_promotes_rows_ahead_and_the_checkpoint_at_the_failover(
     with serving(models / f"{family}-f32", tmp_path, "--standby-groups", "1") as server:
         cases = [scored(4 * interval_of(server) + seed, 900, seed) for seed in range(2)]
         expected = run_all(server, cases)
-        flush_and_relink(server)
+        flush(server)
         before = server.group(1)["shadow"]["store"]["promoted_ahead_tokens"]
         streams = Streams(server, cases)
         server.wait(lambda s: s["groups"][1]["shadow"]["store"]["promoted_ahead_tokens"] > before, "promotion", 60)

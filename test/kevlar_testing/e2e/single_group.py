@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 
 from kevlar_testing.e2e.cases import Answer, Case
-from kevlar_testing.e2e.migrations import uncached
+from kevlar_testing.e2e.migrations import CASES
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import assert_same, flush, max_recomputed, request, run_all, tokens, wait_linked
 
@@ -53,10 +53,11 @@ def check(server: Server, page: int, kills: int) -> None:
 
 def check_restarted(server: Server) -> None:
     """For a server whose rank gets its KV back from the store."""
-    expected = run_all(server, uncached(0))
-    for number in range(1, 4):
+    expected = run_all(server, CASES)
+    for _ in range(3):
         wait_linked(server)
-        answers = run_through_a_kill(server, uncached(number))
+        flush(server)
+        answers = run_through_a_kill(server, CASES)
         assert_same(expected, answers)
         recomputed = [answer.recomputed for answer in answers]
         assert 0 < min(recomputed) <= max(recomputed) <= max_recomputed(server), recomputed

@@ -86,6 +86,19 @@ def test_flush_empties_the_store_and_later_blocks_are_stored(world):
     assert source.counters.resyncs == store.counters.rejected_frames == 0
 
 
+def test_the_targets_own_flush_restarts_only_a_source_that_relies_on_a_block(world):
+    """A restart would cost the next requests their first checkpoint."""
+    store, source = world.store(), world.source()
+    source.to(store).linked().send(sequence(1, 6))
+    source.sender.flushed()
+    eventually(lambda: store.has(sequence(1, 6)) == 0)
+    store.store.clear()
+    source.send(sequence(2, 6)).send(sequence(3, 6))
+    assert store.has(sequence(2, 6)) == 6 and source.counters.resyncs == 0
+    store.store.clear()
+    eventually(lambda: source.counters.resyncs == 1)
+
+
 def test_bandwidth_limit_is_enforced(world):
     store, source = world.store(), world.source(bandwidth=40 * LAYOUT.block_bytes)
     source.to(store).linked()

@@ -59,8 +59,8 @@ class _Session:
     hello: HelloMessage
     window: Incoming
     transport: Transport
-    #: the store's clear count, as far as the source knows
-    clears: int
+    #: The store's clear count when the source began to rely on a block. None while it relies on none, as after a flush.
+    clears: int | None
     last_message_at: float
     next_sequence: int = 0
     acknowledge: bool = False
@@ -187,9 +187,9 @@ class ShadowServer:
                 self._close(other)
         if len(self._sessions) >= MAX_SESSIONS:
             self._close(next(iter(self._sessions)))
-        self._sessions[sender] = _Session(hello, opened, transport, self._store.clears, clock.monotonic())
-        # Read after the session has recorded the clear count: if the store is cleared now, the session resyncs.
-        held = self._store.newest(MAX_REPORTED_KEYS)
+        # The count is read first: if the store is cleared in between, the session resyncs.
+        clears, held = self._store.clears, self._store.newest(MAX_REPORTED_KEYS)
+        self._sessions[sender] = _Session(hello, opened, transport, clears if held else None, clock.monotonic())
         accept = AcceptMessage(session=hello.session, held=held, window=opened.descriptor, capacity=self._share())
         self._send(sender, accept)
 
@@ -247,7 +247,7 @@ class ShadowServer:
                 session.running.discard(request)
         elif isinstance(message, ForgetMessage):
             self._store.clear()
-            session.clears += 1
+            session.clears = None
 
     def _take(self, session: _Session, parcel: ParcelMessage, payload: memoryview | None) -> None:
         blocks = len(parcel.keys)
@@ -261,6 +261,8 @@ class ShadowServer:
             data = session.window.read(parcel.offset, size, payload).reshape(blocks, -1)
         except TransportError as reason:
             raise TransportError(f"parcel {parcel.sequence}: {reason}") from None
+        if session.clears is None:
+            session.clears = self._store.clears
         session.running.update([run.request for run in parcel.runs if run.request is not None])
         session.gone += self._store.put(parcel, data, session.name)
 
@@ -287,7 +289,7 @@ class ShadowServer:
     def _acknowledge(self) -> None:
         dropped = self._store.take_dropped()
         for sender, session in list(self._sessions.items()):
-            if session.clears != self._store.clears:
+            if session.clears not in (None, self._store.clears):
                 # The source assumes that the store still holds its blocks, and would never resend them.
                 self._request_resync(sender, "the store was emptied")
                 continue
