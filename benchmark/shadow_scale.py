@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """KV cache replication with the geometry of real models, on a simulated host with eight H100s and 1,800 GiB.
 
-    python benchmark/shadow_scale.py [--against COMMIT]
+    python benchmark/shadow_scale.py [--against COMMIT] [--only-promotion]
 
 The exporter, store and promoter are real. Times are this machine's CPU time, without any CUDA launch. A second table
-has models that need checkpoints, on H200s; it needs SGLang 1.0.
+has models that need checkpoints, on H200s; it needs SGLang 1.0. A third has the time that a restarted rank takes to
+promote a full pool, beside plain copies of the same bytes.
 """
 
 from __future__ import annotations
@@ -15,52 +16,17 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
-from array import array
 from pathlib import Path
-from types import SimpleNamespace
-from unittest.mock import patch
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT / "test"))
 
-PROMOTED_TOKENS = 8192
+#: A full pool has contexts of this length. The store holds so many bytes of them, which are promoted again and again.
+CONTEXT_TOKENS, STORED_BYTES = 8192, 2 << 30
+#: of one GPU in a prefill, for an estimate
+FLOPS_PER_S = 500e12
 #: the mean tokens of a prompt and of its output
 LOADS = ((32_000, 1000), (8000, 1000), (2000, 4000), (2000, 500))
-
-
-def promotion_s(tokens: int) -> tuple[float, float]:
-    """With all bytes of Qwen3-8B, up to the copy to the device: the time, and the scheduler's CPU time in it."""
-    import torch
-
-    from kevlar_testing.real_geometry import BLOCK, QWEN3_8B
-    from sglang_kevlar.kv.replication import promoter as promotion
-    from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
-    from sglang_kevlar.kv.replication.lookup import PromoteReq
-    from sglang_kevlar.kv.replication.protocol import ShadowCounters
-    from sglang_kevlar.kv.replication.store import ShadowStore
-    from sglang_kevlar.kv.transport import checksum
-
-    layout, keys = QWEN3_8B.layout, [b"%d" % block for block in range(tokens // BLOCK)]
-    store = ShadowStore(len(keys), layout.block_bytes)
-    store.memory[:] = 1
-    for parent, key in zip([None, *keys], keys, strict=False):
-        store._index.add(key, parent, checksum(store.memory[0].data), b"", (None, None), False)
-    pinned = iter(torch.ones(4, (64 << 20) // layout.block_bytes, layout.block_bytes, dtype=torch.uint8).unbind() * 99)
-    rows = SimpleNamespace(token_bytes=layout.token_bytes, write=lambda *_: None)
-    rows.bytes_of = lambda tokens: tokens * layout.token_bytes
-    rows.host_blocks = lambda count, _: next(pinned)[:count]  # torch reuses pinned memory too
-    blocks = CommonBlocks(store, layout.block_bytes, False, 0, 1, lambda numbers: numbers)
-    promoter = promotion.Promoter(blocks, rows, BLOCK, None, None, None, False, ShadowCounters())
-    order = PromoteReq(array("q", [1]) * tokens, None, None, 0, keys)
-    with patch.object(promotion, "insert_copies", lambda *args: args[-1](0, torch.arange(tokens))):
-        began, cpu_began = time.monotonic(), time.thread_time()
-        if hasattr(promoter, "next_round"):
-            promoter.next_round([order])
-            promoter.next_round([])
-        else:
-            promoter.apply(order)
-        return time.monotonic() - began, time.thread_time() - cpu_began
 
 
 def measure(steps: int) -> dict[str, str]:
@@ -86,9 +52,6 @@ def measure(steps: int) -> dict[str, str]:
     rows["kernel launches per copy, 8B and 235B"] = " and ".join(
         str(launches_per_copy(m)) for m in (QWEN3_8B, QWEN3_235B)
     )
-    took_s, cpu_s = min(promotion_s(PROMOTED_TOKENS) for _ in range(3))
-    rows["promotion, 8B: tokens/s on the host"] = f"{PROMOTED_TOKENS / took_s:,.0f}"
-    rows[f"the same: the scheduler's CPU time for {PROMOTED_TOKENS:,} tokens, ms"] = f"{1e3 * cpu_s:.0f}"
     return rows
 
 
@@ -115,6 +78,35 @@ def measure_checkpoints(steps: int) -> list[dict[str, str]]:
     return rows
 
 
+def measure_promotion(is_quick: bool) -> dict[str, dict[str, str]]:
+    """Promotions and copies take turns, so that a noisy machine slows them alike."""
+    import numpy as np
+
+    from kevlar_testing.real_geometry import DEEPSEEK_V3_2, LLAMA_70B, QWEN3_8B
+    from kevlar_testing.real_promotion import RestartedRank, Times
+
+    columns = {}
+    for model in (DEEPSEEK_V3_2, LLAMA_70B, QWEN3_8B)[: 1 if is_quick else None]:
+        with RestartedRank(model, CONTEXT_TOKENS, 0 if is_quick else STORED_BYTES) as rank:
+            turns = range(1 if is_quick else round(model.pool_tokens / rank.tokens))
+            times = np.array([(rank.promote(), rank.copy(is_mapped=False), rank.copy(is_mapped=True)) for _ in turns])
+        tokens = len(turns) * rank.tokens
+        promotion, *copies = (Times(*each) for each in times.sum(0))
+        prefill_s = 2 * model.active_parameters * tokens / (model.tp_size * FLOPS_PER_S)
+        column = columns[model.name] = {
+            "tokens, and GB of one rank": f"{tokens:,}, {tokens * model.layout.token_bytes / 1e9:.0f}",
+            "promotion, s": f"{promotion.wall_s:.1f}",
+            "promotion, tokens/s": f"{tokens / promotion.wall_s:,.0f}",
+            "the scheduler's CPU time in it, s": f"{promotion.scheduler_cpu_s:.2f}",
+            "prefill without attention, an estimate, s": f"{prefill_s:.0f}",
+        }
+        for name, copy in zip(("a plain copy", "a plain copy without page faults"), copies, strict=True):
+            column[f"{name}, s"] = f"{copy.wall_s:.1f}"
+            ratios = copy.wall_s / promotion.wall_s, copy.cpu_s / promotion.cpu_s
+            column[f"speed against {name}, by time and by CPU time"] = "{:.2f}, {:.2f}".format(*ratios)
+    return columns
+
+
 def measure_commit(commit: str, steps: int) -> dict[str, str]:
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.run(["git", "archive", commit, "python"], cwd=ROOT, check=True, capture_output=True)
@@ -127,9 +119,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", metavar="COMMIT", help="also measure this version")
     parser.add_argument("--steps", type=int, default=1500, help="decode steps of each load")
-    parser.add_argument("--quick", action="store_const", dest="steps", const=60)
+    parser.add_argument("--only-promotion", action="store_true", help="measure only the promotion of a full pool")
+    parser.add_argument("--quick", action="store_true")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
+    args.steps = 60 if args.quick else args.steps
     os.environ["OMP_NUM_THREADS"] = "1"
     if args.json:
         print(json.dumps(measure(args.steps)))
@@ -140,16 +134,27 @@ def main() -> None:
 
     columns: dict[str, dict[str, str]] = {}
     hybrids: list[dict[str, str]] = []
-    with report.keeping("shadow-scale", args, {"versions": columns, "checkpoints": hybrids}) as machine:
+    pools: dict[str, dict[str, str]] = {}
+    results = {"versions": columns, "checkpoints": hybrids, "promotion": pools}
+    with report.keeping("shadow-scale", args, results) as machine:
         if args.against:
             columns[args.against] = measure_commit(args.against, args.steps)
-        columns["this version"] = ours = measure(args.steps)
-        hybrids += [] if IS_0_5 else measure_checkpoints(args.steps)
-    table = [[name, *(column[name] for column in columns.values())] for name in ours]
-    print(f"{report.describe(machine)}\n\n{report.markdown(['simulated', *columns], table)}")
+        if not args.only_promotion:
+            columns["this version"] = measure(args.steps)
+            hybrids += [] if IS_0_5 else measure_checkpoints(args.steps)
+        pools |= measure_promotion(args.quick)
+
+    def print_columns(title: str, table: dict[str, dict[str, str]]) -> None:
+        rows = [[name, *(column[name] for column in table.values())] for name in [*table.values()][-1]]
+        print(f"\n{report.markdown([title, *table], rows)}")
+
+    print(report.describe(machine))
+    if columns:
+        print_columns("simulated", columns)
     if hybrids:
         print(f"\nCovered up to the last whole checkpoint, over a link of {LINK_BYTES_PER_S / 1e9:g} GB/s:\n")
         print(report.markdown([*hybrids[0]], [[*row.values()] for row in hybrids]))
+    print_columns("a full pool", pools)
 
 
 if __name__ == "__main__":

@@ -54,15 +54,20 @@ class Model:
     tp_size: int
     weight_bytes: float
     active_parameters: float
+    page_size: int = 1
+    #: whether all ranks have the same KV
+    shares_rows: bool = False
+    gpu_bytes: float = GPU_BYTES
 
     @property
     def layout(self) -> Layout:
         names = dict.fromkeys(("upstream", "model", "shard", "kv_dtype"), "")
-        return Layout(version=0, page_size=1, block_tokens=BLOCK, rows=[self.row_bytes] * 2 * self.layers, **names)
+        rows = [self.row_bytes * self.page_size] * 2 * self.layers
+        return Layout(version=0, page_size=self.page_size, block_tokens=max(BLOCK, self.page_size), rows=rows, **names)
 
     @property
     def pool_tokens(self) -> int:
-        return int((GPU_BYTES - self.weight_bytes / self.tp_size) / self.layout.token_bytes)
+        return int((self.gpu_bytes - self.weight_bytes / self.tp_size) / self.layout.token_bytes)
 
     def store_blocks(self, free_bytes: int = FREE_HOST_BYTES, **flags) -> int:
         """With as many groups as fit eight GPUs."""
@@ -76,6 +81,8 @@ class Model:
 QWEN3_8B = Model("Qwen3-8B", 36, 2048, 1, 16.4e9, 8.2e9)
 LLAMA_70B = Model("Llama 70B, TP8", 80, 256, 8, 141e9, 70.6e9)
 QWEN3_235B = Model("Qwen3-235B in FP8, TP4", 94, 256, 4, 236e9, 22e9)
+#: On H200s. A token has 656 bytes of latent KV in fp8 and 132 of index keys in each layer; a row here is half of that.
+DEEPSEEK_V3_2 = Model("DeepSeek V3.2, TP8", 61, (656 + 132) // 2, 8, 690e9, 37e9, 64, True, 130e9)
 
 
 class Result(NamedTuple):

@@ -56,6 +56,8 @@ class Stepped(sender.ShadowSender):
 class SteppedStore(StoreClient):
     """No process and no thread: a call is direct, and the world calls the server's `_step`."""
 
+    descriptor = -1
+
     def __init__(self, services: dict[str, Any], spec: store_service.StoreSpec, address: str, *_: Any) -> None:
         """``services``: by address, those that earlier ranks have left."""
         if (service := services.get(address)) is None:

@@ -13,6 +13,7 @@ import pytest
 
 from kevlar_testing.fakes.shadow_blocks import BLOCK, content, names, put
 from kevlar_testing.invariants import check_invariants
+from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.store import ShadowStore
 
@@ -93,8 +94,11 @@ def test_ranks_with_the_same_kv_share_one_store(stages: int) -> None:
         check_invariants(store)
 
 
+@pytest.mark.parametrize("verified_blocks", [1, 3, 8])
 @pytest.mark.parametrize("shared", [False, True])
-def test_a_round_ends_at_a_block_that_one_rank_finds_damaged(shared: bool) -> None:
+def test_a_round_ends_at_a_block_that_one_rank_finds_damaged(monkeypatch, shared: bool, verified_blocks: int) -> None:
+    monkeypatch.setattr(common_blocks, "VERIFY_BYTES", verified_blocks * BLOCK)
+
     def stage(blocks: CommonBlocks) -> list[bytes]:
         reserved, out = blocks.reserve(KEYS), np.empty((len(KEYS), BLOCK), np.uint8)
         return [block.tobytes() for block in out[: blocks.release(reserved, blocks.copy(reserved, 0, out))]]
@@ -113,4 +117,6 @@ def test_a_round_ends_at_a_block_that_one_rank_finds_damaged(shared: bool) -> No
 def test_a_rank_finds_no_block_if_the_owner_of_its_store_has_just_crashed() -> None:
     no_such_pid = 1 << 30
     blocks = CommonBlocks(None, BLOCK, True, 0, 1, lambda _: np.array([[1, no_such_pid, 3, 0]]))
-    assert blocks.reserve(KEYS[:1]).slots == []
+    assert blocks.copy(blocks.reserve(KEYS[:1]), 0, np.empty((1, BLOCK), np.uint8)) == 0
+    with blocks.held(KEYS[:1]) as slots:
+        assert slots == []

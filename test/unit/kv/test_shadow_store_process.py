@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
@@ -20,7 +21,8 @@ from sglang_kevlar.config.files import read_json_if_exists
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure_detection import MIN_STALL_S
 from sglang_kevlar.kv.preparation import STORE
-from sglang_kevlar.kv.replication import store_client
+from sglang_kevlar.kv.replication import store_client, store_process
+from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run, ShadowCounters
 from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.replication.store_client import StoreClient
@@ -141,6 +143,33 @@ def test_the_kernel_kills_a_store_first_and_can_then_free_its_memory(launcher):
         assert holds_the_memory()
         pair.store.unpin(KEYS)
         assert not holds_the_memory()
+
+
+def test_a_round_is_copied_from_a_store_that_is_killed_meanwhile_and_then_holds_no_memory(launcher):
+    gc.collect()
+    with Pair(launcher) as pair:
+        pair.fill()
+        blocks = CommonBlocks(pair.store, LAYOUT.block_bytes, False, 0, 1, lambda numbers: numbers)
+        reserved, copied = blocks.reserve(KEYS), np.empty((len(KEYS), LAYOUT.block_bytes), np.uint8)
+        os.kill(launcher.pid, signal.SIGKILL)
+        eventually(lambda: not alive(launcher.pid))
+        assert blocks.release(reserved, blocks.copy(reserved, 0, copied)) == len(KEYS)
+        assert np.array_equal(copied, [content(key) for key in KEYS]) and not holds_the_memory()
+
+
+def test_a_connection_that_says_nothing_is_closed_before_a_waiting_rank_would_kill_the_store(launcher):
+    hello_timeout_s = store_process.HELLO_TIMEOUT_S
+    assert hello_timeout_s < store_client.CALL_TIMEOUT_S
+    with Pair(launcher) as pair:
+        pair.fill()
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.settimeout(TIMEOUT_S)
+        began = time.monotonic()
+        silent.connect(launcher.paths.store(NAME))
+        assert silent.recv(1) == b"" and time.monotonic() - began >= hello_timeout_s
+    with Pair(launcher, epoch=2) as pair:
+        pair.store.wait_until_started()
+        assert pair.store.count(KEYS) == len(KEYS)
 
 
 def test_the_next_rank_finds_the_kv_without_pins_in_a_store_of_the_first_size(launcher):

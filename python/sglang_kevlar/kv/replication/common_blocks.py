@@ -5,6 +5,7 @@ Where all tensor-parallel ranks have the same KV (MLA), one rank owns the store 
 
 from __future__ import annotations
 
+import mmap
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,12 +13,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from sglang_kevlar.kv.transport import checksums
+
 if TYPE_CHECKING:
     from sglang_kevlar.kv.replication.store import Store
     from sglang_kevlar.worker.collectives import Least
 
 #: the neutral element of the all-reduce (minimum)
 _NO_VALUE = np.iinfo(np.int64).max
+#: So much is copied and then verified, while the copy is in the CPU's cache; at least one block.
+VERIFY_BYTES = 512 << 10
 
 
 def check() -> None:
@@ -34,8 +39,8 @@ class Reserved(NamedTuple):
     slots: list[int]
     #: of the pinned blocks
     checksums: list[int]
-    #: what the slots index; None if there are none
-    memory: np.ndarray | None
+    #: the file that the slots index; empty if the store has none, and is in this process
+    path: str
 
 
 class CommonBlocks:
@@ -61,7 +66,9 @@ class CommonBlocks:
         """Pin the longest prefix of ``keys`` that is intact in every store, and yield its slots."""
         own = [] if self._store is None else self._store.pin(keys)
         try:
-            slots, self._memory = self._locate(own, len(keys))
+            slots, path = self._locate(own, len(keys))
+            self._memory = self._map(path) if slots else None
+            slots = [] if self._memory is None else slots
             if self._shared:
                 yield slots
                 self._least(np.zeros(1, np.int64))  # barrier: all ranks have finished reading
@@ -87,18 +94,23 @@ class CommonBlocks:
     def reserve(self, keys: Sequence[bytes]) -> Reserved:
         """A collective call. The blocks stay pinned until `release`."""
         own, sums = ([], []) if self._store is None else self._store.pin_unverified(keys)
-        slots, memory = self._locate(own, len(keys))
-        return Reserved(keys[: len(own)], slots, sums, memory)
+        slots, path = self._locate(own, len(keys))
+        return Reserved(keys[: len(own)], slots, sums, path)
 
     def copy(self, reserved: Reserved, first: int, out: np.ndarray) -> int:
         """Fill ``out`` with the blocks from ``first`` on. Returns how many leading ones are intact."""
-        assert reserved.memory is not None
-        part = slice(first, first + len(out))
-        reserved.memory.take(reserved.slots[part], 0, out, "clip")  # the default mode would copy twice
-        if self._store is None:
-            return len(out)
-        slots = reserved.slots[part]
-        return self._store.count_intact(slots, reserved.checksums[first : first + len(slots)])
+        # With one mapping for all copies, the scheduler's thread would have to unmap a whole pool's pages at the end.
+        if (memory := self._map(reserved.path)) is None:
+            return 0
+        slots, sums = reserved.slots[first : first + len(out)], reserved.checksums[first : first + len(out)]
+        # Only the owner of a store verifies. Other ranks copy in one call, because each call has to get the GIL back.
+        step = max(1, VERIFY_BYTES // self._block_bytes) if sums else len(out)
+        for at in range(0, len(slots), step):
+            own = slots[at : at + step]
+            copied = memory.take(own, 0, out[at : at + len(own)], "clip")  # the default mode would copy twice
+            if sums and (found := checksums(copied)) != sums[at : at + len(own)]:
+                return next(number for number, each in enumerate(found, at) if each != sums[number])
+        return len(slots)
 
     def release(self, reserved: Reserved, intact: int) -> int:
         """A collective call, after all copies. Returns how many leading blocks every rank has intact."""
@@ -109,20 +121,24 @@ class CommonBlocks:
                 self._store.remove_damaged(reserved.pinned[intact])
         return common
 
-    def _locate(self, own: list[int], max_blocks: int) -> tuple[list[int], np.ndarray | None]:
-        """The slots that this rank reads, and their memory. A collective call if the ranks share a store."""
-        memory = self._store.memory if self._store is not None and own else None
-        if not self._shared:
-            return own, memory
-        local = np.full((self._stages, 3 + max_blocks), _NO_VALUE)
-        if self._store is not None:
-            local[self._stage, : 3 + len(own)] = [len(own), os.getpid(), self._store.descriptor if own else -1, *own]
-        reduced = self._least(local)
-        _, process, descriptor, *slots = reduced[self._stage].tolist()
-        if (count := int(reduced[:, 0].min())) and memory is None:
-            try:
-                memory = np.memmap(f"/proc/{process}/fd/{descriptor}", np.uint8, "r").reshape(-1, self._block_bytes)
-            except (FileNotFoundError, PermissionError):
-                # The owner has just crashed. The next collective says so, and no feature takes the blame.
-                return [], None
-        return slots[:count], memory
+    def _locate(self, own: list[int], max_blocks: int) -> tuple[list[int], str]:
+        """The slots that this rank reads, and their file. A collective call if the ranks share a store."""
+        slots, process, descriptor = own, os.getpid(), self._store.descriptor if self._store is not None and own else -1
+        if self._shared:
+            local = np.full((self._stages, 3 + max_blocks), _NO_VALUE)
+            if self._store is not None:
+                local[self._stage, : 3 + len(own)] = [len(own), process, descriptor, *own]
+            reduced = self._least(local)
+            _, process, descriptor, *slots = reduced[self._stage].tolist()
+            slots = slots[: reduced[:, 0].min()]
+        return slots, f"/proc/{process}/fd/{descriptor}" if descriptor >= 0 else ""
+
+    def _map(self, path: str) -> np.ndarray | None:
+        """None if the store's owner has just crashed. The next collective says so, and no feature takes the blame."""
+        try:
+            with open(path, "rb", buffering=0) as file:
+                mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+        except (FileNotFoundError, PermissionError):  # also without a path
+            return None if self._store is None else self._store.memory
+        mapped.madvise(mmap.MADV_SEQUENTIAL)  # the kernel then does not mark each page as used when it is unmapped
+        return np.frombuffer(mapped, np.uint8).reshape(-1, self._block_bytes)

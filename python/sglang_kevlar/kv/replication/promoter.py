@@ -142,7 +142,8 @@ class Promoter:
                 self._insert(promote, len(held), pieces)
 
     def is_round_staged(self, timeout_s: float | None = 0.0) -> bool:
-        return not wait([piece for staging in self._round for piece in staging.pieces], timeout_s).not_done
+        pending = [piece for staging in self._round for piece in staging.pieces if not piece.done()]
+        return not pending or (timeout_s != 0 and not wait(pending, timeout_s).not_done)
 
     def next_round(self, orders: Sequence[PromoteReq]) -> None:
         """Begin to stage ``orders``, and meanwhile insert the last round."""

@@ -84,7 +84,7 @@ class Store(abc.ABC):
 
     @abc.abstractmethod
     def pin_unverified(self, keys: Sequence[bytes]) -> Pinned:
-        """Like `pin`, for a caller that runs `count_intact` in another thread."""
+        """Like `pin`, for a caller that verifies its copy of the blocks."""
 
     @abc.abstractmethod
     def unpin(self, keys: Sequence[bytes]) -> None: ...
