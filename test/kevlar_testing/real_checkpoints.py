@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import torch
 
-from kevlar_testing.real_geometry import FREE_HOST_BYTES, SimulatedReplica
+from kevlar_testing.real_geometry import SimulatedReplica, empty_host
 
 # isort: split
 from sglang.srt.mem_cache.kv.alloc.demand import window_retire_to
@@ -25,7 +25,6 @@ from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
 from sglang_kevlar.kv.replication.checkpoints import Checkpoints
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.exporter import Exporter
-from sglang_kevlar.kv.replication.host_memory import MAX_SHARE
 from sglang_kevlar.kv.replication.payoff import Payoff, Speeds
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.protocol import Layout
@@ -158,7 +157,7 @@ class HybridReplica(SimulatedReplica):
         checkpoints.follow_prefill(prefill_s)
         self.min_context = max(payoff.min_context(0.0), checkpoints.interval_tokens)
         kevlar, ranks = KevlarArgs(worker_groups=8 // model.tp_size, **flags), range(model.tp_size)
-        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, store_memory=MAX_SHARE * FREE_HOST_BYTES)
+        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, host_budget=empty_host())
         plan.tp_size, plan.attn_dp_size = model.tp_size, 1
         place = Place(plan, None, 0, 1, 0, rows, layout, checkpoints=checkpoints)
         #: by request and position: the last key of each checkpoint that has reached the store

@@ -45,6 +45,11 @@ _DECODE = SimpleNamespace(is_decode=lambda: True, is_extend=lambda: False)
 _EXTEND = SimpleNamespace(is_decode=lambda: False, is_extend=lambda: True)
 
 
+def empty_host(free_bytes: int = FREE_HOST_BYTES) -> dict[str, int]:
+    """A `LaunchPlan.host_budget` in which only the stores take memory."""
+    return {"free": free_bytes} | dict.fromkeys(("ranks", "pinned", "hicache", "offloaded", "reserved"), 0)
+
+
 @dataclass(frozen=True)
 class Model:
     name: str
@@ -72,7 +77,8 @@ class Model:
     def store_blocks(self, free_bytes: int = FREE_HOST_BYTES, **flags) -> int:
         """With as many groups as fit eight GPUs."""
         kevlar, ranks = KevlarArgs(worker_groups=8 // self.tp_size, **flags), range(self.tp_size)
-        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, store_memory=MAX_SHARE * free_bytes)
+        plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, host_budget=empty_host(free_bytes))
+        plan.store_memory = MAX_SHARE * free_bytes  # for older versions
         rows = SimpleNamespace(replicated=False, capacity_tokens=self.pool_tokens)
         place = Place(plan, None, 0, 1, 0, rows, self.layout)
         return getattr(place, "store_blocks", (4 << 30) // self.layout.block_bytes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import hashlib
+from typing import Any
 
 import msgspec
 
@@ -144,8 +145,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     has_own_limits: bool = False
     #: The scheduler's init info, as reported by the first external worker. None if a worker group supplies it.
     init_info: dict[str, int | str] | None = None
-    #: Bytes of host memory for all stores of replicated KV, unless --shadow-memory is given.
-    store_memory: int = 0
+    #: The fields of `kv.replication.host_memory.HostBudget`, which sizes the stores. Empty if there is no store.
+    host_budget: dict[str, Any] = {}
     #: Whether the hold time follows the measured start, because --hold-timeout was not given.
     measures_hold_timeout: bool = False
     #: Modules, with their arguments, that the launcher runs beside the groups (`runtime.launcher.helpers`).

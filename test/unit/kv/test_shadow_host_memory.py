@@ -8,13 +8,18 @@ from types import SimpleNamespace
 import msgspec
 import numpy as np
 import pytest
+import torch
 
 from kevlar_testing.fakes.frontend_fakes import plan
+from kevlar_testing.fakes.shadow_world import LAYOUT
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv.preparation import host_budget
+from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.host_memory import GIB, INDEX_BYTES, Allowance, allowance
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
+from sglang_kevlar.kv.replication.rank import Place
 from sglang_kevlar.kv.replication.store import RELEASE_BLOCKS, ShadowStore
 from sglang_kevlar.kv.transport import checksums
 
@@ -23,7 +28,7 @@ BLOCK_BYTES = 8192
 
 def budget(free_gib, groups=1, tp_size=8, **flags):
     view = {"enable_hierarchical_cache": "hicache" in str(flags), "hicache_size": 0, "cpu_offload_gb": 0}
-    view |= {"hicache_host_memory_fraction": None, "tp_size": tp_size, "pp_size": 1}
+    view |= {"hicache_host_memory_fraction": None, "hicache_ratio": 2.0, "tp_size": tp_size, "pp_size": 1}
     launch = msgspec.structs.replace(plan(KevlarArgs(worker_groups=groups)), tp_size=tp_size, on_device=True)
     return host_budget(launch, SimpleNamespace(**view | flags), free_gib * GIB)
 
@@ -34,12 +39,28 @@ def budget(free_gib, groups=1, tp_size=8, **flags):
         budget(512, hicache_host_memory_fraction=0.8),
         budget(2000, groups=2, tp_size=4, hicache_host_memory_fraction=0.4),
         budget(512, hicache_size=25),
+        budget(512, hicache_ratio=3.0).with_pool(16 * GIB),
         budget(512, cpu_offload_gb=50),
     ],
 )
 def test_by_default_the_stores_get_what_hicache_and_offloading_leave_and_a_quarter_at_most(crowded):
     assert sum(crowded[1:]) + crowded.for_stores == crowded.free
     assert 0 < crowded.for_stores < budget(crowded.free // GIB).for_stores == crowded.free / 4
+
+
+@pytest.mark.parametrize(
+    ("flags", "hicache_gib"), [({"hicache_ratio": 3.0}, 8 * 3 * 16), ({"hicache_size": 25}, 186.3)]
+)
+def test_a_rank_subtracts_the_hicache_that_a_ratio_of_its_pool_sizes(flags, hicache_gib):
+    kv = Part("KV", Slots.FULL, [torch.empty(1 << 20, 8 << 10, dtype=torch.uint8, device="meta")] * 2)
+    rows = PoolRows(Description([kv], 1 << 20, torch.bfloat16))
+    launch = msgspec.structs.replace(plan(KevlarArgs(worker_groups=1)), tp_size=8)
+    launch = msgspec.structs.replace(launch, host_budget=budget(512, **flags)._asdict())
+    layout = msgspec.structs.replace(LAYOUT, rows=rows.row_bytes)
+    place = Place(launch, None, 0, 1, 0, rows, layout)
+    left = place.host_budget.left
+    assert place.host_budget.hicache / GIB == pytest.approx(hicache_gib, abs=0.1) and 0 < left < 128 * GIB
+    assert place.store_blocks == left // 8 // (layout.block_bytes + INDEX_BYTES)
 
 
 def test_a_given_size_that_cannot_fit_is_warned_of_with_the_sums():

@@ -35,6 +35,11 @@ class HostBudget(NamedTuple):
     offloaded: int
     #: what SGLang needs to stay free beside HiCache, or it refuses to restart a rank
     reserved: int
+    #: If --hicache-ratio sizes HiCache: how many KV pools' bytes all ranks' HiCaches take. Only a rank knows its pool.
+    hicache_pools: float = 0.0
+
+    def with_pool(self, pool_bytes: int) -> HostBudget:
+        return self._replace(hicache=self.hicache + int(self.hicache_pools * pool_bytes), hicache_pools=0.0)
 
     @property
     def left(self) -> int:
