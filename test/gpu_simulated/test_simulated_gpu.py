@@ -205,3 +205,12 @@ def test_weights_outlive_their_rank_and_corrupted_weights_are_reloaded(models: P
     # SGLang adds these bytes to the memory that it found free, by which it sizes the KV pool.
     first, *later = (rank["preloaded"] for rank in ranks)
     assert first == 0 and len(set(later)) == 1 and later[0] > 1 << 20
+
+
+def test_tensors_that_loading_replaces_are_freed_at_once_and_the_weights_are_not_kept(models: Path) -> None:
+    pytest.importorskip("cuda.bindings")
+    replacing, successor = on_simulated_gpu("persistent_weights", str(models / "llama-bf16"), "replaced", "")
+    mapped = replacing["mapped"]
+    assert len(mapped) > 2 and mapped == [*range(mapped[0], mapped[0] - len(mapped), -1)]
+    assert (successor["origin"], successor["preloaded"]) == ("files", 0)
+    assert replacing["tokens"] == successor["tokens"] != [] and replacing["unordered"] == ""

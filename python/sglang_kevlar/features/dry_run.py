@@ -34,7 +34,7 @@ def outlook(flags: Sequence[str]) -> list[str]:
     try:
         plan, launch = prepared(argv)
         replication = f"KV cache replication is {_replication(plan, launch)}"
-        return [_replicas(plan, launch), replication, *_restart(launch), *_losses(plan)]
+        return [_replicas(plan, launch), replication, *_restart(plan, launch), *_losses(plan)]
     except LaunchRefusedError as refusal:
         return [f"What this command would get is unknown, because this host cannot serve so: {refusal}"]
 
@@ -94,12 +94,12 @@ def _replication(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     return replication_outlook(plan, launch)
 
 
-def _restart(launch: ResolvedLaunch) -> list[str]:
+def _restart(plan: LaunchPlan, launch: ResolvedLaunch) -> list[str]:
     if not is_installed("weights") or launch.server_args.model_path.lower() in ("none", "dummy"):
         return []
     from sglang_kevlar.weights.dry_run import restart_outlook
 
-    return [restart_outlook(launch)]
+    return [restart_outlook(plan, launch)]
 
 
 def _losses(plan: LaunchPlan) -> list[str]:

@@ -14,6 +14,7 @@ from kevlar_testing import warm
 from kevlar_testing.paths import UNIT_PROGRAMS
 from kevlar_testing.release_lines import only_on
 from sglang_kevlar import recommended
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.features import dry_run
 
 pytestmark = [pytest.mark.gate, only_on("v1_0", "SGLang 0.5 lacks the models, and its pools are not predicted")]
@@ -44,13 +45,14 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
         f"llama-f32 {two} --disable-features kv-promotion": "is off: the optional feature kv-promotion",
         "llama-f32 --worker-groups 2": "is on. Its kind of KV pool (MHATokenToKVPool)",
         "llama-f32 --worker-groups 1 --load-format presharded": "is on, to this host",
-        "llama-f32 --worker-groups 1 --tp-size 2": "is possible, once there is a second worker group",
+        "llama-f32 --worker-groups 1 --tp-size 2 --next-epoch off": "is on, to this host",
     }
     done = warm.program(UNIT_PROGRAMS / "print_outlooks.py", *(f"--model-path {models}/{case}" for case in cases))
     assert done.returncode == 0, done.stderr[-3000:]
     outlooks = [json.loads(line) for line in done.stdout.splitlines()]
     for expected, (_, replication, _, loss) in zip(cases.values(), outlooks, strict=True):
         assert replication.startswith(f"KV cache replication {expected}") and "no GPU" in loss
+    assert outlooks[-3][2] == "A restart maps the weights from shared memory"
     assert outlooks[-2][2] == "A restart loads the presharded weights"
     assert "--load-format presharded shortens that" in outlooks[-1][2] and outlooks[-1][2].endswith("support a CPU")
     assert outlooks[-1][0].startswith("This command starts 1 worker group on the CPU")
@@ -69,18 +71,39 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
     ],
 )
 def test_a_dry_run_names_the_faster_load_that_fits_a_gpus_command(monkeypatch, flags, model, advice):
+    text = restart_on_a_gpu(monkeypatch, flags, model)
+    assert text.endswith(advice) and ("--load-format presharded" in text) == ("not support" in advice)
+
+
+@pytest.mark.parametrize(
+    ("ours", "flags", "model", "expected"),
+    [
+        ({}, {}, {}, "A restart loads the weights again."),
+        ({"keep_kv": "on"}, {}, {}, "A restart finds the weights in GPU memory"),
+        ({"keep_kv": "on"}, {}, {"is_fp4_experts": True}, "A restart loads the weights again."),
+        ({"keep_kv": "on"}, {}, {"quantization": "awq"}, "A restart loads the weights again."),
+        ({"keep_kv": "on"}, {"load_format": "sharded_state"}, {}, "A restart loads the weights again."),
+        ({"keep_kv": "on", "reform": "on"}, {}, {}, "keep their weights. A new process loads the weights again."),
+        ({"reform": "on", "spare_ranks": 1}, {}, {}, "keep their weights. A new process copies the weights"),
+        ({"worker_groups": 2}, {}, {}, "A restart copies the weights from a peer"),
+        ({"worker_groups": 2}, {"enable_eplb": True}, {}, "A restart loads the weights again."),
+    ],
+)
+def test_a_dry_run_says_where_a_restart_on_a_gpu_gets_its_weights(monkeypatch, ours, flags, model, expected):
+    assert expected in restart_on_a_gpu(monkeypatch, flags, model, **ours)
+
+
+def restart_on_a_gpu(monkeypatch, flags, model, **ours) -> str:
+    from kevlar_testing.fakes.frontend_fakes import plan
     from sglang_kevlar.weights import dry_run as weights
 
     config = SimpleNamespace(quantization_config=model.get("config"))
     model = SimpleNamespace(**{"quantization": None, "is_fp4_experts": False, "hf_config": config} | model)
     monkeypatch.setattr(weights.ModelConfig, "from_server_args", lambda _: model)
-    view = dict.fromkeys(
-        ("weight_cache_mode", "load_format", "speculative_algorithm", "enable_eplb", "elastic_ep_backend")
-    )
-    text = weights.restart_outlook(
-        SimpleNamespace(view=SimpleNamespace(device="cuda", **view | flags), server_args=None)
-    )
-    assert text.endswith(advice) and ("--load-format presharded" in text) == ("not support" in advice)
+    view = dict.fromkeys(("weight_cache_mode", "speculative_algorithm", "enable_eplb", "elastic_ep_backend"))
+    view |= {"device": "cuda", "load_format": "auto", "startup_weight_load_mode": "serial"}
+    on_gpu = msgspec.structs.replace(plan(KevlarArgs(**{"worker_groups": 1} | ours)), on_device=True)
+    return weights.restart_outlook(on_gpu, SimpleNamespace(view=SimpleNamespace(**view | flags), server_args=None))
 
 
 def test_a_dry_run_of_a_frontend_does_not_wait_for_workers(monkeypatch):

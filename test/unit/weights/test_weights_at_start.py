@@ -239,22 +239,6 @@ def test_unsupported_quantization_load_format_or_eplb_prevents_the_copy(monkeypa
     assert "eplb" in str(reason(None))
 
 
-def test_fp4_experts_are_not_loaded_into_persistent_gpu_memory(tmp_path: Path, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(model_runner, "load_model_with_memory_saver", lambda **_: SimpleNamespace(loader=None))
-    monkeypatch.setattr(at_start, "_why_not", lambda **_: None)
-    (tmp_path / "pools").mkdir()
-    Path(Paths(str(tmp_path)).shared_weights(0, 0)).touch()
-    monkeypatch.setattr(at_start.cache_daemon, "holds", lambda _: False)
-    monkeypatch.setattr(at_start.PersistentGpuWeights, "take", lambda *_: pytest.fail("persistent"))
-    on_gpu = SimpleNamespace(
-        **vars(PLAN) | {"kevlar": KevlarArgs(worker_groups=1), "keeps_on_device": True, "reforms": False}
-    )
-    weights = at_start.StartWeights(on_gpu, Paths(str(tmp_path)), 0, 0, files_first=False)
-    with caplog.at_level("INFO"):
-        weights._take(is_draft_worker=False, model_config=SimpleNamespace(is_fp4_experts=True))
-    assert weights.origin() == "files" and "replaces the tensors of FP4 experts" in caplog.text
-
-
 def test_the_origin_distinguishes_the_weight_cache_daemon_from_files(
     tmp_path: Path, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -156,10 +156,14 @@ class DeviceTensors:
     def forget(self) -> None:
         """Free all tensors, including the predecessor's. Tensors returned by `take` must not be used afterwards."""
         self.let_go()
-        for piece in self.pieces:
-            assert self._memory is not None
-            self._memory.release(piece)
-        self.pieces = []
+        for piece in [*self.pieces]:
+            self.release(piece)
+
+    def release(self, piece: Piece) -> None:
+        """Unmap one tensor that no operation uses any more. After `let_go`, that frees its memory."""
+        assert self._memory is not None
+        self.pieces.remove(piece)
+        self._memory.release(piece)
 
     @property
     def allocated_bytes(self) -> int:

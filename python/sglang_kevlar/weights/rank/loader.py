@@ -31,7 +31,6 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.weights_name import AT_START, CHANGING
 from sglang_kevlar.kv.replication.sockets import Network, is_network
 from sglang_kevlar.kv.transport import TransportError
-from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.weights.layout import size
 from sglang_kevlar.weights.rank import cache_daemon
 from sglang_kevlar.weights.rank.memory import LoadedWeights, NotCopyableError, WeightMemory
@@ -146,10 +145,7 @@ class StartWeights:
         if options["is_draft_worker"]:
             return self._load(**options)
         self._loaded, self._origin = None, FILES
-        if self.gpu_weights is not None and flags_api.has_fp4_experts(options["model_config"]):
-            # The originals would stay in the persistent memory, so the GPU would hold the experts twice.
-            self.gpu_weights.give_up("SGLang replaces the tensors of FP4 experts after loading")
-        elif self._shared is not None and _why_not(**options) is None:
+        if self._shared is not None and _why_not(**options) is None:
             # The files' sizes and times show whether the weights were replaced. Without files, nothing shows that.
             names = weight_files(options["model_config"].model_path)
             files = "\n".join(name for name in names if _HOLDS_WEIGHTS.search(name))

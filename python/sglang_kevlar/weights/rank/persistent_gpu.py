@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -23,7 +24,7 @@ from sglang.srt.model_loader import loader as upstream
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.kv.persistent.allocation import TensorsBy
-from sglang_kevlar.kv.persistent.device_memory import DeviceTensors
+from sglang_kevlar.kv.persistent.device_memory import DeviceTensors, Piece
 from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors
 from sglang_kevlar.weights.layout import difference
 from sglang_kevlar.weights.protocol import WeightLayout
@@ -83,6 +84,8 @@ class PersistentGpuWeights:
         self.name = CHANGING
         #: the frontend's name for the current weights, and when it arrived
         self._announced, self._announced_at = CHANGING, 0.0
+        #: one for each persistent tensor; None unless the model is being loaded
+        self._finalizers: list[weakref.finalize[..., torch.UntypedStorage]] | None = None
 
     def borrow(self) -> None:
         """Start as a warm standby: the serving rank still uses the weights while this rank initializes."""
@@ -129,7 +132,7 @@ class PersistentGpuWeights:
             gc.collect()  # modules refer to each other
         self._disown()
         self._tensors.forget()
-        with self._persistent_allocation():
+        with self._persistent_allocation(), self._freeing_replaced_tensors():
             loaded = load()
         if not self._tensors.problem:
             try:
@@ -167,9 +170,30 @@ class PersistentGpuWeights:
             upstream._initialize_model = make
 
     def _take(self, shape: Sequence[int], kind: torch.dtype) -> torch.Tensor | None:
-        return (
-            self._tensors.take(shape, kind) if torch.Size(shape).numel() * kind.itemsize >= _MIN_LARGE_BYTES else None
-        )
+        is_large = torch.Size(shape).numel() * kind.itemsize >= _MIN_LARGE_BYTES
+        tensor = self._tensors.take(shape, kind) if is_large else None
+        if tensor is not None and self._finalizers is not None:
+            self._finalizers.append(weakref.finalize(tensor.untyped_storage(), self._free, self._tensors.pieces[-1]))
+        return tensor
+
+    @contextmanager
+    def _freeing_replaced_tensors(self) -> Iterator[None]:
+        """SGLang replaces some tensors after loading them, such as FP4 experts. A GPU has no capacity for both, so each
+        original is freed as soon as SGLang drops it, as torch would do."""
+        self._finalizers = []
+        try:
+            yield
+        finally:
+            for finalizer in self._finalizers:
+                finalizer.detach()
+            self._finalizers = None
+
+    def _free(self, piece: Piece) -> None:
+        if not self._tensors.problem:
+            self._tensors.problem = "SGLang replaces some of their tensors after loading"
+            self.give_up(self._tensors.problem)
+        torch.cuda.synchronize()  # a kernel may still be reading the original
+        self._tensors.release(piece)
 
     # -- weight updates
 
