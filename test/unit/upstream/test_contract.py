@@ -8,12 +8,16 @@ import re
 import sys
 import textwrap
 import types
+from collections import deque
 from pathlib import Path
 
+import numpy as np
 import pytest
+import torch
 
 from kevlar_testing import warm
-from kevlar_testing.release_lines import LINE
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
+from kevlar_testing.release_lines import IS_0_5, LINE
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.upstream import adapter, contract, releases, state
 from sglang_kevlar.upstream.contract import InstalledSource, Seam, judge
@@ -389,3 +393,47 @@ def test_attributes_that_the_newest_adapter_reads_with_a_default_are_declared_se
     reads = reads_with_default(SOURCES.glob(f"sglang_kevlar/upstream/{releases.line_of(SUPPORTED[-1])}/*.py"))
     # test_pool_kinds.py finds the names of `kv_api.TRAITS` in SGLang.
     assert [(file, name) for file, name in reads if name not in declared | NOT_OF_SGLANG] == [("kv_api.py", "<owner>")]
+
+
+#: `pools.describe` calls these at startup, and turns a missing attribute into a refusal of that pool.
+GUARDED = ("pool_parts.py", "pools.py")
+#: the names that the KV code gives to SGLang's objects
+SGLANG_OBJECTS = {"req", "kv", "batch", "scheduler", "tree", "tree_cache", "tree_core", "allocator", "forward_mode"}
+#: Methods of torch, transformers and Mooncake that SGLang also has; and what ``get_parallel`` resolves at run time.
+NOT_DECLARABLE = {"synchronize", "current_stream", "to_dict", "initialize", "attn_tp_rank", "attn_tp_size"}
+
+
+def defined_names(files):
+    """Functions, classes, fields, constants, and the attributes that methods assign."""
+    definition = re.compile(r"(?:def|class) (\w+)|self\.(\w+)\b[^=\n(]*=|^ *(\w+)(?::| =) ", re.MULTILINE)
+    return {name for file in files for names in definition.findall(file.read_text()) for name in names}
+
+
+def attributes_in(file):
+    """(the last name of the owner, attribute), except those of modules."""
+    tree = ast.parse(file.read_text())
+    modules = {
+        alias.asname or alias.name for node in ast.walk(tree) if type(node) is ast.Import for alias in node.names
+    }
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and (owner := ast.unparse(node.value)).partition(".")[0] not in modules:
+            yield owner.rpartition(".")[2].lstrip("_"), node.attr
+
+
+@pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}only the newest release has a complete table")
+def test_every_attribute_of_sglang_that_the_kv_code_reads_is_declared():
+    """Otherwise a renamed field would pass the startup contract, and crash a rank in the middle of a request."""
+    srt = Path(importlib.import_module("sglang").__file__).with_name("srt")
+    theirs = defined_names(file for part in ("managers", "mem_cache") for file in srt.glob(f"{part}/**/*.py"))
+    theirs |= defined_names([srt / "model_executor/forward_mode.py", srt / "speculative/base_spec_worker.py"])
+    common = {name for kind in (str, list, dict, set, deque, Path, torch.Tensor, np.ndarray) for name in dir(kind)}
+    only_theirs = theirs - common - NOT_DECLARABLE - defined_names(SOURCES.glob("sglang_kevlar/**/*.py"))
+    declared = {name for seam in SEAMS for name in (*seam.name.split("."), *seam.fields)}
+    declared |= {"__dict__"} | set(re.findall(r"\w+", releases.table_text("flags", SUPPORTED[-1])))
+    undeclared = {
+        f"{file.name}: {owner}.{name}"
+        for file in SOURCES.glob("sglang_kevlar/kv/**/*.py")
+        for owner, name in (attributes_in(file) if file.name not in GUARDED else ())
+        if name in (theirs if owner in SGLANG_OBJECTS else only_theirs) and name not in declared
+    }
+    assert not undeclared, "\n".join(sorted(undeclared))
