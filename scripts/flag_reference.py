@@ -58,6 +58,8 @@ second shows what happens to in-flight requests when their worker group fails:
   failed group's KV cache; see `--dtype`.
 * **continued by recomputation**: the response resumes after the last delivered token. KV cache is recomputed rather
   than copied between groups, so in half precision a near-tie between tokens may be decided differently.
+* **continued, marked approximate**: the response resumes after the last delivered token, and may differ by more than
+  rounding. `meta_info.kevlar.approximate` says why.
 * **ends with a clear error**: a request that has already delivered output fails with an error that gives the reason.
   Other requests are retried from the start.
 

@@ -9,7 +9,10 @@ import pytest
 from kevlar_testing.e2e.migrations import check_moved
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import HOST_TIER
-from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED
+from kevlar_testing.e2e.streams import start_on
+from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, request, tokens
+from kevlar_testing.plugins.tiers import NOT_APPLICABLE
+from kevlar_testing.release_lines import IS_0_5
 
 pytestmark = pytest.mark.gate
 
@@ -39,3 +42,16 @@ def test_kv_follows_in_every_layout(models: Path, tmp_path: Path, model: str, fl
     page = int(flags[flags.index("--page-size") + 1]) if "--page-size" in flags else 0
     with Server(models / model, tmp_path / "log", *flags, env=CHECKS) as server:
         check_moved(server, RECOMPUTED + page, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}the flag came with SGLang 1.0")
+def test_a_response_that_resumes_with_an_approximate_prefill_is_marked(models: Path, tmp_path: Path) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", "--enable-decoder-swa-bounded-replay") as server:
+        streams = start_on(server, 0, [request(tokens(300, 1), 120)])
+        assert "kevlar" not in streams.last_events()[0]["meta_info"]
+        server.kill(0)
+        streams.answers()
+        advice = "--no-enable-decoder-swa-bounded-replay avoids that"
+        assert advice in streams.last_events()[0]["meta_info"]["kevlar"]["approximate"]
+        assert advice in server.log.read_text()

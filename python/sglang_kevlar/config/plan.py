@@ -110,7 +110,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     #: all ranks of the group.
     attn_dp_size: int = 1
     #: Whether decode groups receive KV from prefill groups through SGLang's KV transfer (`kv.disaggregation`).
-    #: Otherwise they read it from shared memory.
+    #: Otherwise KV cache replication brings it.
     transfers_kv: bool = False
     #: ``gpu_ids[g][r]`` is the device index of rank r in group g. All zeros on CPUs.
     gpu_ids: list[list[int]]
@@ -147,6 +147,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     init_info: dict[str, int | str] | None = None
     #: The fields of `kv.replication.host_memory.HostBudget`, which sizes the stores. Empty if there is no store.
     host_budget: dict[str, Any] = {}
+    #: Why every resumed response is marked approximate. Empty if the flags allow an exact resume.
+    why_approximate: str = ""
     #: Whether the hold time follows the measured start, because --hold-timeout was not given.
     measures_hold_timeout: bool = False
     #: Modules, with their arguments, that the launcher runs beside the groups (`runtime.launcher.helpers`).

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.config.support_matrix import option
-from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, Kind, Served
+from sglang_kevlar.config.support_table import APPROXIMATE, ERROR, RECOMPUTED, Kind, Served
 
 
 def summary(
@@ -72,15 +72,26 @@ def fates(used: Sequence[Served], kinds: Sequence[Kind], dtype: str = "float32",
         return _list(names + [kind.name.lower() for kind in kinds if kind.recovery_mode == recovery_mode])
 
     text = "After a failover, requests resume "
-    can_differ = on_gpu or dtype != "float32"
+    can_differ, approximation = on_gpu or dtype != "float32", why_approximate(used)
     if again := named(RECOMPUTED):
         text += f"with their KV cache recomputed, because of {again}"
     else:
-        text += "after their last delivered token" if can_differ else "exactly"
-    if can_differ:
+        text += "after their last delivered token" if can_differ or approximation else "exactly"
+    if approximation:
+        text += f"; the rest of a response is marked approximate, because {approximation}"
+    elif can_differ:
         where = f"{dtype} on a GPU" if on_gpu else dtype
         text += f"; the rest of a response can differ from a failure-free run, because rounding varies in {where}"
     return text + (f"; requests that use {error} fail with an error" if (error := named(ERROR)) else "")
+
+
+def why_approximate(used: Sequence[Served]) -> str:
+    """Why no resumed response is exact with the flags in use; empty if nothing prevents that."""
+    flags = [option(row.field) for row in used if row.recovery_mode == APPROXIMATE]
+    if not flags:
+        return ""
+    negated = [f"--no-{flag.removeprefix('--')}" for flag in flags]
+    return f"with {_list(flags)} SGLang computes a prefill differently from decode steps ({_list(negated)} avoids that)"
 
 
 def kv_reuse(tokens: Mapping[str, int]) -> str:

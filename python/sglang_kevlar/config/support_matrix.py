@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from sglang_kevlar.config.support_table import (
+    APPROXIMATE,
     DROPPED,
     ERROR,
     EXACT,
@@ -117,6 +118,7 @@ def help_text() -> str:
         "failure. With a flag that the startup log calls untested, that is expected but not known. These SGLang flags "
         "are exceptions:",
         f"  {RECOMPUTED}, with {_uses([row for row in SERVED if row.recovery_mode == RECOMPUTED])}",
+        f"  {APPROXIMATE}, with {_uses([row for row in SERVED if row.recovery_mode == APPROXIMATE])}",
         f"  {ERROR}, if a request uses {_uses([row for row in SERVED if row.recovery_mode == ERROR])}",
         f"  refused at startup: {_uses(REFUSED)}",
     ]

@@ -15,6 +15,7 @@ import msgspec
 from sglang_kevlar.core.resumability import RecoveryMode
 
 EXACT, RECOMPUTED, ERROR = RecoveryMode.EXACT, RecoveryMode.RECOMPUTED, RecoveryMode.ERROR
+APPROXIMATE = RecoveryMode.APPROXIMATE
 
 
 class Served(msgspec.Struct, frozen=True):
@@ -318,6 +319,14 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _recomputed("enable_hisparse", "KV in host memory is recomputed too."),
     _recomputed("enable_pdmux"),
     # ---- Model execution
+    Served(
+        "enable_decoder_swa_bounded_replay",
+        "A prefill then computes the last layers only for its last tokens, and a failover prefills tokens that were "
+        "decoded. `--no-enable-decoder-swa-bounded-replay` avoids that.",
+        APPROXIMATE,
+        when="set, as by default for DeepSeek V4.1 on GPUs",
+        applies=bool,
+    ),
     Served(
         "disable_overlap_schedule",
         "Needed only if a custom logit processor reads the output. Penalties are exact with overlap too.",

@@ -18,6 +18,8 @@ class RecoveryMode(StrEnum):
     #: The request resumes after its last delivered token, and its KV is always recomputed, never copied from another
     #: group. In half precision a near-tie may fall the other way.
     RECOMPUTED = "continued by recomputation"
+    #: As `EXACT`, but SGLang computes the recomputed tokens in another way than it has decoded them.
+    APPROXIMATE = "continued, marked approximate"
     #: The client has no output yet, so another group starts the request again.
     FROM_START = "run again from its start"
     #: The request ends as it would with SGLang, but with a message that says so.

@@ -86,8 +86,10 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
     has_worker_meta = False
 
     @cached_property
-    def _unrestored_state(self) -> str:
-        """Why no response that our own groups resume is known to be exact; empty with every supported SGLang."""
+    def _why_never_exact(self) -> str:
+        """Why no resumed response is known to be exact; empty with most flags and every supported SGLang."""
+        if self.plan.why_approximate:
+            return self.plan.why_approximate
         new = unlisted_attributes() if self.plan.kevlar.worker_groups else []
         return f"this SGLang release has request state that is not restored: {', '.join(new)}" if new else ""
 
@@ -216,7 +218,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         entry = self.failover.journal.get(meta_info["id"])
         if entry is not None and (entry.redirects or entry.corruption):
             meta_info["kevlar"] = {"redirects": entry.redirects, "recomputed_tokens": entry.recomputed_tokens}
-            if entry.redirects and (approximate := entry.approximate or self._unrestored_state):
+            if entry.redirects and (approximate := entry.approximate or self._why_never_exact):
                 meta_info["kevlar"]["approximate"] = approximate
             if entry.corruption:
                 meta_info["kevlar"]["corruption"] = entry.corruption

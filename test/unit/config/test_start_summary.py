@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.config.start_summary import fates, flag_warnings, summary, untested_warning
+from sglang_kevlar.config.start_summary import fates, flag_warnings, handoff_warning, summary, untested_warning
 from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, SERVED, Kind, Served
 
 
@@ -71,6 +74,21 @@ def test_recovery_modes_and_untested_features_are_listed() -> None:
     assert untested_warning([exact], []) == ""
     line = "Accepted, but untested with SGLang-Kevlar: --dcp-size, --dllm-algorithm, strange models"
     assert untested_warning([exact, again, *twice], [kind]) == line
+
+
+def test_an_approximate_prefill_is_named_with_the_flag_that_avoids_it() -> None:
+    used = [row for row in SERVED if row.field == "enable_decoder_swa_bounded_replay"]
+    line = fates(used, [], "bfloat16", on_gpu=True)
+    assert "marked approximate" in line and "--no-enable-decoder-swa-bounded-replay avoids that" in line
+    assert "rounding" not in line
+
+
+def test_a_handoff_without_kv_gets_a_warning() -> None:
+    plan: Any = SimpleNamespace(kevlar=KevlarArgs(prefill_groups=1), transfers_kv=False)
+    assert "recomputes the context" in handoff_warning(plan, {"persistent-kv": 100})
+    assert handoff_warning(plan, {"kv-replication": 100}) == ""
+    plan.transfers_kv = True
+    assert handoff_warning(plan, {}) == ""
 
 
 def test_summary_mentions_the_warm_standby_of_a_single_group() -> None:

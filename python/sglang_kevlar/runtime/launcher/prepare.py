@@ -46,7 +46,7 @@ from sglang_kevlar.config.plan import (
     NodeArgs,
     Paths,
 )
-from sglang_kevlar.config.start_summary import fates, flag_warnings, summary, untested_warning
+from sglang_kevlar.config.start_summary import fates, flag_warnings, summary, untested_warning, why_approximate
 from sglang_kevlar.config.support_table import KINDS, RECOMPUTED, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
 from sglang_kevlar.core.layout import Layout
@@ -172,6 +172,7 @@ def prepare(
     plan = _extend_plan(plan, launch, plugins)
     why_no_standby = _why_no_standby(plan, launch, node, plugins)
     plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
+    plan = msgspec.structs.replace(plan, why_approximate=why_approximate(used))
     # The launch of a multi-node server passes that default to its frontend as a flag.
     is_default = not kevlar.worker_groups and kevlar.hold_timeout == SINGLE_GROUP_HOLD_TIMEOUT_S
     plan = msgspec.structs.replace(plan, measures_hold_timeout=is_default or "hold_timeout" in left_open)
