@@ -56,6 +56,13 @@ def test_state_outside_the_pool_is_caught_under_noise_and_the_noise_alone_is_not
         assert healthy == PASSED
 
 
+def test_a_check_that_runs_out_of_memory_is_no_wrong_result(models, tmp_path):
+    env = {warm.BROKEN: "no_memory_for_copies"}
+    with Server(models / "llama-f32", tmp_path / "log", "--next-epoch", "off", groups=1, env=env) as server:
+        for feature in ("kv-replication", "kv-promotion"):
+            assert_verdict(verdicts(server, feature)[0], "on", "", "was not checked", "no memory")
+
+
 @pytest.mark.slow
 def test_each_kind_of_state_outside_the_pool_is_caught(serve):
     kinds = ["slot", "row", "slot+decode", "slot+sparse"]

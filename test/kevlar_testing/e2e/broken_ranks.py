@@ -341,3 +341,12 @@ def paced_copies() -> None:
         (speed_check, "TIMED_TOKENS"),
     ):
         setattr(module, name, int(getattr(module, name) / scale))
+
+
+def no_memory_for_copies() -> None:
+    """Every copy out of the KV pool runs out of memory."""
+
+    def read(*arguments: object) -> None:
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    PoolRows._read = read  # type: ignore[method-assign, assignment]

@@ -104,6 +104,10 @@ class Exporter:
         #: the finished sequences that the target may lack, the most valuable last
         self._behind: deque[SentSequence] = deque()
 
+    @property
+    def has_run_out_of_memory(self) -> bool:
+        return self._not_before > 0
+
     # -- called by the scheduler
 
     def begin(self, req: Req) -> None:
