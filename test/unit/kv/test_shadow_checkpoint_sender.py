@@ -161,7 +161,7 @@ def test_each_checkpoint_replaces_the_older_of_two(kind: Slots) -> None:
 
 
 @pytest.mark.parametrize("kind", [Slots.WINDOW, Slots.STATE])
-def test_a_handoff_waits_for_the_checkpoint_that_is_due_and_for_no_later_one(kind: Slots) -> None:
+def test_a_handoff_misses_the_checkpoint_that_is_due_and_no_later_one(kind: Slots) -> None:
     rank = Rank(kind)
     rank.decode(100, req := rank.start(300, 300))
     rank.tree.tree_core.match_full_device_prefix = lambda key: (len(key), 0, 0)  # all rows have arrived
@@ -175,9 +175,9 @@ def test_a_handoff_waits_for_the_checkpoint_that_is_due_and_for_no_later_one(kin
         return [reply.missing for reply in prefetcher.take_replies()]
 
     assert missing(500) == [0]
-    assert missing(600) == [] and len(prefetcher) == 1
+    assert missing(600) == [592 - (304 if kind is Slots.WINDOW else 300)]
     rank.decode(200, req)
-    assert missing(600) == [0, 0]
+    assert missing(600) == [0]
 
 
 def test_a_prefill_may_leave_its_checkpoint_within_a_block() -> None:

@@ -39,9 +39,9 @@ MAX_LAG_TOKENS, MAX_CATCH_UP_COPIES = 16, 3
 MAX_CONCURRENT_COPIES = 64
 #: A copy that takes longer is retried later.
 COPY_TIMEOUT_S = 10.0
-#: Backoff for a request whose KV could not be copied. The first delays are short, because a recurrent state becomes
-#: available a few tokens after the prompt's KV.
-RETRY_DELAYS_S = (0.1, 0.5, 5.0)
+#: Backoff for a request whose KV could not be copied. The first delays are short, because a hybrid model's
+#: checkpoint arrives a few tokens after the prompt's KV.
+RETRY_DELAYS_S = (0.1, 0.2, 0.4, 0.8, 1.6, 5.0)
 #: After this many consecutive failed transfers, all groups do both prefill and decode. Otherwise the decode groups
 #: would sit idle where SGLang finds no path between the GPUs.
 MAX_FAILED_TRANSFERS = 32

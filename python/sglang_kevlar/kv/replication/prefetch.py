@@ -74,7 +74,7 @@ class KvPrefetcher:
             if (order := self._next_piece(context)) is not None:
                 return order
             self._contexts.popleft()
-            if now < context.deadline and self._missing(context):
+            if now < context.deadline and self._arrived_blocks(context) < len(context.keys):
                 self._contexts.append(context)
             else:
                 self._end(context)
@@ -103,16 +103,19 @@ class KvPrefetcher:
         context.offered = first
         return order
 
+    def _arrived_blocks(self, context: _Context) -> int:
+        return min(len(context.keys), self._lookups.cached_blocks(context.tokens, context.origin))
+
     def _missing(self, context: _Context) -> int:
         """How many tokens the request would recompute for want of KV that is yet to arrive."""
-        tokens = len(context.keys) * self._block
-        arrived = self._lookups.cached_blocks(context.tokens, context.origin) * self._block
+        tokens, arrived = len(context.keys) * self._block, self._arrived_blocks(context) * self._block
+        # Rows are useless without a checkpoint. It may lie after these tokens, so waiting would not help: the frontend
+        # asks again, with the tokens that the request has by then.
         if interval := self.checkpoint_interval_tokens:
-            # Rows are useless without a checkpoint, which is promoted when the request arrives.
             due = (tokens - CHECKPOINT_DELAY_TOKENS) // interval * interval
             if (checkpoint := self._lookups.last_checkpoint(context.keys)) < due:
                 arrived = min(arrived, checkpoint)
-        return max(0, tokens - arrived)
+        return tokens - arrived
 
     def _end(self, context: _Context) -> None:
         self._replies.append(CopiedKvOutput(rid=context.rid, missing=self._missing(context)))
