@@ -36,7 +36,7 @@ from sglang_kevlar.server.control_requests import ControlRequests, is_under_load
 from sglang_kevlar.upstream.adapter import kv_api, outputs_api
 from sglang_kevlar.worker.messages import PROBE_SUFFIX, WEIGHT_UPDATES, audit_feature
 
-#: includes the time in the scheduler's queue
+#: includes the time in the scheduler's queue, where a probe yields to all clients
 PROBE_TIMEOUT_S = 120.0
 #: how long a control request waits for aborted probes to end
 ABORT_TIMEOUT_S = 10.0

@@ -124,6 +124,8 @@ class AdminMixin(frontend_api.TokenizerManager):
             load = self.failover.groups.router.groups.get(group)
             if load is None:
                 return False
+            if load.requests == 0 and channel.reports_progress and self._queued(group) and not self.is_pause:
+                return True  # a probe would yield to the requests of other frontends; heartbeats show a hang
             if load.requests == 0 or not channel.reports_progress:
                 await self._generate_one(group)
             else:

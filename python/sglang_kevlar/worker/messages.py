@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import Any
 
@@ -110,8 +111,12 @@ def audit_feature(decode_steps: int) -> str:
 
 
 def is_probe(request: Any) -> bool:
-    """Whether the request is a health probe or an audit's probe. For metrics only: a client may imitate the former."""
+    """Whether the request is a health probe or an audit's probe. A client may imitate the former."""
     return is_audit_probe(request) or HEALTH_PROBE_PREFIX in request.rid
+
+
+def of_clients(requests: Iterable[Any]) -> list[Any]:
+    return [request for request in requests if not is_probe(request)]
 
 
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:

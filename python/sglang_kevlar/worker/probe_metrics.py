@@ -1,4 +1,4 @@
-"""Keeps the server's own requests out of the metrics of SGLang's scheduler: health probes, audits and warm-up.
+"""Keeps the server's own requests out of the metrics and loads of SGLang's scheduler: probes, audits and warm-up.
 
 SGLang's scheduler counts every request. An idle server would show traffic, and audits, which read long cached prefixes
 on purpose, would raise the cache hit rate. Only what a rank measures about itself, its time and its memory,
@@ -7,12 +7,14 @@ includes probes: a forward pass that they share with clients cannot be divided.
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from sglang_kevlar.worker.messages import is_probe
+from sglang_kevlar.worker.messages import is_probe, of_clients
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
@@ -110,6 +112,15 @@ class ProbeMetrics:
         return _replaced(reporter, {report.__name__: report for report in reports})
 
 
+def without_probes(inquirer: Any) -> Any:
+    """A copy of the scheduler's ``load_inquirer`` that counts no probe, which an autoscaler would take for demand."""
+    return dataclasses.replace(
+        inquirer,
+        get_running_batch=lambda: SimpleNamespace(reqs=of_clients(inquirer.get_running_batch().reqs)),
+        get_waiting_queue=lambda: of_clients(inquirer.get_waiting_queue()),
+    )
+
+
 class _BatchWithout:
     """A batch as SGLang's reporter reads it, without some of its rows."""
 
@@ -164,6 +175,6 @@ def _count_only_clients() -> None:
         return
 
     def from_reqs(reqs: Any, enable_priority_scheduling: bool = False) -> Any:
-        return count([req for req in reqs if not is_probe(req)], enable_priority_scheduling)
+        return count(of_clients(reqs), enable_priority_scheduling)
 
     QueueCount.from_reqs = staticmethod(from_reqs)

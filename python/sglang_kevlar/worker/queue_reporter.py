@@ -7,7 +7,7 @@ from typing import Any
 
 from sglang_kevlar.core.queue_report import MAX_RESERVED_TOKENS, RankReport
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.worker.messages import QueueReportOutput
+from sglang_kevlar.worker.messages import QueueReportOutput, of_clients
 
 #: between two reports of a busy scheduler
 REPORT_INTERVAL_S = 0.2
@@ -15,7 +15,7 @@ REPORT_INTERVAL_S = 0.2
 
 class QueueReporter:
     """The scheduler calls `report` before a forward pass once ``due_at`` has passed, so what is still queued then was
-    passed over. A paused or hung scheduler reports nothing."""
+    passed over. A paused or hung scheduler reports nothing. Probes are left out, because they yield to clients."""
 
     def __init__(self, dp_rank: int = 0) -> None:
         #: monotonic time
@@ -24,6 +24,8 @@ class QueueReporter:
         self._max_reserved = int(os.environ.get("SGLANG_CLIP_MAX_NEW_TOKENS_ESTIMATION") or MAX_RESERVED_TOKENS)
         #: the ids that the frontends know to be waiting
         self._waiting: dict[str, None] = {}
+        #: of the queue at the last report, with probes
+        self._length = 0
         self._has_new = False
         self._was_busy = False
 
@@ -37,19 +39,20 @@ class QueueReporter:
             self.due_at = 0.0  # or the frontend might move a request that runs
 
     def on_idle(self, scheduler: Any, now: float) -> None:
-        is_changed = self._has_new or len(scheduler.waiting_queue) != len(self._waiting)
+        is_changed = self._has_new or len(scheduler.waiting_queue) != self._length
         if self._was_busy or (is_changed and now >= self.due_at):
             self.report(scheduler, now)
             self._was_busy = False
 
     def report(self, scheduler: Any, now: float) -> None:
         queue, added, removed = scheduler.waiting_queue, [], []
-        if self._has_new or len(queue) != len(self._waiting):
-            before, self._waiting = self._waiting, dict.fromkeys(req.rid for req in queue)
+        if self._has_new or len(queue) != self._length:
+            self._length = len(queue)
+            before, self._waiting = self._waiting, dict.fromkeys(req.rid for req in of_clients(queue))
             added = [rid for rid in self._waiting if rid not in before]
             removed = [rid for rid in before if rid not in self._waiting]
         self.due_at, self._has_new, self._was_busy = now + REPORT_INTERVAL_S, False, True
-        rank = RankReport(len(scheduler.running_batch.reqs), len(queue), None)
+        rank = RankReport(len(of_clients(scheduler.running_batch.reqs)), len(self._waiting), None)
         if contract.holds("capacity-reports"):
             used_tokens, _ = scheduler.pool_stats_observer.get_pool_stats().get_kv_token_stats()
             rank = rank._replace(

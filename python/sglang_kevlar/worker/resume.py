@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from array import array
+from collections.abc import Collection
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +21,7 @@ from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.blame import feature_of
-from sglang_kevlar.worker.messages import ResumedGenerateReqInput
+from sglang_kevlar.worker.messages import ResumedGenerateReqInput, is_probe
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -66,12 +67,17 @@ def move_last_to_front(queue: Any) -> None:
     scheduler_api.set_queue(queue, [*others[:position], req, *others[position:]])
 
 
-def resumed_first(queue: list[Req], rules: QueueRules) -> list[Req]:
-    """Move resumed requests before the new ones of equal or lower priority. Otherwise keep the policy's order."""
-    if not (resumed := [req for req in queue if is_resuming(req)]):
-        return queue
-    ordered = [*resumed, *(req for req in queue if not is_resuming(req))]
-    return sorted(ordered, key=lambda req: -rules.priority_of(req.priority))
+def outranked(queue: Collection[Req], rules: QueueRules) -> list[Req]:
+    """The waiting requests that must not start yet: those behind a resumed stream, and probes while a client waits.
+
+    The order of the queue is not enough. SGLang skips a request that lacks a LoRA slot or whose KV is being prefetched,
+    and those behind it would keep taking what it waits for.
+    """
+    if streams := [rules.priority_of(req.priority) for req in queue if is_resuming(req) and not is_probe(req)]:
+        first = max(streams), True
+        return [req for req in queue if is_probe(req) or (rules.priority_of(req.priority), is_resuming(req)) < first]
+    probes = [req for req in queue if is_probe(req)]
+    return probes if len(probes) < len(queue) else []
 
 
 def is_resuming(req: Req) -> bool:

@@ -63,12 +63,13 @@ from sglang_kevlar.worker.messages import (
     SwitchFeaturesReq,
     audit_feature,
     is_audit_probe,
+    is_probe,
     register_wire_types,
     resume_of,
 )
 from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay, suspects_of
 from sglang_kevlar.worker.pool_reserve import leave_reserve
-from sglang_kevlar.worker.probe_metrics import ProbeMetrics
+from sglang_kevlar.worker.probe_metrics import ProbeMetrics, without_probes
 from sglang_kevlar.worker.queue_reporter import REPORT_INTERVAL_S, QueueReporter
 from sglang_kevlar.worker.replicas import as_replica
 from sglang_kevlar.worker.sampler_warmup import compile_sampler
@@ -140,6 +141,8 @@ class KevlarScheduler(_Base):
     _probe_metrics: ProbeMetrics | None = None
     #: None if this rank sends no outputs, and until the group is ready
     _queue_reporter: QueueReporter | None = None
+    #: the requests that are out of the waiting queue while SGLang chooses a prefill batch; empty at all other times
+    _outranked: Sequence[Req] = ()
 
     send_output_work: Any
     pp_outputs: Any
@@ -242,10 +245,12 @@ class KevlarScheduler(_Base):
         flags = {name: getattr(get_schedule(), name) for name in QUEUE_FLAG_NAMES}
         self._queue_rules = QueueRules.from_flags(flags, self._dp_size)
         if contract.holds("streams-first"):
-            scheduler_api.after_queue_is_sorted(self, partial(resume.resumed_first, rules=self._queue_rules))
+            scheduler_api.before_queue_is_sorted(self, self._hide_outranked)
         self._forced = self.output_streamer.forced = ForcedDecode(self.model_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
         compile_sampler(self.device, get_exec().kernel.sampling_backend)
+        if contract.holds("probe-metrics"):
+            self.load_inquirer: Any = without_probes(self.load_inquirer)
         if contract.holds("probe-metrics") and self.metrics_reporter.enable_metrics:
             self._probe_metrics = ProbeMetrics(self.metrics_reporter)
 
@@ -600,6 +605,8 @@ class KevlarScheduler(_Base):
         if req.sampling_params.ignore_eos:
             leave_reserve(req, self.max_total_num_tokens, self.page_size)
         add_stop_hooks(req)
+        if is_probe(req):
+            req.priority = None  # the lowest, whatever --default-priority-value is, so it preempts no client
         state = req.__dict__.pop("kevlar_resume", None)
         if self._arriving is not None:
             req.kevlar_message, state = for_replay(self._arriving), resume_of(self._arriving)
@@ -619,7 +626,8 @@ class KevlarScheduler(_Base):
         if self._queue_reporter is not None:
             self._queue_reporter.on_queued(req)
             self._steady_until = 0.0
-        if not is_retracted and resume.was_accepted(req):
+        follows_probe = bool(self.waiting_queue) and is_probe(self.waiting_queue[0])
+        if not is_retracted and (resume.was_accepted(req) or follows_probe):
             self._retry_admission()
 
     def abort_request(self, recv_req: AbortReq) -> Any:
@@ -641,9 +649,10 @@ class KevlarScheduler(_Base):
 
     def _abort_on_queued_limit(self, recv_req: Req) -> bool:
         # --max-queued-requests limits new requests. A request that any group has accepted before is never rejected,
-        # and is not displaced by a request of higher priority. An audit's probe takes no client's place.
+        # and is not displaced by a request of higher priority. A probe takes no client's place. Health probes count
+        # among themselves, because a client can imitate one.
         def is_exempt(req: Req) -> bool:
-            return resume.was_accepted(req) or is_audit_probe(req)
+            return resume.was_accepted(req) or is_audit_probe(req) or is_probe(req) != is_probe(recv_req)
 
         if self.max_queued_requests is None or is_exempt(recv_req):
             return False
@@ -686,6 +695,19 @@ class KevlarScheduler(_Base):
             plugin.on_weights_update_failed()
 
     # --- forward passes
+
+    def get_new_batch_prefill(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return _Base.get_new_batch_prefill(self, *args, **kwargs)
+        finally:
+            if self._outranked:
+                scheduler_api.set_queue(self.waiting_queue, [*self.waiting_queue, *self._outranked])
+                self._outranked = ()
+
+    def _hide_outranked(self) -> None:
+        self._outranked = resume.outranked(self.waiting_queue, self._queue_rules)
+        if hidden := set(self._outranked):
+            scheduler_api.set_queue(self.waiting_queue, [req for req in self.waiting_queue if req not in hidden])
 
     def run_batch(self, batch: ScheduleBatch, *args: Any, **kwargs: Any) -> Any:
         now = clock.monotonic()

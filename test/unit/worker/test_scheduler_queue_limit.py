@@ -19,8 +19,11 @@ from sglang.srt.managers import scheduler as upstream  # noqa: E402
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.core.journal import Journal  # noqa: E402
 from sglang_kevlar.core.queue_rules import QueueRules  # noqa: E402
-from sglang_kevlar.worker.messages import PROBE_SUFFIX  # noqa: E402
-from sglang_kevlar.worker.resume import resumed_first  # noqa: E402
+from sglang_kevlar.upstream import contract  # noqa: E402
+from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
+from sglang_kevlar.worker.messages import HEALTH_PROBE_PREFIX, PROBE_SUFFIX  # noqa: E402
+from sglang_kevlar.worker.queue_reporter import QueueReporter  # noqa: E402
+from sglang_kevlar.worker.resume import outranked  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 
@@ -75,8 +78,12 @@ def test_a_higher_priority_request_displaces_only_new_requests(scheduler: Any) -
     assert scheduler.sent == ["waits"] and list(scheduler.waiting_queue) == [begun]
 
 
-def test_an_audit_probe_is_not_rejected_and_takes_no_place_in_the_queue(scheduler: Any) -> None:
-    probe = request(f"0{PROBE_SUFFIX}")
+PROBES = [f"0{PROBE_SUFFIX}", f"{HEALTH_PROBE_PREFIX}0~a.1;"]
+
+
+@pytest.mark.parametrize("rid", PROBES)
+def test_a_probe_is_not_rejected_and_takes_no_place_in_the_queue(scheduler: Any, rid: str) -> None:
+    probe = request(rid)
     scheduler.waiting_queue = queue_of(request("waits"))
     assert not scheduler._abort_on_queued_limit(probe)
     scheduler.waiting_queue = queue_of(probe)
@@ -95,5 +102,35 @@ def test_the_waiting_timeout_ends_only_requests_that_have_not_begun(scheduler: A
 def test_a_resumed_stream_goes_before_requests_of_equal_or_lower_priority() -> None:
     queue = [request("higher", 2), request("equal", 1), request("resumed", 1), request("lower", 0)]
     queue[2].kevlar_resumed_context = 5
-    assert [req.rid for req in resumed_first(queue, QueueRules(1))] == ["higher", "resumed", "equal", "lower"]
-    assert [req.rid for req in resumed_first(queue, QueueRules())] == ["resumed", "higher", "equal", "lower"]
+    assert [req.rid for req in outranked(queue, QueueRules(1))] == ["equal", "lower"]
+    assert [req.rid for req in outranked(queue, QueueRules())] == ["higher", "equal", "lower"]
+
+
+def test_clients_that_imitate_health_probes_do_not_escape_the_queue_limit(scheduler: Any) -> None:
+    scheduler.waiting_queue = queue_of(request(f"{HEALTH_PROBE_PREFIX}1"))
+    assert scheduler._abort_on_queued_limit(request(f"{HEALTH_PROBE_PREFIX}2"))
+
+
+@pytest.mark.parametrize("rid", PROBES)
+def test_a_probe_starts_only_while_no_client_waits(scheduler: Any, monkeypatch, rid: str) -> None:
+    def choose_batch(self: Any) -> list[Any]:
+        self._hide_outranked()
+        return list(self.waiting_queue)
+
+    monkeypatch.setattr(scheduler_api.Scheduler, "get_new_batch_prefill", choose_batch)
+    probe, client, scheduler._queue_rules = request(rid), request("client"), QueueRules()
+    scheduler.waiting_queue = queue_of(probe, client)
+    assert scheduler.get_new_batch_prefill() == [client] and list(scheduler.waiting_queue) == [client, probe]
+    scheduler_api.set_queue(scheduler.waiting_queue, [probe])
+    assert scheduler.get_new_batch_prefill() == [probe]
+
+
+@pytest.mark.parametrize("rid", PROBES)
+def test_queue_reports_leave_probes_out(scheduler: Any, monkeypatch, rid: str) -> None:
+    monkeypatch.setattr(contract, "holds", lambda feature: False)
+    reporter, reports = QueueReporter(), []
+    scheduler.waiting_queue, scheduler.send_to_frontend = queue_of(request(rid), request("client")), reports.append
+    scheduler.running_batch = SimpleNamespace(reqs=[request(rid)])
+    for now in (1.0, 2.0):
+        reporter.on_idle(scheduler, now)
+    assert [(report.added, report.rank.queued, report.rank.running) for report in reports] == [(["client"], 1, 0)]

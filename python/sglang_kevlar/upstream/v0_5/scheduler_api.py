@@ -25,7 +25,7 @@ __all__ = [
     "Scheduler",
     "ToDetokenizer",
     "TypeBasedDispatcher",
-    "after_queue_is_sorted",
+    "before_queue_is_sorted",
     "before_tokens_are_counted",
     "forget_all_requests",
     "guard_sessions",
@@ -132,12 +132,12 @@ def set_queue(queue: Any, reqs: Iterable[Any]) -> None:
     queue[:] = list(reqs)
 
 
-def after_queue_is_sorted(running: Any, reorder: Callable[[list[Any]], list[Any]]) -> None:
+def before_queue_is_sorted(running: Any, action: Callable[[], None]) -> None:
     sort = running.policy.calc_priority
 
-    def calc_priority(waiting_queue: list[Any], *args: Any, **options: Any) -> None:
-        sort(waiting_queue, *args, **options)
-        waiting_queue[:] = reorder(waiting_queue)
+    def calc_priority(*args: Any, **options: Any) -> None:
+        action()
+        sort(*args, **options)
 
     running.policy.calc_priority = calc_priority
 

@@ -23,7 +23,7 @@ __all__ = [
     "Scheduler",
     "ToDetokenizer",
     "TypeBasedDispatcher",
-    "after_queue_is_sorted",
+    "before_queue_is_sorted",
     "before_tokens_are_counted",
     "forget_all_requests",
     "guard_sessions",
@@ -120,10 +120,15 @@ def set_queue(queue: Any, reqs: Iterable[Any]) -> None:
     queue.reorder(reqs)
 
 
-def after_queue_is_sorted(running: Any, reorder: Callable[[list[Any]], list[Any]]) -> None:
-    """Let ``reorder`` change the order that --schedule-policy gives the waiting queue before each prefill."""
+def before_queue_is_sorted(running: Any, action: Callable[[], None]) -> None:
+    """Call ``action`` whenever the scheduler is about to choose a prefill batch. It may change the waiting queue."""
     sort = running.schedule_planner.calc_priority
-    running.schedule_planner.calc_priority = lambda *args, **options: reorder(sort(*args, **options))
+
+    def calc_priority(*args: Any, **options: Any) -> Any:
+        action()
+        return sort(*args, **options)
+
+    running.schedule_planner.calc_priority = calc_priority
 
 
 def forget_all_requests(running: Any) -> None:
