@@ -31,7 +31,7 @@ ENV HOME=/home/kevlar \
 WORKDIR /home/kevlar
 USER 1000:0
 EXPOSE 30000
-# It drains for 60 s: give it --stop-timeout 100.
+# It drains until its responses end. Give the command --drain-timeout 60, and the container --stop-timeout 100.
 STOPSIGNAL SIGTERM
 # Where it is served elsewhere than on port 30000, SGLANG_KEVLAR_HEALTH_URL says so.
 HEALTHCHECK --interval=15s --timeout=30s --start-period=30m --retries=3 \

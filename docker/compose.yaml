@@ -12,7 +12,7 @@ name: sglang-kevlar
 
 x-process: &process
   image: ${IMAGE:-sglang-kevlar:0.2.0-sglang1.0}
-  # Longer than the launcher takes to drain and to end its groups; the default is 10 s, and then SIGKILL.
+  # Longer than --drain-timeout and the time to end the groups; the default is 10 s, and then SIGKILL.
   stop_grace_period: 100s
   restart: unless-stopped
   cap_drop: [ALL]
@@ -28,6 +28,7 @@ services:
       - python3
       - -m
       - sglang_kevlar.launch_server
+      - --drain-timeout=60
       - --model-path=/models/model
       - --host=0.0.0.0
       - --port=30000
@@ -48,6 +49,7 @@ services:
       - python3
       - -m
       - sglang_kevlar.launch_server
+      - --drain-timeout=60
       - --model-path=/models/model
       - --host=0.0.0.0
       - --port=30000
@@ -66,6 +68,7 @@ services:
       - python3
       - -m
       - sglang_kevlar.launch_worker_group
+      - --drain-timeout=60
       - --join=frontend:31000
       - --name=group-a
       - --host-label=group-a
@@ -96,6 +99,7 @@ services:
       - python3
       - -m
       - sglang_kevlar.launch_worker_group
+      - --drain-timeout=60
       - --join=frontend:31000
       - --name=group-b
       - --host-label=group-b

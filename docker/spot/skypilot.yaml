@@ -13,4 +13,4 @@ resources:
   disk_size: 256
 run: |
   docker run --gpus all --network host --shm-size 8g --no-healthcheck --env SGLANG_KEVLAR_CLUSTER_KEY "$IMAGE" \
-    python3 -m sglang_kevlar.launch_worker_group --join "$FRONTENDS" --cloud-notices aws=http://169.254.169.254
+    python3 -m sglang_kevlar.launch_worker_group --join "$FRONTENDS" --drain-timeout 60 --cloud-notices aws=http://169.254.169.254

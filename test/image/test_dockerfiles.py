@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from sglang_kevlar.config import cli
-from sglang_kevlar.config.plan import DEFAULT_DRAIN_TIMEOUT_S, KevlarArgs
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_matrix import known_fields, option
 from sglang_kevlar.install_engine import pins
 from sglang_kevlar.runtime.launcher.main import STOP_TIMEOUT_S
@@ -48,8 +48,8 @@ def test_images_run_as_any_user_and_drain_on_stop(text: str) -> None:
     assert users == ["1000:0"], "a number, by which Kubernetes sees that it is not root"
     assert "STOPSIGNAL SIGTERM" in text and "\nHEALTHCHECK " in text
     assert not re.search(r"^(ENTRYPOINT|CMD)", text, re.MULTILINE), "commands are written out, as for upstream's image"
-    said = re.search(r"--stop-timeout (\d+)", text)
-    assert said is not None and int(said[1]) > DEFAULT_DRAIN_TIMEOUT_S + STOP_TIMEOUT_S
+    said = re.search(r"--drain-timeout (\d+).*--stop-timeout (\d+)", text)
+    assert said is not None and int(said[2]) > int(said[1]) + STOP_TIMEOUT_S
 
 
 def test_the_build_context_has_only_what_is_needed() -> None:
@@ -125,7 +125,8 @@ def test_services_use_valid_flags_and_have_time_to_drain(name: str) -> None:
     python, m, module, *given = service["command"]
     assert (python, m) == ("python3", "-m")
     assert {flag.partition("=")[0] for flag in given} <= known_flags(module)
-    assert float(service["stop_grace_period"].removesuffix("s")) > DEFAULT_DRAIN_TIMEOUT_S + STOP_TIMEOUT_S
+    drain_s = float(dict(flag.partition("=")[::2] for flag in given)["--drain-timeout"])
+    assert float(service["stop_grace_period"].removesuffix("s")) > drain_s + STOP_TIMEOUT_S
     assert service["shm_size"], "the default is 64 MiB"
 
 

@@ -15,7 +15,6 @@ from sglang_cpu import torchvision_shim
 from sglang_kevlar import launch_router
 from sglang_kevlar.cluster.multinode import launch
 from sglang_kevlar.config import keys
-from sglang_kevlar.config.plan import DEFAULT_DRAIN_TIMEOUT_S
 from sglang_kevlar.runtime.launcher.main import STOP_TIMEOUT_S
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -106,7 +105,7 @@ def test_variables_used_in_arguments_are_defined(workload: Manifest) -> None:
 def test_the_grace_period_allows_a_drain(workload: Manifest) -> None:
     grace = workload["spec"]["template"]["spec"]["terminationGracePeriodSeconds"]
     before = container(workload).get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", ["sleep", "0"])
-    drain = float(flags(workload).get("drain-timeout", DEFAULT_DRAIN_TIMEOUT_S if workload is FRONTENDS else 0))
+    drain = float(flags(workload)["drain-timeout"])
     # A frontend pod has no local groups to stop.
     assert grace > float(before[1]) + drain + (10 if workload is FRONTENDS else STOP_TIMEOUT_S)
 
@@ -184,7 +183,7 @@ def test_the_multi_node_manifest_uses_only_valid_flags(monkeypatch: pytest.Monke
     [(_, command)] = launch.launches(place, rest)
     assert "--tp-size=16" in command
     grace = template["workerTemplate"]["spec"]["terminationGracePeriodSeconds"]
-    assert grace > DEFAULT_DRAIN_TIMEOUT_S + STOP_TIMEOUT_S
+    assert grace > float(dict(each.partition("=")[::2] for each in args)["--drain-timeout"]) + STOP_TIMEOUT_S
 
 
 def test_the_router_uses_valid_flags_and_may_watch_pods(capsys: pytest.CaptureFixture[str]) -> None:

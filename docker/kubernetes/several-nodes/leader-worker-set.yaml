@@ -24,7 +24,7 @@ spec:
           runAsNonRoot: true
           runAsUser: 1000
           seccompProfile: {type: RuntimeDefault}
-        # Requests have 60 s to end, and then the group ends.
+        # --drain-timeout, and time to exit.
         terminationGracePeriodSeconds: 120
         containers:
           - name: node
@@ -38,6 +38,7 @@ spec:
               - --tp-size=16
               - --host=0.0.0.0
               - --port=30000
+              - --drain-timeout=60
               - --nnodes=$(LWS_GROUP_SIZE)
               - --node-rank=$(LWS_WORKER_INDEX)
               - --dist-init-addr=$(LWS_LEADER_ADDRESS):20000

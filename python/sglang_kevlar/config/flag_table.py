@@ -24,7 +24,7 @@ KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
 ADMIN_KEY_ENVIRONMENT = "SGLANG_KEVLAR_ADMIN_API_KEY"
 #: Environment variable that turns the detection of slow worker groups off.
 NO_SLOW_DETECTION_ENVIRONMENT = "SGLANG_KEVLAR_DISABLE_SLOW_DETECTION"
-#: Default of --drain-timeout, in seconds.
+#: Without --drain-timeout, a drain ends once no response has made progress for so many seconds.
 DEFAULT_DRAIN_TIMEOUT_S = 60.0
 
 
@@ -54,8 +54,9 @@ def _positive_seconds(value: float) -> str | None:
     return None if 0 < value < float("inf") else f"must be a positive number of seconds, got {value}"
 
 
-def _non_negative_seconds(value: float) -> str | None:
-    return None if 0 <= value < float("inf") else f"must be a non-negative number of seconds, got {value}"
+def _non_negative_seconds(value: float | None) -> str | None:
+    is_valid = value is None or 0 <= value < float("inf")
+    return None if is_valid else f"must be a non-negative number of seconds, got {value}"
 
 
 def _non_negative_number(value: float) -> str | None:
@@ -160,16 +161,17 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = None
     drain_timeout: Annotated[
-        float,
+        float | None,
         Flag(
             "How long in-flight requests may run after SIGTERM. The server rejects new requests and exits when the "
             "last response is complete. Requests that take longer fail with an error that tells clients to retry. A "
-            "remote worker group exits once its requests have migrated to other groups.",
+            "remote worker group exits once its requests have migrated to other groups. Default: no limit, until no "
+            f"response has made progress for {DEFAULT_DRAIN_TIMEOUT_S:g} s.",
             _non_negative_seconds,
             remote="own",
             relay_mode=True,
         ),
-    ] = DEFAULT_DRAIN_TIMEOUT_S
+    ] = None
     stop_grace: Annotated[
         float,
         Flag(
@@ -323,7 +325,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "How long a multi-node worker group waits for a lost node before it restarts without that node. Default: "
             "a smaller layout starts after --lease; quarantine and spares wait for the duration of the group's last "
             "start and at least 60 s, or for --start-timeout before its first start.",
-            lambda seconds: None if seconds is None else _non_negative_seconds(seconds),
+            _non_negative_seconds,
         ),
     ] = None
     # See `runtime.supervisor.warm_standby`.

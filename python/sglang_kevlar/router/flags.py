@@ -160,7 +160,7 @@ FLAGS: tuple[RouterFlag, ...] = (
         "--drain-timeout {}",
         default=180,
         kind=int,
-        default_text="60 s instead of 180 s",
+        default_text="no limit while responses make progress, instead of 180 s",
     ),
     # Worker failures
     RouterFlag("--retry-max-retries", "obeyed", "--max-redirects {}", default=5, kind=int),

@@ -86,6 +86,11 @@ def are_open() -> bool:
     return bool(_open)
 
 
+def unread_bytes() -> list[int]:
+    """For each connection whose client does not keep up with its response, the bytes that wait to be sent."""
+    return [connection.transport.get_write_buffer_size() for connection in _open if connection.flow.write_paused]
+
+
 def _with_connection_close(app: ASGIApp) -> ASGIApp:
     async def respond(scope: Scope, receive: Receive, send: Send) -> None:
         async def send_last(message: Message) -> None:

@@ -11,10 +11,11 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S
+from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import Failure, InvalidRequestError
+from sglang_kevlar.runtime.processes.shutdown import DrainDeadline
 from sglang_kevlar.server import connections
 from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -47,16 +48,22 @@ class GracefulShutdown:
         failover: Failover[Any],
         plugins: Sequence[ServerPlugin],
         generating: Callable[[], int],
-        seconds: float,
+        seconds: float | None,
         relayed: Sequence[RelayedResponses] = (),
+        is_paused: Callable[[], bool] = lambda: False,
+        paths: Paths | None = None,
     ) -> None:
         """``generating`` returns how many calls are in flight, without those that ``plugins`` count.
-        ``seconds``: --drain-timeout. ``relayed``: the responses that other processes write."""
+        ``seconds``: --drain-timeout. ``relayed``: the responses that other processes write. ``is_paused``: whether an
+        operator has paused generation. ``paths``: of the launcher that waits for this frontend, if there is one."""
         self._failover = failover
         self._plugins = plugins
         self._relayed = relayed
         self._generating = generating
         self._seconds = seconds
+        self._is_paused = is_paused
+        self._paths = paths
+        self._unread_bytes: list[int] = []
         #: ids of the requests that other frontends resume
         self._handed_over: set[str] = set()
 
@@ -70,9 +77,9 @@ class GracefulShutdown:
         connections.close_after_next()
         for relayed in self._relayed:
             relayed.refuse(SHUTTING_DOWN)
-        if not await self._ended_within(self._seconds, is_cut):
-            await self._cut("in time" if is_cut() else f"within {self._seconds:g} s")
-            await self._ended_within(FINAL_RESPONSES_TIMEOUT_S / 2)
+        if not await self._ended_before(DrainDeadline(self._seconds, self._paths), is_cut):
+            await self._cut("in time" if is_cut() or self._seconds is None else f"within {self._seconds:g} s")
+            await self._ended_before(DrainDeadline(FINAL_RESPONSES_TIMEOUT_S / 2))
         self._hand_over()
         for plugin in self._plugins:
             await plugin.end_drain()
@@ -85,8 +92,7 @@ class GracefulShutdown:
         for plugin in self._plugins:
             plugin.on_stopped()
 
-    async def _ended_within(self, seconds: float, is_cut: Callable[[], bool] = lambda: False) -> bool:
-        deadline = clock.monotonic() + seconds
+    async def _ended_before(self, deadline: DrainDeadline, is_cut: Callable[[], bool] = lambda: False) -> bool:
         logged, last_seen = 0, -_LINGER_S
         while True:
             now = clock.monotonic()
@@ -96,12 +102,20 @@ class GracefulShutdown:
                 last_seen = now
             elif not connections.are_open() or now - last_seen >= _LINGER_S:
                 return True
-            if now > deadline or is_cut():
+            if deadline.has_passed(self._makes_progress(requests)) or is_cut():
                 return not requests
             if requests not in (0, logged):
                 logger.info("draining: %d requests remain", requests)
             logged = requests
             await asyncio.sleep(0.1)
+
+    def _makes_progress(self, requests: int) -> bool:
+        """Tokens are no measure, because some responses show none before their end. A request on a hung group fails
+        over, and a held one has --hold-timeout. Only a pause, or a client that does not read, can last forever."""
+        before, self._unread_bytes = self._unread_bytes, connections.unread_bytes()
+        has_reader = requests > len(self._unread_bytes) or before != self._unread_bytes
+        is_generating = len(self._failover.journal) > 0 or any(self._relayed)
+        return is_generating and has_reader and not self._is_paused()
 
     async def _cut(self, when: str) -> None:
         self._hand_over()

@@ -506,7 +506,9 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         # SGLang counts `rid_to_state` here, but every request with n > 1 leaves an entry in it forever.
         relayed = [each for plugin in self.plugins if (each := plugin.relayed_responses()) is not None]
         timeout_s = self.plan.kevlar.drain_timeout
-        shutdown = GracefulShutdown(self.failover, self.plugins, self._count_generating, timeout_s, relayed)
+        shutdown = GracefulShutdown(
+            self.failover, self.plugins, self._count_generating, timeout_s, relayed, lambda: self.is_pause, self.paths
+        )
         self._is_draining = True
         await shutdown.end(lambda: Stage.CUT.has_begun(self.paths))
         self.stop()

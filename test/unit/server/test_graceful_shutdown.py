@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,7 +17,9 @@ from kevlar_testing.fakes.cluster_world import eventually
 from kevlar_testing.fakes.peer_nodes import Events, Node, play
 from kevlar_testing.fakes.relay_world import router, worker
 from kevlar_testing.fakes.scripted_http import CHUNKED, chunk
+from sglang_kevlar.config.plan import DEFAULT_DRAIN_TIMEOUT_S, Paths
 from sglang_kevlar.core.failure import InvalidRequestError
+from sglang_kevlar.runtime.processes.shutdown import Stage
 from sglang_kevlar.server import connections, graceful_shutdown
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -79,6 +82,7 @@ class Groups:
     """A fake of `Failover`."""
 
     make_abort = SimpleNamespace
+    journal = ()
 
     def __init__(self, node: Node | None = None) -> None:
         self._node = node
@@ -168,3 +172,37 @@ async def test_shutdown_drains_responses_relayed_from_an_external_worker() -> No
         assert "ask again" in error["message"] and error["retryable"] and begun.complete
         assert (await silent.end()).status == 503 and silent.headers["retry-after"] == "5"
         assert len(server.asked) == 2
+
+
+def test_without_a_drain_timeout_a_long_response_runs_to_its_end(tmp_path: Path) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("long")
+        running, paths = w.actor.dispatcher.in_flight, Paths(str(tmp_path))
+        waiting = asyncio.ensure_future(GracefulShutdown(w.actor, [], lambda: len(running), None, paths=paths).end())
+        await asyncio.sleep(3 * DEFAULT_DRAIN_TIMEOUT_S)
+        assert not waiting.done() and Stage.DRAIN.renewed_at(paths), "the launcher waits too"
+        await w.output(0, (w.wire("long"), [1], "x", {"type": "length"}))
+        await waiting
+        assert not w.refusals()
+
+    play_actor(script)
+
+
+@pytest.mark.parametrize("cause", ["pause", "client that stops reading"])
+def test_without_a_drain_timeout_a_stalled_response_is_cut(monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("long")
+        running, stalls_at = w.actor.dispatcher.in_flight, w.loop.time() + 100
+
+        def is_paused() -> bool:
+            return cause == "pause" and w.loop.time() > stalls_at
+
+        if cause != "pause":  # until then the client is only slow
+            monkeypatch.setattr(connections, "unread_bytes", lambda: [int(min(w.loop.time(), stalls_at))])
+        await GracefulShutdown(w.actor, [], lambda: len(running), None, is_paused=is_paused).end()
+        assert w.refusals() == {"long": "shutdown"}
+        assert w.loop.time() - stalls_at == pytest.approx(DEFAULT_DRAIN_TIMEOUT_S, abs=2)
+
+    play_actor(script)

@@ -48,6 +48,8 @@ class LocalGroup:
         self._channel: GroupChannel | None = None
         self._kind: LossKind | None = None
         self._receiving: asyncio.Task[None] | None = None
+        #: counts the group's messages; a scheduler that runs requests keeps sending, and a paused one does not
+        self.received = 0
 
     def start(self) -> None:
         self._monitor.start()
@@ -146,6 +148,7 @@ class LocalGroup:
         while not channel.closed:
             await channel.arrival()
             if not channel.closed:
+                self.received += 1
                 self._on_message(channel.epoch, channel.take())
             # Receiving does not suspend while messages are queued, so yield to the other tasks.
             await asyncio.sleep(0)

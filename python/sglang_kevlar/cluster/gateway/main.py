@@ -23,7 +23,7 @@ import sys
 from sglang_kevlar.cluster.gateway.spot_notices import Notice
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths, group_plan
-from sglang_kevlar.runtime.processes.shutdown import Stage
+from sglang_kevlar.runtime.processes.shutdown import DrainDeadline, Stage
 from sglang_kevlar.runtime.processes.status import StatusWriter
 
 #: the time between two calls of `SharedGroup.tick`
@@ -91,8 +91,11 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
                     await leaving.wait()
         reason = "the group shuts down"
         shared.leave(why)
-        deadline = loop.time() + seconds
-        while shared.is_needed and loop.time() < deadline and not Stage.CUT.has_begun(paths):
+        deadline, received = DrainDeadline(seconds, paths), shared.group.received
+        while shared.is_needed and not Stage.CUT.has_begun(paths):
+            before, received = received, shared.group.received
+            if deadline.has_passed(makes_progress=received != before):
+                break
             shared.tick()
             shared.group.check()
             await asyncio.sleep(TICK_S)
@@ -103,7 +106,7 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
     if not ending.is_set():
         # The machine should stop now. If it does not, the launcher restarts the gateway, and the group serves again.
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds + RECLAIM_TIMEOUT_S):
+            async with asyncio.timeout(deadline.seconds + RECLAIM_TIMEOUT_S):
                 await ending.wait()
 
 

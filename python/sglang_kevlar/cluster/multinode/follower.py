@@ -161,9 +161,11 @@ class Follower(NodeSupervisor):
     def _serves_drain(self, waited_s: float) -> bool:
         """This host has no gateway that could say when the group's requests have ended or migrated."""
         is_in_use = self._local is not None and clock.monotonic() - self._local.computed_at < DRAINED_AFTER_S
-        if not is_in_use or waited_s >= self._plan.kevlar.drain_timeout:
+        timeout_s = self._plan.kevlar.drain_timeout
+        if not is_in_use or (timeout_s is not None and waited_s >= timeout_s):
             Stage.STOP.begin(self._paths)
             return False
+        Stage.DRAIN.begin(self._paths)  # the launcher extends its deadline (`Stage.renewed_at`)
         if not self._is_draining:
             self._is_draining = True
             self._report()

@@ -55,7 +55,7 @@ from sglang_kevlar.runtime.processes.process import (
     record,
     spawn,
 )
-from sglang_kevlar.runtime.processes.shutdown import HOW_TO_CUT, Interrupts, Stage
+from sglang_kevlar.runtime.processes.shutdown import HOW_TO_CUT, DrainDeadline, Interrupts, Stage
 from sglang_kevlar.runtime.processes.status import StatusReader, StatusWriter
 from sglang_kevlar.version import __version__
 
@@ -131,6 +131,8 @@ class Launcher:
         #: the name under which the gateway joins; None while this host runs no gateway
         self._gateway_name: str | None = None
         self._hangs = LoopWatch(self._paths, kevlar, supervisors=internal.follows)
+        self._drain_s = DrainDeadline(kevlar.drain_timeout).seconds
+        self._drain_renewed_at: int | None = None
         self._full_disks = full_disks.FullDiskNotes(run_dir.path)
         self._progress = StartupProgress(self._log_progress)
         self._standby = StandbyFrontend(
@@ -429,9 +431,10 @@ class Launcher:
         """Send SIGTERM to the frontends, which drain their requests. The groups are stopped afterwards."""
         self._ending = "frontend"
         Stage.DRAIN.begin(self._paths)
+        self._drain_renewed_at = Stage.DRAIN.renewed_at(self._paths)
         self._standby.end()
         self._ports.keep([])  # the next server may start while this one drains
-        self._deadline = clock.monotonic() + self._kevlar.drain_timeout + FINAL_RESPONSES_TIMEOUT_S
+        self._deadline = clock.monotonic() + self._drain_s + FINAL_RESPONSES_TIMEOUT_S
         self._cancel_restarts()
         running = self._running(frontend=True)
         for role in running:
@@ -446,7 +449,7 @@ class Launcher:
         self._cancel_restarts()
         self._deadline = clock.monotonic() + STOP_TIMEOUT_S
         if self._follows:  # the supervisor drains, and begins the last stage itself
-            self._deadline += self._kevlar.drain_timeout
+            self._deadline += self._drain_s
         else:
             Stage.STOP.begin(self._paths)
         for role in self._running(frontend=False):
@@ -470,7 +473,11 @@ class Launcher:
 
     def _on_shutdown_timeout(self) -> None:
         self._deadline = float("inf")
-        if self._ending is not None:
+        before, self._drain_renewed_at = self._drain_renewed_at, Stage.DRAIN.renewed_at(self._paths)
+        has_progressed = self._kevlar.drain_timeout is None and before != self._drain_renewed_at
+        if has_progressed and not (Stage.CUT.has_begun(self._paths) or Stage.STOP.has_begun(self._paths)):
+            self._deadline = clock.monotonic() + self._drain_s + STOP_TIMEOUT_S
+        elif self._ending is not None:
             log(f"{self._ending} did not exit in time, killed")
             self._exit_status = self._exit_status or 1
             self._kill_all()

@@ -16,7 +16,8 @@ import time
 from enum import Enum
 from types import FrameType
 
-from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.config.plan import DEFAULT_DRAIN_TIMEOUT_S, Paths
+from sglang_kevlar.core import clock
 
 #: How long a process of a group waits after a signal, in case the launcher has got the same one.
 SIGNAL_GRACE_S = 1.0
@@ -40,6 +41,31 @@ class Stage(Enum):
 
     def has_begun(self, paths: Paths) -> bool:
         return os.path.exists(paths.shutdown_stage(self.value))
+
+    def renewed_at(self, paths: Paths) -> int | None:
+        """A value that changes whenever a process begins this stage again."""
+        with contextlib.suppress(OSError):
+            return os.stat(paths.shutdown_stage(self.value)).st_mtime_ns
+        return None
+
+
+class DrainDeadline:
+    """When a drain ends: after --drain-timeout, or without that flag once the responses have stalled."""
+
+    def __init__(self, timeout_s: float | None, paths: Paths | None = None) -> None:
+        """``timeout_s``: --drain-timeout. ``paths``: of the launcher that waits for this process, if there is one."""
+        self._is_fixed = timeout_s is not None
+        self._paths = paths
+        self.seconds = DEFAULT_DRAIN_TIMEOUT_S if timeout_s is None else timeout_s
+        self._at = clock.monotonic() + self.seconds
+
+    def has_passed(self, makes_progress: bool) -> bool:
+        """Call this regularly, with whether any response has made progress since the last call."""
+        if makes_progress and not self._is_fixed:
+            self._at = clock.monotonic() + self.seconds
+            if self._paths is not None:
+                Stage.DRAIN.begin(self._paths)  # the launcher extends its own deadline (`Stage.renewed_at`)
+        return clock.monotonic() >= self._at
 
 
 class Interrupts:

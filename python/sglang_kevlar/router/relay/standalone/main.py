@@ -127,11 +127,12 @@ def _signals() -> Iterator[asyncio.Queue[int]]:
             signal.signal(number, handler or signal.SIG_DFL)
 
 
-async def _drain_on_signal(router: StandaloneRouter, signals: asyncio.Queue[int], timeout_s: float) -> None:
+async def _drain_on_signal(router: StandaloneRouter, signals: asyncio.Queue[int], timeout_s: float | None) -> None:
     """Returns when the requests in flight at the first signal have ended, or at a deliberate second Ctrl-C."""
     number, interrupts = await signals.get(), Interrupts()
     interrupts.is_repeated(number, clock.monotonic())
-    logger.info("%s: draining requests for up to %g s; %s", signal.Signals(number).name, timeout_s, HOW_TO_CUT)
+    limit = "" if timeout_s is None else f" for up to {timeout_s:g} s"
+    logger.info("%s: draining requests%s; %s", signal.Signals(number).name, limit, HOW_TO_CUT)
 
     async def until_cut() -> None:
         while not interrupts.is_repeated(number := await signals.get(), clock.monotonic()):
