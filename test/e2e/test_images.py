@@ -28,7 +28,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import BEFORE, start_on, through_a_kill
 from kevlar_testing.e2e.token_requests import RECOMPUTED
 from kevlar_testing.release_lines import IS_0_5
-from kevlar_testing.waiting import gone
+from kevlar_testing.waiting import eventually, gone
 
 pytestmark = pytest.mark.gate
 
@@ -110,15 +110,13 @@ def test_image_memory_limit_is_enforced(server: Server) -> None:
     for seed in range(3):
         answer = about(png(*LARGE, seed), tokens=2, stream=seed == 1).run(server.url)
         assert answer.status == 200, answer
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(3) as pool:
         running = pool.submit(about(png(*LARGE, 5), tokens=300).run, server.url)
         server.serving_group()
-        for stream in (True, False):
-            refused = httpx.post(server.url + "/generate", json=about(png(*LARGE, 6), stream=stream).body, timeout=60)
-            assert refused.status_code == 503 and refused.headers["retry-after"] == "5", refused.text
-            assert "--media-memory" in refused.text or "features" in refused.text
+        later = [pool.submit(about(png(*LARGE, 5), tokens=2, stream=each).run, server.url) for each in (True, False)]
+        eventually(lambda: sum(load["num_waiting_reqs"] for load in server.get("/v1/loads").json()["loads"]) >= 2, 60)
         assert native("text").run(server.url).status == 200
-        assert running.result().status == 200
+        assert [each.result().status for each in (running, *later)] == [200] * 3
     # The batch's first request has begun when the second finds no free memory, and a retry would find none either.
     one = about(png(*LARGE, 5), tokens=2000, stream=False).body
     batch = {**one, "text": [one["text"]] * 2, "image_data": [one["image_data"], [url_of(png(*LARGE, 6))]]}

@@ -513,7 +513,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Maximum memory, in MiB, for the preprocessed images, video and audio of all in-flight requests. One "
-            "megapixel takes 24 MB. Requests beyond the limit get 503 with Retry-After.",
+            "megapixel takes 24 MB. Further requests wait for memory before they are preprocessed.",
             at_least(1),
             metavar="MIB",
         ),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from typing import Any
 
 from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
@@ -56,6 +57,11 @@ def declared_length(scope: Scope) -> int | None:
     """The request's Content-Length. A chunked body has none."""
     given = next((value for name, value in scope["headers"] if name == b"content-length"), b"").strip()
     return int(given) if given.isdigit() else None
+
+
+def body_length(request: Any) -> int:
+    """Of a Starlette request that was read. A chunked body declares no length, and Starlette keeps no form."""
+    return len(getattr(request, "_body", b"")) or declared_length(request.scope) or 0
 
 
 def memory_for_bodies() -> int:

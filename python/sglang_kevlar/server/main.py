@@ -203,7 +203,7 @@ def count_requests(manager: KevlarTokenizerManager) -> None:
     """Update the gauges of how many requests each worker group has, and how many wait in this frontend."""
     router = manager.failover.groups.router
     manager.metrics.requests({group: router.requests_on(group) for group in manager.groups.ids()})
-    manager.metrics.frontend_queue(manager.served_model_name, manager.failover.count_held(), manager.paths.frontend)
+    manager.metrics.frontend_queue(manager.served_model_name, manager.count_held(), manager.paths.frontend)
 
 
 def skip_warmup(server_args: ServerArgs) -> bool:

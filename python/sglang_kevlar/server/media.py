@@ -4,6 +4,9 @@ A worker group consumes the features that it receives. The frontend therefore ho
 each attempt of a request new hard links to the same memory, without a copy. A group unlinks its files once it has
 opened them. Any other file is unlinked here, with the last reference to its `SharedFile`.
 
+A request waits for memory before it is preprocessed, while only its much smaller body exists. The size of its features
+is unknown until then, so it may have to wait once more afterwards.
+
 systemd deletes all of a user's shared memory files at logout (RemoveIPC=). The retained features then stay mapped, and
 are sent to groups by value.
 """
@@ -15,10 +18,11 @@ import contextlib
 import copy
 import functools
 import itertools
+import math
 import os
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import blake2b, sha256
 from typing import Any, TypeAlias
@@ -29,16 +33,21 @@ import torch
 from sglang.srt.environ import envs
 from sglang.srt.managers.mm_utils import ShmPointerMMData
 
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.failure import Failure, RefusedError
 from sglang_kevlar.runtime.processes.run_dir import remove_shared_memory
+from sglang_kevlar.server.body_limit import RETRY_AFTER_S
+from sglang_kevlar.server.media_queue import MediaQueue
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.upstream.adapter import flags_api
 
 DIRECTORY = "/dev/shm"
 #: Hashing and copying the features of one megapixel takes tens of milliseconds, which would stall all streams.
 THREADS = 2
-#: Retry-After for a request whose features do not fit into --media-memory at the moment
-RETRY_AFTER_S = 5
+#: bounds the features that exist outside the budget, when requests are much larger than the last ones
+MAX_PREPROCESSING = 16
+#: how long memory must have been held by no running request before the budget is exceeded (`MediaMemory._is_stuck`)
+STUCK_S = 1.0
 MIB = 1 << 20
 
 #: SGLang's `MultimodalProcessorOutput`, and one of its items
@@ -166,9 +175,16 @@ class MediaMemory:
         limit: int,
         transport: str | None = None,
         owner: str = "",
+        has_requests: Callable[[], bool] = lambda: True,
     ) -> None:
         """``limit``: budget for all requests together, in bytes. ``transport``: SGLang's --mm-feature-transport.
-        ``owner``: distinguishes the frontends of one launch."""
+        ``owner``: distinguishes the frontends of one launch. ``has_requests``: whether any request in flight has
+        features."""
+        self.queue = MediaQueue()
+        self._has_requests = has_requests
+        self._in_use_at = 0.0
+        #: how many requests are being preprocessed or stored now, and the bytes that each one is expected to need
+        self._preprocessing, self._expected = 0, limit // 4
         self._limit = limit
         self._transport = transport
         self._used = 0
@@ -189,10 +205,45 @@ class MediaMemory:
     def new_name(self) -> str:
         return f"{self._prefix}{next(self._numbers)}"
 
+    @contextlib.asynccontextmanager
+    async def preprocessing(self, outcome: RequestOutcome | None, priority: float) -> AsyncIterator[None]:
+        """Wait for free memory. Preprocess a request in this context, and `keep` its features.
+
+        Raises HTTPException if too many requests wait.
+        """
+        await self._wait(outcome, priority, self._may_preprocess)
+        self._preprocessing += 1
+        try:
+            yield
+        finally:
+            self._preprocessing -= 1
+            self._in_use_at = clock.monotonic()
+
+    def _may_preprocess(self) -> bool:
+        is_free = self.used + self._preprocessing * self._expected < self._limit
+        return is_free and self._preprocessing < MAX_PREPROCESSING
+
+    async def _wait(self, outcome: RequestOutcome | None, priority: float, fits: Callable[[], bool]) -> None:
+        if not self.queue:
+            self._in_use_at = clock.monotonic()
+        try:
+            await self.queue.wait(outcome, priority, lambda: fits() or self._is_stuck())
+            if self.used >= 2 * self._limit:
+                raise RefusedError(503, "other requests hold all --media-memory: try again later", RETRY_AFTER_S)
+        except RefusedError as refused:
+            raise _refusal(outcome, refused.failure) from None
+
+    def _is_stuck(self) -> bool:
+        """Whether waiting frees nothing. SGLang holds a batch's features while its next prompt waits, so batches would
+        wait for each other forever. The oldest one then exceeds the budget, which it can at most double."""
+        if self._preprocessing > 0 or self._has_requests():
+            self._in_use_at = clock.monotonic()
+        return clock.monotonic() - self._in_use_at > STUCK_S
+
     async def keep(self, inputs: Inputs, outcome: RequestOutcome | None) -> None:
         """Move the features in ``inputs`` to shared memory, and give each item an identity.
 
-        Raises HTTPException if they exceed the budget.
+        Waits until they fit into the budget. Raises HTTPException if they never can.
         """
         if not flags_api.SERVES_MEDIA:
             message = "images, video and audio are served with SGLang 0.5.23 and later, and not with 0.5.21"
@@ -204,16 +255,19 @@ class MediaMemory:
         size = sum(tensor.nbytes for tensor in tensors.values())
         # Count the whole batch: if it exceeds the budget by itself, no retry can succeed.
         whole = size + (0 if outcome is None else outcome.media)
-        what = f"the features of the request's images, video and audio take {_mib(whole)} MiB"
         if whole > self._limit:
+            what = f"the features of the request's images, video and audio take {_mib(whole)} MiB"
             budget = f"all requests together may have {_mib(self._limit)} (--media-memory)"
             raise _refusal(outcome, Failure(400, f"{what}, but {budget}", "invalid"))
-        if self.used + size > self._limit:
-            others = f"those of other requests have {_mib(self.used)} of {_mib(self._limit)} (--media-memory)"
-            raise _refusal(outcome, Failure(503, f"{what}, and {others}: try again later", "queue_full", RETRY_AFTER_S))
-        self._used += size
         if outcome is not None:
             outcome.media = whole
+        self._expected = max(size, self._expected // 2)
+        self._preprocessing, self._in_use_at = self._preprocessing - 1, clock.monotonic()
+        try:
+            await self._wait(outcome, math.inf, lambda: self.used + size <= self._limit)
+        finally:
+            self._preprocessing += 1
+        self._used += size
         retained = {key: RetainedTensor(self, tensor) for key, tensor in tensors.items()}
         # A thread holds its arguments slightly longer than its caller waits, so it gets a list that it empties.
         await asyncio.get_running_loop().run_in_executor(self._threads, _store, [(inputs, retained)])

@@ -75,6 +75,10 @@ class RequestOutcome:
     rids: dict[str, None] = field(default_factory=dict)
     #: bytes of the features of all images, video and audio in the HTTP request (`server.media`)
     media: int = 0
+    #: the size of the body; only known if the request has images, video or audio
+    body_bytes: int = 0
+    #: orders the requests that have left `MediaQueue` once; None until then
+    media_turn: int | None = None
     #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
     kept: StreamProgress | None = None
     #: the fast path on which tokens bypass the endpoint, if the endpoint need not process them

@@ -12,6 +12,7 @@ import logging
 import os
 import uuid
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -55,6 +56,8 @@ from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes.shutdown import Stage
 from sglang_kevlar.server import large_batches, schema_cache
 from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
+from sglang_kevlar.server.attribution_line import AttributionLine
+from sglang_kevlar.server.body_limit import body_length
 from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, RouterAdapterRegistry
 from sglang_kevlar.server.client_errors import BAD_VALUE_ERRORS, misread
 from sglang_kevlar.server.client_sessions import OPEN_RETRY_S, OPEN_TIMEOUT_S
@@ -134,10 +137,11 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.failover.model = ModelFacts(
             is_diffusion=server_args.dllm_algorithm is not None, has_encoder=self.model_config.is_encoder_decoder
         )
+        if self.tokenizer is not None and self.is_generation:
+            self.failover.attribution_line = AttributionLine(self.tokenizer)
         owner = "" if plan.frontends == 1 else f"{paths.frontend}."
-        self._media = MediaMemory(
-            plan.launch_id, plan.kevlar.media_memory << 20, resolving_view(server_args).mm_feature_transport, owner
-        )
+        transport = resolving_view(server_args).mm_feature_transport
+        self._media = MediaMemory(plan.launch_id, plan.kevlar.media_memory << 20, transport, owner, self._has_media)
         self._attach_plugins()
         registry = RouterAdapterRegistry if plan.kevlar.only_routes else AdapterRegistry
         on_unused = None if self.others is None else partial(self.others.too, "forget_adapter")
@@ -197,7 +201,11 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.saved_drains.restore()
         self.failover.hooks += [self.saved_drains, LengthChecks(self, self.failover.groups.limits)]
         self.history = History(self.failover.outputs.latency, self.groups.states)
-        self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.failover.count_held)
+        self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.count_held)
+
+    def count_held(self) -> int:
+        """How many requests wait in this frontend."""
+        return self.failover.count_held() + len(self._media.queue)
 
     def init_communicators(self) -> None:
         super().init_communicators()
@@ -253,6 +261,8 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.keep_allowed_labels(obj)
         refuse_during_shutdown(self._is_draining, outcome)
         _current_outcome.set(outcome)
+        if outcome is not None and obj.contains_mm_input():
+            outcome.body_bytes = body_length(request)
         if request is not None and outcome is not None and not obj.background:
             if outcome.end_with_client is not None:
                 outcome.end_with_client()
@@ -328,10 +338,16 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     async def _tokenize_one_request(self, obj: GenerateReqInput | EmbeddingReqInput) -> Any:
         self.calls.tokenizes(_current_call.get(), obj)
         self.long_prompts.begin(obj)
-        tokenized = await super()._tokenize_one_request(obj)
-        if tokenized.mm_inputs is not None:
-            await self._media.keep(tokenized.mm_inputs, _current_outcome.get())
+        outcome, priority = _current_outcome.get(), self.failover.groups.queue_rules.priority_of(obj.priority)
+        async with self._media.preprocessing(outcome, priority) if obj.contains_mm_input() else nullcontext():
+            tokenized = await super()._tokenize_one_request(obj)
+            if tokenized.mm_inputs is not None:
+                await self._media.keep(tokenized.mm_inputs, outcome)
         return tokenized
+
+    def _has_media(self) -> bool:
+        requests = self.failover.dispatcher.in_flight.values()
+        return any(not request.is_relayed and request.message.mm_inputs is not None for request in requests)
 
     async def _tokenize_texts(self, texts: Any, is_cross_encoder: bool = False, **options: Any) -> Any:
         return await self.long_prompts.tokenize(

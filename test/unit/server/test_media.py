@@ -171,23 +171,120 @@ def test_batch_larger_than_the_media_budget_gets_400_without_retry_after(launch:
     del held  # or the traceback in `refused` keeps its features
 
 
-def test_the_media_memory_budget_is_enforced(launch: str) -> None:
-    row = 1176 * 4
-    memory = MediaMemory(launch, 100 * row)
-    first = keep(memory, image(60))
-    second = keep(memory, image(40))
-    assert memory.used == 100 * row
-    outcome = RequestOutcome()
-    with pytest.raises(fastapi.HTTPException) as refused:
-        run_with_io(memory.keep(inputs(image(1)), outcome))
-    assert refused.value.status_code == 503 and refused.value.headers == {"Retry-After": "5"}
-    assert outcome.failure is not None and (outcome.failure.status, outcome.failure.retry_after) == (503, 5)
-    del second
-    third = keep(memory, image(40))
-    assert memory.used == 100 * row
+ROW = 1176 * 4
+
+
+class Burst:
+    """Requests whose preprocessing takes a second, and which then run until they are removed from ``running``."""
+
+    def __init__(self, launch: str, rows: int) -> None:
+        self.running: dict[Any, Any] = {}
+        self.preprocessed: list[Any] = []
+        self.memory = MediaMemory(launch, rows * ROW, has_requests=lambda: bool(self.running))
+        asyncio.get_running_loop().run_in_executor = in_this_thread  # type: ignore[method-assign, assignment]
+
+    async def features(self, name: Any, rows: int, outcome: RequestOutcome | None, priority: int = 0) -> Any:
+        async with self.memory.preprocessing(outcome, priority):
+            self.preprocessed.append(name)
+            await asyncio.sleep(1)
+            await self.memory.keep(made := inputs(image(rows)), outcome)
+        return made
+
+    def send(self, name: Any, rows: int, priority: int = 0, outcome: RequestOutcome | None = None) -> asyncio.Task:
+        async def serve() -> None:
+            self.running[name] = await self.features(name, rows, outcome or RequestOutcome(), priority)
+
+        return asyncio.create_task(serve())
+
+    async def end(self, *names: Any) -> None:
+        for name in names:
+            del self.running[name]
+        await asyncio.sleep(10)
+
+
+async def in_this_thread(_: Any, function: Any, *args: Any) -> Any:
+    """Threads do not run in virtual time."""
+    return function(*args)
+
+
+async def test_the_media_memory_budget_is_enforced(launch: str) -> None:
+    burst = Burst(launch, 100)
+    for name, rows in enumerate((60, 30, 11)):
+        burst.send(name, rows)
+        await burst.end()
+    assert burst.memory.used == 90 * ROW and len(burst.memory.queue) == 1
+    await burst.end(1)
+    assert burst.memory.used == 71 * ROW
+    await burst.end(0, 2)
     with pytest.raises(fastapi.HTTPException, match="all requests together"):
-        keep(memory, image(101))
-    del first, third
+        await burst.send("never fits", 101)
+
+
+async def test_a_burst_of_pictures_waits_before_it_is_preprocessed_and_is_served_in_order(launch: str) -> None:
+    burst = Burst(launch, 100)
+    requests = [burst.send(name, 10) for name in range(32)]
+    await burst.end()
+    assert burst.preprocessed == sorted(burst.running) == [*range(10)]
+    requests.append(burst.send("urgent", 10, priority=1))
+    requests.pop(10).cancel()
+    await burst.end()
+    while burst.running:
+        assert burst.memory.used <= 100 * ROW
+        await burst.end(*burst.running)
+    await asyncio.gather(*requests)
+    assert burst.preprocessed[10:] == ["urgent", *range(11, 32)] and not burst.memory.queue
+
+
+async def test_few_requests_are_preprocessed_at_once_however_small_the_last_ones_were(launch: str) -> None:
+    burst = Burst(launch, 100)
+    for _ in range(10):
+        await burst.features("small", 1, None)
+    requests = [burst.send("large", 60) for _ in range(40)]
+    await burst.end()
+    assert burst.preprocessed.count("large") == media.MAX_PREPROCESSING
+    for request in requests:
+        request.cancel()
+    await burst.end("large")
+
+
+async def test_a_request_gets_503_only_when_the_waiting_bodies_exceed_their_bound(launch: str) -> None:
+    burst = Burst(launch, 100)
+    burst.memory.queue.max_body_bytes = 3 * MIB
+    await burst.send("runs", 100)
+    batch, single, late = (RequestOutcome(body_bytes=MIB) for _ in range(3))
+    waiting = [burst.send(name, 10, outcome=outcome) for name, outcome in enumerate((batch, batch, single))]
+    with pytest.raises(fastapi.HTTPException, match="--media-memory") as refused:
+        await burst.send("late", 10, outcome=late)
+    assert refused.value.status_code == 503 and refused.value.headers == {"Retry-After": "5"}
+    assert late.failure is not None and (late.failure.status, late.failure.retry_after) == (503, 5)
+    waiting.pop().cancel()
+    await burst.end()
+    burst.send("again", 10, outcome=RequestOutcome(body_bytes=MIB))
+    await burst.end("runs")
+    await burst.end(0, 1, "again")
+
+
+async def test_batches_that_hold_all_memory_do_not_wait_for_each_other_forever(launch: str) -> None:
+    burst = Burst(launch, 100)
+
+    async def batch() -> None:
+        outcome = RequestOutcome()
+        held = [await burst.features("prompt", 45, outcome) for _ in range(2)]
+        assert burst.memory.used <= 200 * ROW
+        held.clear()
+
+    async with asyncio.timeout(100):
+        await asyncio.gather(*(batch() for _ in range(8)))
+
+
+async def test_memory_that_nothing_frees_at_most_doubles_before_requests_get_503(launch: str) -> None:
+    burst, leaked = Burst(launch, 100), []
+    with pytest.raises(fastapi.HTTPException, match="503"):
+        async with asyncio.timeout(100):
+            while True:
+                leaked.append(await burst.features("leaks", 50, None))
+    assert burst.memory.used == 200 * ROW
+    leaked.clear()
 
 
 def test_a_disconnect_leaves_no_features_behind(launch: str) -> None:
