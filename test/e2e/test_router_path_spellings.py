@@ -74,6 +74,10 @@ def test_no_spelling_of_a_path_gets_past_either_key(worker: SglangWorker, tmp_pa
         router = Server(None, tmp_path / "log", *flags, "--worker-api-key", WORKER_KEY, behind=[url + location])
         try:
             eventually(lambda: is_ready(router.url), START_TIMEOUT)
+            body = {"model": "m", "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
+            for key, status in ((CLIENT_KEY, 200), (WORKER_KEY, 401)):
+                reply = httpx.post(f"{router.url}/v1/messages", json=body, headers={"x-api-key": key}, timeout=120)
+                assert reply.status_code == status, reply.text
             check_keys_hold(router.url, lambda: worker.log.read_text(errors="replace"), examples=1000)
         finally:
             router.stop()

@@ -23,6 +23,9 @@ MAX_GRACE_S = 86_400.0
 class AdminApi(Protocol):
     """What the routes need of a frontend. `server.group_admin` documents the methods."""
 
+    #: SGLang's name for whether an operator has paused generation
+    is_pause: bool
+
     def serves(self) -> bool: ...
 
     def kevlar_status(self) -> dict[str, Any]: ...
@@ -49,7 +52,7 @@ def install(app: FastAPI, source: AdminApi, takes_requests: Callable[[], bool], 
     """
 
     async def ready() -> Response:
-        return status_response(takes_requests() and source.serves())
+        return status_response(takes_requests() and source.serves() and not source.is_pause)
 
     async def frontend_ready() -> Response:
         return status_response(takes_requests())

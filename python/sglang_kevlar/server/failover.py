@@ -17,6 +17,7 @@ from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.resumability import ModelFacts, non_resumable_reason
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.server.attribution_line import AttributionLine
 from sglang_kevlar.server.client_sessions import ClientSessions
 from sglang_kevlar.server.first_start import StartHooks
 from sglang_kevlar.server.in_flight import SglangRequest, TokenizedRequest
@@ -49,6 +50,7 @@ class SglangFailover(Failover[SglangRequest]):
         self.metrics = metrics
         #: set when SGLang has read the model's configuration
         self.model = ModelFacts()
+        self.attribution_line: AttributionLine | None = None
         self.sessions = ClientSessions(self.groups)
         self.outputs = OutputProcessor(clients, self.dispatcher, self.retries, self.groups, events, self.hooks)
         self.hooks += [self.sessions, self.outputs.stalls, StartHooks(plan, self.dispatcher.hold)]
@@ -77,7 +79,7 @@ class SglangFailover(Failover[SglangRequest]):
             call=call,
         )
         request = SglangRequest(entry, message, outcome, self.plan.kevlar.journal_interval)
-        request.call = call
+        request.call, request.attribution_line = call, self.attribution_line
         request.priority = self.groups.queue_rules.priority_of(message.priority)
         request.preferred_group = chosen_group.get()
         if request.preferred_group is None:

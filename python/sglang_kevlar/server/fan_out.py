@@ -11,6 +11,7 @@ from collections.abc import Collection
 from typing import Any, Protocol
 
 from fastapi import HTTPException
+from sglang.srt.managers.io_struct import CheckWeightsReqOutput
 
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.worker.messages import RefusedReqOutput
@@ -182,7 +183,7 @@ class GroupCommunicator:
         if refused := [messages_api.error_message(reply) for reply in failed if isinstance(reply, RefusedReqOutput)]:
             # SGLang's callers cannot handle a `RefusedReqOutput`, so they get an exception.
             raise RefusedCallError(self._name, refused[0])
-        return [*failed, *succeeded.values()]
+        return _as_one_engine([*failed, *succeeded.values()])
 
     def on_answer(self, member: GroupEpoch, reply: Any) -> None:
         if self._late_replies[member]:
@@ -198,6 +199,13 @@ class GroupCommunicator:
         self._expected.discard(member)
         self._late_replies.pop(member, None)
         self._changed.set()
+
+
+def _as_one_engine(replies: list[Any]) -> list[Any]:
+    """SGLang hashes the checksums of all replies into one. So groups that agree count once, and groups whose weights
+    differ still give a checksum that matches no model."""
+    agree = isinstance(replies[0], CheckWeightsReqOutput) and all(reply == replies[0] for reply in replies)
+    return replies[:1] if agree else replies
 
 
 def _with_note(replies: list[Any], note: str) -> list[Any]:

@@ -17,6 +17,7 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.server import media
+from sglang_kevlar.server.attribution_line import AttributionLine
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.worker.messages import as_resumed
@@ -42,6 +43,8 @@ class SglangRequest(InFlight):
     """A tokenized request of SGLang. After a failover, `new_text` drops the text that its client already has."""
 
     outcome: RequestOutcome | None
+    #: None without a tokenizer
+    attribution_line: AttributionLine | None = None
 
     def __init__(
         self, entry: Entry, message: TokenizedRequest, outcome: RequestOutcome | None, journal_interval: int
@@ -88,6 +91,8 @@ class SglangRequest(InFlight):
             tokens = message.input_ids or array("q")
             if message.mm_inputs is not None:
                 tokens = media.with_identities(tokens, message.mm_inputs)
+            if self.attribution_line is not None:
+                tokens = self.attribution_line.tokens_without(tokens)
             self._blocks = block_hashes(tokens, namespace)
         return self._blocks
 

@@ -117,6 +117,7 @@ def serve(
         http_protocol,
         limits,
         listen_sockets,
+        messages_key,
         middleware,
         path_check,
         path_labels,
@@ -165,6 +166,7 @@ def serve(
     event_publishers.install(args.worker_groups * plan.attn_dp_size)
     for plugin in plugins:
         plugin.wrap_app(app)
+    messages_key.install(app, server_args.api_key)
     path_check.install(app)
     if plan.frontends > 1 or inherited:
         listen_sockets.share_port([socket.socket(fileno=each) for each in inherited])

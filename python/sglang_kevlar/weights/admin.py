@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from fastapi import HTTPException
 from sglang.srt.managers.io_struct import UnloadLoRAAdapterReqInput, UpdateWeightFromDiskReqInput
@@ -104,19 +103,14 @@ class WeightsAdmin:
         if weight_version is not None:
             self.policy_versions.publish(weight_version)
 
-    async def load_from_disk(self, obj: UpdateWeightFromDiskReqInput) -> tuple[bool, str, Any]:
+    async def load_from_disk(self, obj: UpdateWeightFromDiskReqInput) -> tuple[bool, str, int]:
         """Load weights into all groups at once. The caller holds the update lock."""
         replies = await self.control.update_weights_from_disk(obj)
         success = all(reply.success for reply in replies)
         if success:
             self.manager._update_model_path_info(obj.model_path, obj.load_format)
-        if len(replies) == 1:
-            return success, replies[0].message, replies[0].num_paused_requests
-        return (
-            success,
-            " | ".join(reply.message for reply in replies),
-            [reply.num_paused_requests for reply in replies],
-        )
+        message = " | ".join(dict.fromkeys(reply.message for reply in replies))
+        return success, message, sum(reply.num_paused_requests for reply in replies)
 
     async def roll_weights(self, request: UpdateWeightFromDiskReqInput, grace: float) -> None:
         """Start a rolling update from disk. Raises the errors of `RollingUpdater.start`."""

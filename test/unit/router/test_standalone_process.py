@@ -147,6 +147,9 @@ async def test_a_config_file_sets_ports_keys_cors_and_the_log_folder(tmp_path: P
             assert [await status(path) for path in ("/health", "/healthz", "/readyz", "/readiness")] == [200] * 4
             assert [await status("/v1/models", sent) for sent in ("none", "user")] == [401, 200]
             assert one.asked[-1].headers["authorization"] == "Bearer user"
+            for sent, expected in (("none", 401), ("user", 200)):
+                assert (await http.post("/v1/messages", json={}, headers={"x-api-key": sent})).status_code == expected
+            assert "x-api-key" not in one.asked[-1].headers, "the worker may have another key than the router"
             assert {await status(path, "admin") for path in ("/workers", "/kevlar/status", "/metrics")} == {404}
             assert [await status(f"{admin}/workers", sent) for sent in ("user", "admin")] == [401, 200]
             assert await status(f"{admin}/kevlar/") == 200

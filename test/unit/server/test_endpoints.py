@@ -20,6 +20,7 @@ from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.core.context_limits import ContextLimits  # noqa: E402
+from sglang_kevlar.server import messages_key  # noqa: E402
 from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
 from sglang_kevlar.server.endpoints import first_success, install, patch_server_info, remove_routes  # noqa: E402
 from sglang_kevlar.server.probe_paths import FRONTEND_READY  # noqa: E402
@@ -33,7 +34,7 @@ class Source:
     """Two groups, of which 0 can be drained."""
 
     def __init__(self, *states: str) -> None:
-        self.gracefully_exit = False
+        self.gracefully_exit = self.is_pause = False
         self.server_status = ServerStatus.Up
         self.states = states or ("ready", "ready")
         self.answers: dict[int, bool] | BaseException | None = {0: True}
@@ -166,6 +167,33 @@ def test_kubernetes_first_probe_of_a_lone_replicas_health_is_warned_of(replicas,
 
     asyncio.run(probe())
     assert caplog.text.count(f"Probe {FRONTEND_READY} instead") == warnings
+
+
+def test_a_paused_server_is_unready_but_alive() -> None:
+    source = Source()
+    source.is_pause = True
+    assert (status(serve(source), "/ready"), status(serve(source), FRONTEND_READY)) == (503, 200)
+
+
+@pytest.mark.parametrize(
+    ("path", "headers", "expected"),
+    [
+        ("/v1/messages", {"x-api-key": "user"}, 200),
+        ("/v1/messages/count_tokens", {"x-api-key": "user", "authorization": "Bearer other"}, 200),
+        ("/v1/messages", {"x-api-key": "other", "authorization": "Bearer user"}, 200),
+        ("/v1/messages", {"x-api-key": "other"}, 401),
+        ("/v1/messages", {}, 401),
+        ("/generate", {"x-api-key": "user"}, 401),
+    ],
+)
+async def test_the_messages_api_accepts_the_key_as_x_api_key(path: str, headers: dict, expected: int) -> None:
+    async def respond() -> None: ...
+
+    app = serve(Source(), api_key="user")
+    app.post(path)(respond)
+    messages_key.install(app, "user")
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
+        assert (await client.post(path, headers=headers)).status_code == expected
 
 
 def test_frontend_ready_probe_passes_while_no_group_serves() -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from fastapi import HTTPException
+from sglang.srt.managers.io_struct import CheckWeightsReqOutput
 
 from sglang_kevlar.server.fan_out import GroupCommunicator
 
@@ -69,6 +70,12 @@ async def test_one_reply_from_each_group_in_group_order():
     answers = await groups.call("x", (B, Answer(who="b")), (A, Answer(who="a")))
     assert [answer.who for answer in answers] == ["a", "b"]
     assert groups.sent == groups.over == ["x"] and not groups.disagreed and not groups.undone
+
+
+async def test_checksums_count_once_only_if_all_groups_agree():
+    one, same, other = (CheckWeightsReqOutput(success=True, message="", payload=[each]) for each in "aab")
+    assert await Groups(A, B).call("x", (A, one), (B, same)) == [one]
+    assert await Groups(A, B).call("x", (A, one), (B, other)) == [one, other]
 
 
 async def test_a_call_fails_when_no_group_serves():

@@ -12,6 +12,7 @@ import msgspec
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
 from sglang_kevlar.core.prefix_index import block_hashes, text_block_hashes
 from sglang_kevlar.router.shared.output_limit import output_limit
+from sglang_kevlar.server import attribution_line
 
 #: in the order in which they appear in a prompt
 _PROMPT_FIELDS = ("system", "instructions", "tools", "messages", "prompt", "text", "input", "input_ids", "query")
@@ -65,7 +66,7 @@ def _token_ids(prompts: list[Any]) -> array[int] | None:
 def _texts(value: Any, depth: int) -> Iterator[str]:
     """The texts of a prompt. Images and other media are left out: their bytes say nothing about their tokens."""
     if isinstance(value, str):
-        yield value
+        yield attribution_line.text_without(value)
     elif isinstance(value, dict) and depth:
         for name, each in value.items():
             if name in _TEXT_FIELDS:

@@ -28,6 +28,7 @@ from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
 from sglang_kevlar.server.error_formats import EXPOSED_HEADERS
 from sglang_kevlar.server.fast_path import ClientConnections
 from sglang_kevlar.server.limits import Limits
+from sglang_kevlar.server.messages_key import MessagesKey
 from sglang_kevlar.server.request_ids import RequestIds
 
 
@@ -37,7 +38,7 @@ def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics
     app: ASGIApp = _own_routes(router, metrics)
     app = NoResumableStreams(RelayMiddleware(app, args, router.relay, sglang_routes.find_endpoint))
     if http.api_key or http.admin_api_key:
-        app = KeyCheck(app, http.api_key, http.admin_api_key)
+        app = MessagesKey(KeyCheck(app, http.api_key, http.admin_api_key), http.api_key)
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
         admin_paths = frozenset({routes.PATH, *filter(sglang_routes.is_admin_path, sglang_routes.BY_PATH)})
         app = Limits(app, args, admin_paths, metrics, router.failover.slots)

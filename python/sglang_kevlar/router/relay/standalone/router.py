@@ -104,6 +104,8 @@ class StandaloneRouter:
 
     # ---- `AdminApi` ----------------------------------------------------------------------------------------------
 
+    is_pause = False
+
     def serves(self) -> bool:
         return self.failover.groups.router.any_serves()
 
