@@ -23,6 +23,7 @@ from kevlar_testing.release_lines import from_sglang
 from kevlar_testing.waiting import gone
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.server import media
+from sglang_kevlar.server.body_limit import again, body_length
 from sglang_kevlar.server.media import MediaMemory, for_attempt
 from sglang_kevlar.server.outcome import RequestOutcome
 
@@ -262,6 +263,12 @@ async def test_a_request_gets_503_only_when_the_waiting_bodies_exceed_their_boun
     burst.send("again", 10, outcome=RequestOutcome(body_bytes=MIB))
     await burst.end("runs")
     await burst.end(0, 1, "again")
+
+
+async def test_a_chunked_body_counts_with_its_length() -> None:
+    request = fastapi.Request({"type": "http", "headers": []}, again(b"picture", None))  # type: ignore[arg-type]
+    await request.body()
+    assert body_length(request) == len(b"picture")
 
 
 async def test_batches_that_hold_all_memory_do_not_wait_for_each_other_forever(launch: str) -> None:
