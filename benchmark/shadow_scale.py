@@ -97,7 +97,7 @@ def measure_promotion(is_quick: bool) -> dict[str, dict[str, str]]:
             "tokens, and GB of one rank": f"{tokens:,}, {tokens * model.layout.token_bytes / 1e9:.0f}",
             "promotion, s": f"{promotion.wall_s:.1f}",
             "promotion, tokens/s": f"{tokens / promotion.wall_s:,.0f}",
-            "the scheduler's CPU time in it, s": f"{promotion.scheduler_cpu_s:.2f}",
+            "its CPU time, and the scheduler's part, s": f"{promotion.cpu_s:.1f}, {promotion.scheduler_cpu_s:.2f}",
             "prefill without attention, an estimate, s": f"{prefill_s:.0f}",
         }
         for name, copy in zip(("a plain copy", "a plain copy without page faults"), copies, strict=True):

@@ -8,8 +8,19 @@ import httpx
 import pytest
 
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.streams import TIMEOUT_S, Streams
-from kevlar_testing.e2e.token_requests import CHECKS, assert_same, flush, request, run_all, tokens, wait_linked
+from kevlar_testing.e2e.token_requests import (
+    CHECKS,
+    assert_same,
+    flush,
+    max_recomputed,
+    request,
+    run_all,
+    tokens,
+    wait_linked,
+)
+from kevlar_testing.release_lines import needs_checkpoints
 from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
@@ -46,3 +57,34 @@ def test_running_and_retracted_streams_resume_exactly_on_a_replica_that_fills_up
         assert sum(bool(answer.recomputed) for answer in answers) > 3, "more streams have resumed than a pool holds"
         assert set(retracting_groups(server)) == {0, 1}
         assert len(server.status()["failovers"]) == 1, "a scheduler has crashed, or has failed a memory check"
+
+
+def test_a_lone_replica_gets_the_kv_of_its_full_pool_back_and_that_of_retracted_streams(models, tmp_path) -> None:
+    flags = *FLAGS, "--shadow-min-context", "1"
+    with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
+        wait_linked(server)
+        streams = Streams(server, CASES)
+        eventually(lambda: "KV cache pool is full" in server.log.read_text(errors="replace"), TIMEOUT_S)
+        kill(server)
+        recomputed = [answer.recomputed for answer in streams.answers()]
+        assert sum(map(bool, recomputed)) > 3 and max(recomputed) <= max_recomputed(server), recomputed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("model", "flags"),
+    [("llama-f32", ""), ("mla-f32", "--tp-size 2"), pytest.param("qwen3.5-f32", "", marks=needs_checkpoints)],
+)
+def test_streams_that_wait_for_a_full_replica_get_their_kv_when_they_start(models, tmp_path, model, flags) -> None:
+    cases = [request(tokens(800, seed), 150) for seed in range(4)]  # a pool holds two
+    with Server(models / model, tmp_path / "log", "--max-total-tokens", "2000", *flags.split(), env=CHECKS) as server:
+        expected = run_all(server, cases)
+        flush(server)
+        wait_linked(server)
+        streams = Streams(server, cases)
+        streams.wait(40)
+        with server.without_restarts():
+            server.kill(0)
+            assert_same(expected, answers := streams.answers())
+        recomputed = [answer.recomputed for answer in answers if answer.redirects]
+        assert len(recomputed) == 2 and max(recomputed) <= max_recomputed(server), recomputed

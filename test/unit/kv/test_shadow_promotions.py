@@ -351,6 +351,47 @@ def test_an_abort_and_a_control_request_come_after_the_requests_that_they_concer
     assert world.take(FlushCacheReqInput(rid="flush")) == [[], "a", "c", "flush"] and not world.rank.promotions
 
 
+class Queued(World):
+    """Resumed requests with the contexts `LONG` and `SHORT` wait in the scheduler's queue. A round has two blocks."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__()
+        monkeypatch.setattr(promotion_queue, "ROUND_BYTES", 2 * BLOCK_BYTES)
+        monkeypatch.setattr(lookup, "is_found_by_tokens", lambda _: True)
+        self.rank.promotions = PromotionQueue(self.rank.lookups, BLOCK_BYTES, lambda: True)
+        self.put(LONG)
+        self.put(SHORT)
+        fields = {"output_ids": [1], "extra_key": None, "cache_salt": None}
+        self.queued = [SimpleNamespace(origin_input_ids=each, seqlen=len(each) + 1, **fields) for each in (LONG, SHORT)]
+
+    def rounds(self, free_tokens: int, *messages: Any) -> list[list[int]]:
+        """For each round of a step, the token count at which each of its orders ends."""
+        self.rank.promotions.begin_step(free_tokens, self.queued)
+        found = (each for each in self.rank.with_promotions(list(messages)) if isinstance(each, PromoteRoundReq))
+        return [[len(order.tokens) for order in each.orders] for each in found]
+
+
+def test_queued_requests_get_their_kv_in_order_and_within_one_step_when_capacity_is_freed(monkeypatch):
+    world = Queued(monkeypatch)
+    assert world.rounds(50) == [], "the second request must not overtake the first"
+    assert world.rounds(70) == [[32], [64], []]
+    assert world.rounds(70) == world.rounds(69) == [], "no capacity has been freed"
+    assert world.rounds(100) == [[32], [64], [32], []]
+    assert world.rounds(200, FlushCacheReqInput()) == []
+
+
+def test_the_rounds_of_one_step_are_limited(monkeypatch):
+    monkeypatch.setattr(promotion_queue, "MAX_STEP_ROUNDS", 1)
+    assert Queued(monkeypatch).rounds(100) == [[32], []]
+
+
+def test_an_arriving_request_does_not_evict_the_kv_that_its_step_has_promoted(world: World) -> None:
+    world.put(LONG)
+    world.rank.promotions.begin_step(len(LONG), [])
+    first, second = tokenized("a", [*LONG, 1]), tokenized("b", PROMPT)
+    assert world.step(first, second) == ["PromoteReq", type(first).__name__, "PromoteRoundReq"]
+
+
 def test_a_context_that_is_cheaper_to_prefill_is_not_promoted(world: World) -> None:
     world.rank.promoter.payoff.checked = Speeds(promotion_s=1.1, prefill_s=1.0)
     assert "PromoteReq" not in world.step(tokenized("a", PROMPT))

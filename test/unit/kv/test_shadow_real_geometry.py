@@ -32,9 +32,9 @@ def test_a_copy_takes_four_launches_at_most(model):
     assert 0 < launches_per_copy(model) <= 4
 
 
-def test_a_store_is_as_large_as_the_pool_within_a_quarter_of_the_free_memory_unless_its_size_is_given():
+def test_a_store_is_twice_as_large_as_the_pool_within_a_quarter_of_the_free_memory_unless_its_size_is_given():
     block_bytes = LLAMA_70B.layout.block_bytes
-    assert LLAMA_70B.store_blocks() == LLAMA_70B.pool_tokens // BLOCK
+    assert LLAMA_70B.store_blocks(4000 << 30) == 2 * LLAMA_70B.pool_tokens // BLOCK
     assert LLAMA_70B.store_blocks(64 << 30) == (2 << 30) // (block_bytes + INDEX_BYTES)
     assert LLAMA_70B.store_blocks(64 << 30, shadow_memory=7.0) == (7 << 30) // block_bytes
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.common.keys import KeyChain, Origin, checkpoint_keys, keys_behind, root_key
-from sglang_kevlar.kv.common.request_context import context_of
+from sglang_kevlar.kv.common.request_context import context_of, is_found_by_tokens, tokens_of
 from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.store import Store
@@ -92,7 +92,7 @@ class Lookups:
         self._store = store
         self._counters = counters
         self._tree = tree
-        self._block = block
+        self._block = self.block_tokens = block
         self._audit = audit
         self._is_bigram = is_bigram
         #: the limit of tokens promoted ahead in one step, which an arriving request has to wait for
@@ -105,15 +105,21 @@ class Lookups:
         """What to promote for a request that has just arrived; None for most."""
         if not content or (context := context_of(message)) is None:
             return None
-        origin, tokens = context
-        if self._checkpoint is None:
-            promote = self._find_rows(content, origin, tokens)
-        else:
-            promote = self._find_checkpoints(self._checkpoint, content, origin, tokens)
-        if promote is None:
+        if (promote := self._find(content, *context)) is None:
             return None
         self._counters.hits += 1
         return dataclasses.replace(promote, audited=message.rid) if audits and self._audit() else promote
+
+    def find_queued(self, req: Any, content: str) -> PromoteReq | None:
+        """Like `find`, for a request in the scheduler's queue."""
+        if not content or not is_found_by_tokens(req):
+            return None
+        return self._find(content, (req.extra_key, req.cache_salt), tokens_of(req, 0, req.seqlen))
+
+    def _find(self, content: str, origin: Origin, tokens: array[int]) -> PromoteReq | None:
+        if self._checkpoint is None:
+            return self._find_rows(content, origin, tokens)
+        return self._find_checkpoints(self._checkpoint, content, origin, tokens)
 
     def _find_rows(self, content: str, origin: Origin, tokens: array[int]) -> PromoteReq | None:
         # The last token is computed in any case, for its logits.

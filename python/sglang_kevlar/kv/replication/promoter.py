@@ -121,12 +121,15 @@ class Promoter:
             (prefill_ns,) = min_over_ranks(np.array([self.payoff.checked.prefill_s * 1e9], np.int64))
             self.checkpoints.follow_prefill(prefill_ns / 1e9)
 
+    def free_tokens(self) -> int:
+        """How many tokens may be promoted for a request, which evicts cached KV."""
+        return int(self._allocator.available_size() + self._tree.evictable_size())
+
     def spare_tokens(self) -> int:
         """How many tokens may be promoted ahead."""
-        available = int(self._allocator.available_size())
         if self._standby:
-            return available + int(self._tree.evictable_size())
-        return max(0, available - int(self.rows.capacity_tokens * RESERVED_SHARE))
+            return self.free_tokens()
+        return max(0, int(self._allocator.available_size()) - int(self.rows.capacity_tokens * RESERVED_SHARE))
 
     def apply(self, promote: PromoteReq) -> None:
         if promote.checkpoints and promote.audited is None:

@@ -21,7 +21,7 @@ from sglang_kevlar.kv.replication.pool_rows import PoolRows, Staged
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 if TYPE_CHECKING:
-    from sglang.srt.managers.schedule_batch import ScheduleBatch
+    from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +71,9 @@ class Auditor:
             return False
         self._busy_until = now + AUDIT_TIMEOUT_S
         return True
+
+    def expects(self, req: Req) -> bool:
+        return self._expected is not None and self._expected.rid == req.rid
 
     def expect(self, promote: PromoteReq, held: Sequence[int], blocks: CommonBlocks) -> None:
         """Remember the stored KV of the request to audit. ``held``: the positions of its blocks in ``blocks``."""

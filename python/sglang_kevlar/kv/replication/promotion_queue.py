@@ -3,6 +3,9 @@
 In a round, threads of each rank copy blocks from its store into pinned memory, and verify them. When the first rank's
 threads are done, all ranks write those blocks into their pools, and begin the next round. Requests leave in the order
 of their arrival, so that no new request takes the place of a stream.
+
+No request is held for lack of capacity, because the frontend can only move requests that wait in the scheduler's queue.
+A resumed request in that queue gets its KV when the pool has capacity (`for_queued`).
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ INLINE_BYTES = 16 << 20
 #: Of each rank. Two rounds are in pinned memory at a time, and one delays a decode step by 13 ms at 20 GB/s. A round
 #: may exceed this by one checkpoint and its rows, because a checkpoint enters the radix tree whole.
 ROUND_BYTES = 256 << 20
+#: the most rounds within one step, for queued requests; the rest of their KV is recomputed if they start in that step
+MAX_STEP_ROUNDS = 32
 
 
 @dataclass
@@ -38,9 +43,18 @@ class PromotionQueue:
         self._held: deque[_Held] = deque()
         #: the round that the ranks are staging
         self._staging: list[PromoteReq] = []
+        #: the arguments of the last `begin_step`, and whether they let a queued request start that could not before
+        self._free_tokens, self._queued, self._may_start = 0, list[Any](), False
 
     def __bool__(self) -> bool:
         return bool(self._held or self._staging)
+
+    def begin_step(self, free_tokens: int, queued: list[Any]) -> None:
+        """``free_tokens``: of the pool, with evictable ones. ``queued``: the resumed requests that may start next."""
+        self._may_start = free_tokens > self._free_tokens or len(queued) != len(self._queued)
+        self._free_tokens, self._queued = free_tokens, queued
+        # More would evict the KV of this step's earlier requests, which lock it only when they start.
+        self._inline_left = min(self._inline_left, free_tokens // self._lookups.block_tokens)
 
     def add(self, request: Any, order: PromoteReq | None) -> list[Any]:
         """A request has arrived. Like the other methods, this returns the messages to broadcast now."""
@@ -69,6 +83,19 @@ class PromotionQueue:
                 coming.update(_certain_keys(order))
                 free -= self._lookups.blocks_of(order)
         return [PromoteRoundReq(self._staging), *complete]
+
+    def for_queued(self, find: Callable[[Any], PromoteReq | None]) -> list[PromoteRoundReq]:
+        """All rounds for the queued requests whose KV fits now. SGLang would start them before a later step's round."""
+        parts, coming, free_tokens = list[PromoteReq](), set[bytes](), self._free_tokens
+        for req in self._queued if self._may_start else ():
+            held = _Held(req, find(req))
+            if free_tokens <= 0 or (held.order and len(held.order.keys) * self._lookups.block_tokens > free_tokens):
+                break
+            free_tokens -= req.seqlen  # also what is cached, which must not be evicted for the next request
+            while len(parts) < MAX_STEP_ROUNDS and (part := self._take(held, coming, self._round_blocks)):
+                parts.append(part)
+                coming.update(_certain_keys(part))
+        return [*(PromoteRoundReq([part]) for part in parts), PromoteRoundReq([])] if parts else []
 
     def _take(self, held: _Held, coming: set[bytes], blocks: int) -> PromoteReq | None:
         whole, held.order = held.order, None
