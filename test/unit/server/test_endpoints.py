@@ -21,6 +21,7 @@ from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.core.context_limits import ContextLimits  # noqa: E402
 from sglang_kevlar.server import messages_key  # noqa: E402
+from sglang_kevlar.server.admin_mixin import AdminMixin  # noqa: E402
 from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
 from sglang_kevlar.server.endpoints import first_success, install, patch_server_info, remove_routes  # noqa: E402
 from sglang_kevlar.server.probe_paths import FRONTEND_READY  # noqa: E402
@@ -431,3 +432,17 @@ def test_sglangs_app_has_the_routes_we_replace() -> None:
     copy = SimpleNamespace(router=SimpleNamespace(routes=list(http_server.app.router.routes)))
     remove_routes(copy, {"/ready": "ready", "/health": "health_generate", "/health_generate": "health_generate"})  # type: ignore[arg-type]
     assert len(copy.router.routes) == len(http_server.app.router.routes) - 3
+
+
+@pytest.mark.parametrize(("queued", "probes"), [(0, 1), (3, 0)])
+async def test_no_health_probe_joins_the_queue_of_another_frontends_requests(queued: int, probes: int) -> None:
+    """It would yield to them for as long as any waits."""
+    channel = SimpleNamespace(received=0, reports_progress=True)
+
+    async def generate_one(group: int) -> None:
+        channel.received += 1
+
+    groups = SimpleNamespace(channels={0: channel}, router=SimpleNamespace(groups={0: SimpleNamespace(requests=0)}))
+    manager: Any = SimpleNamespace(failover=SimpleNamespace(groups=groups), is_pause=False)
+    manager._queued, manager._generate_one = lambda group: queued, generate_one
+    assert await AdminMixin._probe(manager, 0) and channel.received == probes
