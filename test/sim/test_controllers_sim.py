@@ -68,7 +68,7 @@ ABORTS = partial(bad_request, poison=Poison("aborts", 30), bound=3)
         pytest.param(Judge._streak, "__defaults__", (0,), ABORTS, "has cost", id="a token clears a suspect"),
         pytest.param(Judge, "_find_common_cause", lambda *_: None, outage_episode, "used up", id="no common cause"),
         pytest.param(Judge, "is_unexplained", lambda *_: True, poison_episode, "switched off", id="hasty safe mode"),
-        pytest.param(slow_groups, "leavers_of_slow_group", list, expensive_episode, "apart", id="all streams leave"),
+        pytest.param(slow_groups, "_leavers", list, expensive_episode, "apart", id="all streams leave"),
         pytest.param(SavedDrains, "restore", lambda _: None, corruption_episode, "known to be", id="lost drain"),
         pytest.param(
             AuditMemory, "save", lambda *_: None, corruption_episode, "corrupt replica|known to be", id="lost answer"

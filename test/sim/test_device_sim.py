@@ -11,8 +11,8 @@ import pytest
 
 from kevlar_testing.plugins.tiers import SEED
 from kevlar_testing.sim.device_world import DeviceWorld
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.layout import Layout
-from sglang_kevlar.core.routing import GroupLoad
 from sglang_kevlar.devices import inventory
 from sglang_kevlar.devices.device_check import Result
 from sglang_kevlar.devices.planner import devices_of

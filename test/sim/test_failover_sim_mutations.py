@@ -17,7 +17,6 @@ from kevlar_testing.sim.failover_world import simulate
 from kevlar_testing.sim.seeds import assert_bug_is_detected
 from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.dispatcher import Dispatcher
-from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.rebalance import Rebalancer
 from sglang_kevlar.server.failover import SglangFailover
@@ -86,12 +85,13 @@ def test_a_resume_one_token_late_is_noticed(monkeypatch):
 
 
 def test_a_handoff_that_leaks_its_load_is_noticed(monkeypatch):
-    def hand_off(self: Dispatcher, request: InFlight, group: int) -> None:
-        self.abort_attempt(request)
-        self.journal.hand_off(request.entry)
-        self._dispatch(request, group)
-
-    monkeypatch.setattr(Dispatcher, "hand_off", hand_off)
+    mutate(
+        monkeypatch,
+        Dispatcher,
+        "_take_off",
+        "self._uncount(request)",
+        "cause is Cause.HANDOFF or self._uncount(request)",
+    )
     caught("has another load", first=3)
 
 
@@ -146,7 +146,13 @@ def test_a_placement_that_is_final_is_noticed(monkeypatch):
 
 
 def test_a_move_that_leaks_its_load_is_noticed(monkeypatch):
-    mutate(monkeypatch, Dispatcher, "_withdraw", "self._groups.router.finished", "max")
+    mutate(
+        monkeypatch,
+        Dispatcher,
+        "_take_off",
+        "self._uncount(request)",
+        "cause is Cause.QUEUE_MOVE or self._uncount(request)",
+    )
     assert_bug_is_detected(partial(simulate, is_full=True), "has another load")
 
 

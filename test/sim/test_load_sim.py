@@ -10,9 +10,9 @@ import pytest
 
 from kevlar_testing.sim.load_world import simulate
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.rebalance import Queued, Rebalancer
 from sglang_kevlar.core.reservations import Reservations
-from sglang_kevlar.core.routing import GroupLoad
 from sglang_kevlar.router.workers.queue_signs import QueueSigns
 
 pytestmark = pytest.mark.gate

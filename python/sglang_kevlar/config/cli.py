@@ -106,7 +106,7 @@ def add_settings(group: argparse._ArgumentGroup, names: Collection[str], default
         annotation, _ = get_args(field.type)
         kind = type(field.default)
         if field.default is None:
-            kind = float if float in get_args(annotation) else str
+            kind = next((each for each in (float, int) if each in get_args(annotation)), str)
         literal = next((each for each in (annotation, *get_args(annotation)) if get_origin(each) is Literal), None)
         default_text = flag.default_text or (f"{field.default:g}" if type(field.default) is float else field.default)
         shown = "" if field.default is None else f" Default: {default_text}."

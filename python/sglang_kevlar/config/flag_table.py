@@ -676,35 +676,38 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             relay_mode=True,
         ),
     ] = False
-    # See `core.routing`.
+    # See `core.placement`.
     cache_threshold: Annotated[
         float | None,
         Flag(
-            "With cache_aware: minimum fraction of the prompt that must be cached. Below it, the request goes to the "
-            "least loaded group. Default: 0.3.",
+            "With cache_aware: minimum fraction of the prompt that must be cached. Above it, the request goes to the "
+            "group with the longest cached prefix unless the load is imbalanced, and otherwise to the least loaded "
+            "group. Without this flag and --balance-*, a request goes where it suffers and causes the least delay. "
+            "Default: 0.3 if a --balance-* flag is given.",
             _fraction,
             metavar="SHARE",
             relay_mode=True,
         ),
     ] = None
     balance_abs_threshold: Annotated[
-        int,
+        int | None,
         Flag(
             "With cache_aware: the load is imbalanced when a group exceeds the least loaded group by more than this "
-            "many requests and also has more than --balance-rel-threshold times as many.",
-            at_least(0),
+            "many requests and also has more than --balance-rel-threshold times as many. Default: 16 for "
+            "--dp-aware, and if --cache-threshold or --balance-rel-threshold is given.",
+            lambda requests: None if requests is None else at_least(0)(requests),
             relay_mode=True,
         ),
-    ] = 16
+    ] = None
     balance_rel_threshold: Annotated[
-        float,
+        float | None,
         Flag(
-            "With cache_aware: relative threshold for load imbalance. See --balance-abs-threshold.",
+            "With cache_aware: relative threshold for load imbalance. See --balance-abs-threshold. Default: 1.5.",
             _non_negative_seconds,
             metavar="FACTOR",
             relay_mode=True,
         ),
-    ] = 1.5
+    ] = None
     moved_answers: Annotated[
         Literal["any", "exact"],
         Flag(
@@ -927,6 +930,14 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def detects_slow_groups(self) -> bool:
         return os.environ.get(NO_SLOW_DETECTION_ENVIRONMENT, "").strip().lower() in ("", "0", "false", "no", "off")
+
+    @property
+    def waiting_timeout(self) -> float:
+        """SGLang's limit for a request's wait in a queue, in seconds; not positive if there is none."""
+        try:
+            return float(os.environ.get("SGLANG_REQ_WAITING_TIMEOUT", 0))
+        except ValueError:  # SGLang ignores such a value too
+            return 0.0
 
     @property
     def measures_deadlines(self) -> bool:

@@ -395,7 +395,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("max_running_requests_cap", _PER_GROUP),
     Served(
         "max_queued_requests",
-        "Per worker group. `--hold-queue` limits the requests that wait for a group.",
+        "Per serving worker group, including the requests that the frontend holds back. "
+        "`--hold-queue` limits those that wait while no group serves.",
         ran="test/unit/worker/test_scheduler_queue_limit.py",
     ),
     Served("max_total_tokens", _PER_GROUP, ran="test/e2e/test_soak.py"),

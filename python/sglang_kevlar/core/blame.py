@@ -340,15 +340,3 @@ def _stage_of(request: InFlight, began_at: float, is_crash: bool) -> Stage:
         return Stage.UNSEEN if entry.is_progress_presumed else Stage.PREFILL
     soonest, latest = INTAKE_CRASH_WINDOW_S
     return Stage.INTAKE if is_crash and not entry.ever_started and soonest <= run_s <= latest else Stage.ABSENT
-
-
-def leavers_of_slow_group(streams: Sequence[InFlight]) -> list[InFlight]:
-    """Which streams should leave a very slow group next. Its hardware may be slow, or one stream may be expensive.
-
-    Half of them go, so that the next sample shows whether the cause has stayed. If the slowness has come with streams
-    from another group, all others leave first. Those streams are then halved in turn, and the last one stays.
-    """
-    carriers = [request for request in streams if request.may_carry_slowness]
-    if not carriers:
-        return list(streams[: (len(streams) + 1) // 2])
-    return [request for request in streams if not request.may_carry_slowness] or carriers[: len(carriers) // 2]

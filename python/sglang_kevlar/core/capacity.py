@@ -7,10 +7,10 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from functools import partial
 
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.queue_report import RankReport
-from sglang_kevlar.core.routing import GroupLoad
 
 #: with how many prompts that begin alike a request's prompt is compared
 COMPARED_PROMPTS = 16
@@ -89,7 +89,7 @@ class Capacity:
         if blocks := request.blocks:
             self._prompts[blocks[0]].append(blocks)
 
-    def fits(self, request: InFlight) -> bool:
+    def would_start(self, request: InFlight) -> bool:
         """Whether the group would start the request with its next batch, if it were first in the queue."""
         load = self._load
         if (taken_places := load.all_requests - self._waiting + self._kept_places) <= 0:

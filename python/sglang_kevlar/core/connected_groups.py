@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 
 from sglang_kevlar.core import clock
@@ -9,8 +10,10 @@ from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_lifecycle import choose_serving
 from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.core.group_messages import (
+    ADAPTER_SLOTS,
     GPU_NAME,
     HARDWARE,
+    HAS_HOST_CACHE,
     QUEUE_RULES,
     REDUCED_LAYOUT,
     REQUEST_PLACES,
@@ -65,10 +68,13 @@ class ConnectedGroups:
             tp_size, pp_size, share = reduced
             ready.lifecycle.reduced = ReducedLayout(Layout(tp_size, pp_size), share)
         self.limits.on_ready(ready.lifecycle.known)
-        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places)
         if isinstance(rules := ready.init_info.get(QUEUE_RULES), list):
             self.queue_rules = QueueRules(*rules)
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
+        adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]
+        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places, adapter_slots)
+        if ready.init_info.get(HAS_HOST_CACHE):
+            ready.lifecycle.prompts.capacity_tokens = math.inf
         ready.lifecycle.gpu_name = str(ready.init_info.get(GPU_NAME) or "")
         ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
         for hook in self._hooks:
@@ -85,8 +91,6 @@ class ConnectedGroups:
         lifecycle.known.lost_at = clock.monotonic()
         # Noted now, because the hooks forget this group at the next change.
         lifecycle.shadow_holder = self.shadow_holder(lifecycle.group)
-        if lifecycle.shadow_holder is not None:
-            self.router.transfer_affinity(lifecycle.group, lifecycle.shadow_holder)
         self._metrics.group(lifecycle.group, ready=False, epoch=lifecycle.epoch)
 
     def close(self, channel: Channel, left: bool = False) -> None:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_limits import UNLIMITED, GroupLimits
-from sglang_kevlar.core.routing import GroupLoad
+from sglang_kevlar.core.group_load import GroupLoad
 
 #: A request without an output limit of its own prefers the groups on which it can generate this many more tokens.
 OPEN_ENDED_OUTPUT_TOKENS = 4096

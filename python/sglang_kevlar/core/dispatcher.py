@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Coroutine, Hashable, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -21,18 +21,18 @@ from sglang_kevlar.core.context_limits import ContextNeed, with_context
 from sglang_kevlar.core.failure import RETRY_AFTER_S as RETRY_AFTER_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_messages import LossKind
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.interfaces import Abort, Clients, MakeAbort, RequestEvents, RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.membership import GroupLost
+from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.poison_cache import PoisonCache
-from sglang_kevlar.core.prefix_index import BLOCK
-from sglang_kevlar.core.queue_rules import NEVER_QUEUED
+from sglang_kevlar.core.queue_rules import DISPLACED, NEVER_QUEUED, QUEUE_FULL, WAITING_TIMEOUT
 from sglang_kevlar.core.reservations import Reservations
-from sglang_kevlar.core.routing import GroupLoad, fit_for, role_for
+from sglang_kevlar.core.routing import fit_for, role_for
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.trials import SuspectTrials
 from sglang_kevlar.core.weights_name import WeightsName
@@ -74,6 +74,7 @@ class Dispatcher(Generic[RequestT]):
     ) -> None:
         """See `Failover`, whose `Failover.spawn` is ``spawn``."""
         self._args = settings
+        self._waiting_timeout_s = settings.waiting_timeout
         self.journal = journal
         self._groups = groups
         self._clients = clients
@@ -150,23 +151,53 @@ class Dispatcher(Generic[RequestT]):
             self._dispatch(request, entry.bound_to)
         elif pinned_group is not None and pinned_group in self._groups.router.groups:
             self._dispatch(request, pinned_group)
+        elif self._is_shed(request):
+            self._refuse_soon(request, QUEUE_FULL)
         elif self.is_served(entry) and self._is_next(request) and not self._is_held_back(request):
             # Even if the group is full: its queue has SGLang's priorities, limits and metrics (`core.rebalance`).
             self._dispatch(request, self._choose(request))
         else:
             self._hold_new(request)
 
+    def _is_shed(self, request: RequestT) -> bool:
+        """Apply --max-queued-requests to the hold queue and the groups' queues together. As in SGLang, a request that
+        finds them full displaces the last one of lower priority, or is refused. Migrated requests do not count."""
+        rules = self._groups.queue_rules
+        # Without priorities or waiting streams, requests wait only in the groups' queues, which have their own limits.
+        may_be_held = rules.priority_sign or self.reservations
+        if rules.max_queued is None or request.priority == NEVER_QUEUED or not may_be_held:
+            return False
+        loads = self._groups.router.groups.values()
+        in_groups = sum(max(load.lifecycle.queued_requests, load.requests_without_place) for load in loads)
+        if not 0 < (limit := rules.max_queued * len(loads)) <= len(self.hold) + in_groups:
+            return False
+        waiting = [each for each in self.in_flight.values() if self._is_queued(each) and not each.entry.redirects]
+        if len(waiting) < limit:
+            return False
+        if (last := min(reversed(waiting), key=lambda each: each.priority)).priority >= request.priority:
+            return True
+        self.refuse(last, DISPLACED, aborts=True)
+        return False
+
+    def _is_queued(self, request: RequestT) -> bool:
+        """Whether a client's request waits for its first start, here or in a group."""
+        entry = request.entry
+        if request.is_probe or request.priority == NEVER_QUEUED or request.delivered_tokens or entry.ever_started:
+            return False
+        if entry.attempt is None:
+            return entry.rid in self.hold
+        if self._groups.channels[entry.attempt.group].reports_progress:
+            return not entry.started
+        return request.found_group_full and not entry.had_token
+
     def _hold_new(self, request: RequestT) -> None:
-        """As in SGLang, a full queue refuses the request, or displaces one of lower priority."""
-        rid, limit, flag = request.entry.rid, self._args.hold_queue, "--hold-queue"
-        per_group, serving = self._groups.queue_rules.max_queued, len(self._groups.router.groups)
-        if per_group is not None and serving and self._is_held_back(request) and per_group * serving < limit:
-            limit, flag = per_group * serving, "--max-queued-requests"
+        """A full hold queue refuses the request, or displaces one of lower priority."""
+        rid, limit = request.entry.rid, self._args.hold_queue
         # A batch may have more prompts than the queue has places, and would fail as a whole.
         if len(self.hold) >= limit and not (request.call and request.call.requests):
             displaced = None if request.priority == NEVER_QUEUED else self.hold.displaced_by(request.priority)
             refused = rid if displaced is None else displaced.rid
-            full = f"request {refused}: the hold queue is full ({limit} requests, see {flag})"
+            full = f"request {refused}: the hold queue is full ({limit} requests, see --hold-queue)"
             self._refuse_soon(self.in_flight[refused], Failure(503, full, "queue_full", RETRY_AFTER_S))
             if displaced is None:
                 return
@@ -183,47 +214,6 @@ class Dispatcher(Generic[RequestT]):
         """Dispatch a request ahead of all new ones: a frontend that was lost had accepted it."""
         self._hold_accepted(request)
         self.pump()
-
-    def migrate_all(
-        self,
-        channel: Channel,
-        entries: list[Entry],
-        preferred_group: int | None,
-        cause: str,
-        kind: LossKind,
-        detect_s: float = 0.0,
-        conviction: Conviction | None = None,
-    ) -> None:
-        """Queue the requests that were taken off a group, except the one that is to blame.
-
-        ``preferred_group`` has the replica of their KV.
-        """
-        rids = [entry.rid for entry in entries]
-        member = {"group": channel.group, "epoch": channel.epoch}
-        self._events.failover(**member, cause=cause, kind=kind, detect_ms=detect_s * 1e3, rids=rids)
-        if conviction is not None:
-            self.convict(conviction)
-        for rid in rids:
-            if (request := self.in_flight.get(rid)) is not None:
-                self.migrate(request, preferred_group)
-
-    def migrate(self, request: RequestT, preferred_group: int | None) -> None:
-        """Migrate a request that was taken off its group: queue it ahead of new ones, or end it if it must not run
-        again."""
-        entry = request.entry
-        request.preferred_group = preferred_group
-        if request.abort_requested:
-            self.end_aborted(request, self._make_abort(rid=entry.rid))
-            return
-        # While a group serves, `_pump_some` checks for refusals instead, because it splits that work into portions.
-        refusal = None if self.is_served(entry) else self.journal.refusal(entry)
-        if refusal is not None:
-            self.refuse(request, Failure(500, refusal.message, refusal.kind))
-            return
-        self.trials.hold(request)
-        self._hold_accepted(request)
-        if not self.is_served(entry):
-            self._events.held(entry.rid)
 
     def running(self) -> Counter[int]:
         """How many requests each group runs, also one that the router does not know because it gets no new ones."""
@@ -255,7 +245,7 @@ class Dispatcher(Generic[RequestT]):
         source, able = channels[entry.attempt.group], router.with_weights(self.weights_for(entry), role_for(entry))
         if self.journal.other_weights is not None and self.may_switch_weights(request):
             able |= router.with_weights(self.journal.weights, role_for(entry))
-        able = self.fitting(request, able)
+        able = self.supporting(request, able)
         able.pop(source.group, None)
         # A request that one group has accepted may not be fit for another kind of group, or for a network.
         return [
@@ -305,8 +295,9 @@ class Dispatcher(Generic[RequestT]):
         limits, loads = self._groups.limits, self._groups.router.with_weights(self.weights_for(entry))
         return limits.candidates(self._context_need(self.in_flight[entry.rid]), loads) if limits.steps else loads
 
-    def fitting(self, request: RequestT, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
-        """Those of ``loads`` to which a request may move by choice: they fit it, or are no smaller than its group."""
+    def supporting(self, request: RequestT, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
+        """Those of ``loads`` to which a request may move by choice: they support its context, or all that its group
+        does."""
         if len(request.refused_by) >= MAX_REFUSALS:
             return {}
         if request.refused_by:
@@ -325,7 +316,9 @@ class Dispatcher(Generic[RequestT]):
         return fit_for(role_for(entry), self.candidates(entry), self._groups.router.roles)
 
     def is_served(self, entry: Entry) -> bool:
-        return bool(self.candidates(entry))
+        if self._groups.limits.steps:
+            return bool(self.candidates(entry))
+        return self._groups.router.any_serves(self.weights_for(entry))
 
     def may_switch_weights(self, request: RequestT) -> bool:
         """Whether a queued request may begin with the current weights instead. The requests of a batch share theirs."""
@@ -382,7 +375,7 @@ class Dispatcher(Generic[RequestT]):
             return True
         return request.priority > self.hold.highest_priority()
 
-    def _admitting(self, request: RequestT) -> set[GroupLifecycle] | None:
+    def _admitting(self, request: RequestT) -> list[GroupLoad] | None:
         """The groups whose places are not reserved against this request; None if it may go to any."""
         if not self.reservations or request.delivered_tokens:
             return None
@@ -394,7 +387,7 @@ class Dispatcher(Generic[RequestT]):
         ]
         if self.yields_to_priority(request) and self._has_hold_capacity():
             loads = [load for load in loads if reservations.spares_priorities(load, priority)]
-        return {load.lifecycle for load in loads}
+        return loads
 
     def yields_to_priority(self, request: RequestT) -> bool:
         """Whether the frontend holds this request while one of higher priority waits."""
@@ -480,10 +473,9 @@ class Dispatcher(Generic[RequestT]):
 
     def dispatch_held(self, request: RequestT, group: int | None = None) -> None:
         """Send a held request to ``group``, or to the one that the policy chooses."""
-        redirected = request.entry.redirects > 0
-        if (refusal := self.journal.refusal(request.entry) if redirected else None) is not None:
+        if (refusal := self.journal.refusal(request.entry) if request.entry.redirects else None) is not None:
             return self.refuse(request, Failure(500, refusal.message, refusal.kind))
-        group = self._choose(request, spread=redirected) if group is None else group
+        group = self._choose(request) if group is None else group
         self._release(request.entry.rid)
         self._dispatch(request, group)
 
@@ -506,6 +498,10 @@ class Dispatcher(Generic[RequestT]):
             self.follow_limits()
         self.pump()
         now = clock.monotonic()
+        # A scheduler's own timer begins again with each move, and does not run in the hold queue.
+        for request in [*self.in_flight.values()] if self._waiting_timeout_s > 0 else ():
+            if now - (request.waits_since or now) > self._waiting_timeout_s and self._is_queued(request):
+                self.refuse(request, WAITING_TIMEOUT, aborts=True)
         if self._pumping or now - self._held_back_at < max(self.hold.timeout_s, MIN_HELD_BACK_GRACE_S):
             return
         for held in self.hold.expired(now):
@@ -519,81 +515,93 @@ class Dispatcher(Generic[RequestT]):
 
     # ---- to a group ----------------------------------------------------------------------------------------------
 
-    def _choose(self, request: RequestT, spread: bool = False) -> int:
-        weights = self.weights_for(request.entry)
-        router = self._groups.router
-        candidates = self.candidates(request.entry)
-        preferred = candidates.get(-1 if request.preferred_group is None else request.preferred_group)
-        among = self._admitting(request)
-        if among is None and self._context_limits:
-            among = {load.lifecycle for load in candidates.values()}
-        if preferred is not None:
-            lifecycle = preferred.lifecycle
-            # A retry must not go back to the group that failed or refused it, even if only that group has capacity.
-            is_retry = request.retry is not None or request.budget is not None
-            is_open = (among is None or lifecycle in among) and not (spread and lifecycle.is_slow)
-            if is_retry or (is_open and preferred.takes(request.entry.reserved_tokens)):
-                return lifecycle.group
-        tokens, role = request.entry.reserved_tokens, role_for(request.entry)
-        # A response that has begun resumes on any group with capacity. A prefill waits for the prefill groups.
-        anywhere = role == "decode" and not router.has_capacity(tokens, weights, role)
-        exact = self._needs_exact_group(request)
-        group = router.choose(request.blocks, tokens, spread, weights, None if anywhere else role, exact, among)
+    def demand(self, request: InFlight, cause: Cause) -> Demand:
+        entry = request.entry
+        # A stream that still runs has its KV replicated by its group.
+        is_replicated = entry.attempt is not None and entry.had_token
+        return Demand(
+            cause,
+            entry.context_tokens,
+            entry.reserved_tokens - entry.context_tokens,
+            request.blocks,
+            request.adapter,
+            role_for(entry),
+            self._needs_exact_group(request),
+            request.preferred_group,
+            self._groups.shadow_holder(entry.attempt.group) if entry.attempt and is_replicated else request.kv_holder,
+        )
+
+    def ranking(self, request: InFlight, cause: Cause, loads: Iterable[GroupLoad]) -> list[int]:
+        """These groups, the best for the request first."""
+        return [load.lifecycle.group for load in self._groups.router.ranking(self.demand(request, cause), loads)]
+
+    def _choose(self, request: RequestT) -> int:
+        candidates, admitting = self.candidates(request.entry), self._admitting(request)
+        # A retry must not go back to the group that failed or refused it, even if only that group has capacity.
+        if request.cause is Cause.RETRY and request.preferred_group in candidates:
+            return request.preferred_group
+        demand = self.demand(request, Cause.FAILOVER if request.entry.redirects else Cause.ARRIVAL)
+        group = self._groups.router.choose(demand, candidates.values() if admitting is None else admitting)
         assert group is not None, "asked only while a group serves"
         return group
 
-    def _needs_exact_group(self, request: RequestT) -> bool:
+    def _needs_exact_group(self, request: InFlight) -> bool:
         return not request.is_relayed and any(hook.needs_exact_group(request) for hook in self._hooks)
 
-    def hand_off(self, request: RequestT, group: int) -> None:
-        """Hand a request off to a decode group, because its prefill is done."""
-        attempt = request.entry.attempt
-        assert attempt is not None
-        self.abort_attempt(request)
-        self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
-        self.journal.hand_off(request.entry)
-        self._dispatch(request, group)
-        request.is_handed_off = True
+    def relocate(self, request: RequestT, cause: Cause, group: int | None = None) -> None:
+        """Take a request off its group, unless the fence has, and send it to ``group``.
 
-    def migrate_to(self, request: RequestT, group: int) -> None:
-        """Migrate a running request although its group stays in service."""
-        self.abort_attempt(request)
-        self.end_for_migration(request.entry)
-        request.preferred_group = None
-        self._dispatch(request, group)
-
-    def move(self, request: RequestT, group: int) -> None:
-        """Take a request out of its group's queue, and send it to ``group``."""
-        channel, from_group = self._groups.channels[group], self._withdraw(request)
-        if request.call is not None:  # during a rolling update, the group may have newer weights
+        After a failover or for a retry, it goes through the hold queue, ahead of new requests, so that suspects get
+        their trials and many requests go in portions. After a queue move to no group, it stays in the hold queue until
+        `reservations` admit it.
+        """
+        entry, source = request.entry, request.entry.attempt
+        if source is not None:
+            self._take_off(request, cause)
+        request.cause, request.preferred_group = cause, None
+        if cause in (Cause.FAILOVER, Cause.RETRY):
+            request.preferred_group = group
+            return self._hold_migrating(request)
+        if group is None:
+            if request.budget is not None:
+                request.budget.forget_refusals()
+            self._hold_accepted(request)
+            return self._events.held(entry.rid)
+        channel = self._groups.channels[group]
+        if source is not None and cause in (Cause.QUEUE_MOVE, Cause.RETRACTION):
+            self._events.moved(entry.rid, from_group=source.group, group=group, epoch=channel.epoch)
+        if request.call is not None:  # during a rolling update, a request without output may get newer weights
             request.call.weights = channel.lifecycle.weights
-        self._events.moved(request.entry.rid, from_group=from_group, group=group, epoch=channel.epoch)
-        self._send(request, group)
+        (self._send if cause is Cause.QUEUE_MOVE else self._dispatch)(request, group)
+        request.is_handed_off = cause is Cause.HANDOFF
 
-    def move_retracted(self, request: RequestT, group: int) -> None:
-        """As `move`, for a request that has run on its group."""
-        assert request.entry.attempt is not None
-        from_group, epoch = request.entry.attempt.group, self._groups.channels[group].epoch
-        self._events.moved(request.entry.rid, from_group=from_group, group=group, epoch=epoch)
-        self.migrate_to(request, group)
+    def _take_off(self, request: RequestT, cause: Cause) -> None:
+        request.kv_holder = self.demand(request, cause).kv_holder
+        if cause is not Cause.RETRY:  # the group has ended that attempt itself
+            self.abort_attempt(request)
+        self._uncount(request)
+        ends = {Cause.QUEUE_MOVE: self.journal.withdraw, Cause.HANDOFF: self.journal.hand_off}
+        ends.get(cause, self.journal.end_for_migration)(request.entry)
 
-    def hold_back(self, request: RequestT) -> None:
-        """Take an unstarted request out of its group's queue, and hold it until `reservations` admit it."""
-        self._withdraw(request)
-        if request.budget is not None:
-            request.budget.forget_refusals()
-        self._hold_accepted(request)
-        self._events.held(request.entry.rid)
-
-    def _withdraw(self, request: RequestT) -> int:
-        """Returns the group in whose queue the request was."""
-        attempt = request.entry.attempt
+    def _uncount(self, request: RequestT, has_ended: bool = False) -> None:
+        entry, attempt = request.entry, request.entry.attempt
         assert attempt is not None
-        self.abort_attempt(request)
-        self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
-        self.journal.withdraw(request.entry)
-        request.preferred_group = None
-        return attempt.group
+        unused_tokens = 0 if entry.started else entry.context_tokens - request.cached_tokens_on_group
+        self._groups.router.finished(
+            attempt.group, attempt.epoch, attempt.reserved_tokens, request.adapter, unused_tokens, has_ended
+        )
+
+    def _hold_migrating(self, request: RequestT) -> None:
+        entry = request.entry
+        if request.abort_requested:
+            return self.end_aborted(request, self._make_abort(rid=entry.rid))
+        # While a group serves, `_pump_some` checks for refusals instead, because it splits that work into portions.
+        if not (is_served := self.is_served(entry)) and (refusal := self.journal.refusal(entry)) is not None:
+            return self.refuse(request, Failure(500, refusal.message, refusal.kind))
+        self.trials.hold(request)
+        self._hold_accepted(request)
+        if not is_served:
+            self._events.held(entry.rid)
 
     def try_elsewhere(self, request: RequestT, needs_tokens: int = 0, may_wait: bool = False) -> bool:
         """The request's group has refused it. Returns whether it goes to another group, or back to its origin.
@@ -610,14 +618,14 @@ class Dispatcher(Generic[RequestT]):
             request.refused_by |= {here}
         request.min_context_tokens = max(request.min_context_tokens, needs_tokens)
         larger_than = here.max_context_tokens if needs_tokens else 0
-        others = with_context(larger_than + 1, self.fitting(request, self.candidates(entry)))
+        others = with_context(larger_than + 1, self.supporting(request, self.candidates(entry)))
         if others:
-            group = min(others, key=lambda group: (others[group].is_full, others[group].kv_share))
+            group = self.ranking(request, Cause.RETRY, others.values())[0]
         elif (origin := self._origin_of(request)) is not None and origin.max_context_tokens > larger_than:
             group = origin.group
         else:
             return may_wait and not self.is_served(entry) and self._hold_for_larger_group(request)
-        (self.migrate_to if request.delivered_tokens else self.move)(request, group)
+        self.relocate(request, Cause.RELIEF if request.delivered_tokens else Cause.QUEUE_MOVE, group)
         return True
 
     def _origin_of(self, request: RequestT) -> GroupLifecycle | None:
@@ -630,7 +638,8 @@ class Dispatcher(Generic[RequestT]):
 
     def _hold_for_larger_group(self, request: RequestT) -> bool:
         is_new = not (request.entry.was_accepted or request.delivered_tokens)
-        self._withdraw(request)
+        self._take_off(request, Cause.QUEUE_MOVE)
+        request.preferred_group = None
         (self._hold_new if is_new else self._hold_accepted)(request)
         return True
 
@@ -645,17 +654,14 @@ class Dispatcher(Generic[RequestT]):
         self._send(request, group)
 
     def _send(self, request: RequestT, group: int) -> None:
-        entry = request.entry
-        channel = self._groups.channels[group]
+        entry, channel, router = request.entry, self._groups.channels[group], self._groups.router
         request.is_handed_off = False
         if request.call is not None:
             request.call.begun = True
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
-        # The group that a migrated request prefers has the replica of its KV.
-        has_replica = entry.redirects and request.preferred_group == group
-        cached = entry.context_tokens if has_replica else BLOCK * channel.lifecycle.prompts.matched(request.blocks)
-        request.cached_tokens_on_group, request.found_group_full = cached, self._groups.router.is_full(group)
-        self._groups.router.started(group, attempt.reserved_tokens, request.blocks)
+        request.found_group_full = router.load_of(group).is_full
+        prefill_tokens = router.started(group, self.demand(request, request.cause), self._groups.shadow_holder(group))
+        request.cached_tokens_on_group = entry.context_tokens - int(prefill_tokens)
         if entry.redirects and request.delivered_tokens and not channel.reports_progress:
             self.reservations.stream_waits(channel.lifecycle, request.priority)
         try:
@@ -704,13 +710,6 @@ class Dispatcher(Generic[RequestT]):
             rid=self.journal.mark, finished_reason=abort.finished_reason, abort_message=abort.abort_message
         )
 
-    def end_for_migration(self, entry: Entry) -> None:
-        """End a request's attempt on a healthy group, before `migrate`."""
-        attempt = entry.attempt
-        assert attempt is not None
-        self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens)
-        self.journal.end_for_migration(entry)
-
     def abort_attempt(self, request: RequestT) -> None:
         """Tell the group to stop a request. The caller ends the attempt in the journal, which fences its outputs."""
         attempt = request.entry.attempt
@@ -740,11 +739,14 @@ class Dispatcher(Generic[RequestT]):
         """Refuse a request in the next loop iteration, because SGLang still looks the request up in this one."""
         asyncio.get_running_loop().call_soon(self.refuse, request, failure)
 
-    def refuse(self, request: RequestT, failure: Failure) -> None:
-        """End a request with an error that names it. Its client never gets a silently different response."""
+    def refuse(self, request: RequestT, failure: Failure, aborts: bool = False) -> None:
+        """End a request with an error that names it. Its client never gets a silently different response.
+        ``aborts``: its group, if it is on one, has not ended it."""
         rid = request.entry.rid
         if self.in_flight.get(rid) is not request:
             return
+        if aborts and request.entry.attempt is not None:
+            self.abort_attempt(request)
         self._events.refused(rid, failure.kind, failure.message)
         self.close(request.entry, is_refused=True)
         if request.outcome is not None and request.outcome.fail(failure):
@@ -759,23 +761,21 @@ class Dispatcher(Generic[RequestT]):
         logger.error("Request %r failed in the frontend; other requests are not affected", rid, exc_info=error)
         if (request := self.in_flight.get(rid)) is None:
             return
-        if request.entry.attempt is not None and not request.ended:
-            self.abort_attempt(request)
         message = f"request {rid}: its output could not be processed: {type(error).__name__}: {error}"
-        self.refuse(request, Failure(500, message[:MAX_MESSAGE_LENGTH], "internal"))
+        self.refuse(request, Failure(500, message[:MAX_MESSAGE_LENGTH], "internal"), aborts=not request.ended)
 
     def close(self, entry: Entry, is_refused: bool = False) -> None:
         """Forget a request that has ended."""
         if self.journal.get(entry.rid) is not entry:
             return  # it is closed already, and its id may belong to another request by now
-        attempt = entry.attempt
-        if attempt is not None:
-            self._groups.router.finished(attempt.group, attempt.epoch, attempt.reserved_tokens, has_ended=True)
+        request = self.in_flight[entry.rid]
+        if entry.attempt is not None:
+            self._uncount(request, has_ended=True)
             if entry.had_token and not is_refused:
                 self.judge.on_success()
         self.journal.close(entry.rid)
         self._release(entry.rid)
-        request = self.in_flight.pop(entry.rid)
+        del self.in_flight[entry.rid]
         request.close()
         if request.outcome is not None:
             request.outcome.rids.pop(entry.rid, None)

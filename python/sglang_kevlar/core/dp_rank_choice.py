@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from sglang_kevlar.core.placement import much_busier
 from sglang_kevlar.core.prefix_index import PrefixIndex
-from sglang_kevlar.core.routing import much_busier
 from sglang_kevlar.core.settings import FailoverSettings
 
 

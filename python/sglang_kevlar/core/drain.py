@@ -13,10 +13,14 @@ from sglang_kevlar.core.group_lifecycle import REMOVED, DrainOwner, GroupLifecyc
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.core.interfaces import RequestEvents
 from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.placement import Cause
 
 #: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
 RETRY_INTERVAL_S = 1.0
+#: After the grace period of an operator's drain, a stream stays for up to this long until another group can run it.
+MAX_WAIT_FOR_CAPACITY_S = 60.0
 
 _DRAIN_CAUSES: dict[DrainOwner, str] = {
     "operator": "drained by an operator",
@@ -31,6 +35,7 @@ class Drainer:
         worker_groups: WorkerGroups,
         groups: ConnectedGroups,
         dispatcher: Dispatcher[Any],
+        events: RequestEvents,
         lock: asyncio.Lock,
         hang_timeout: float,
     ) -> None:
@@ -38,6 +43,7 @@ class Drainer:
         self._worker_groups = worker_groups
         self._groups = groups
         self._dispatcher = dispatcher
+        self._events = events
         self._lock = lock
         self._hang_timeout = hang_timeout
         #: for each draining group: when migration was last tried, how many messages had come, and when the last one did
@@ -80,9 +86,12 @@ class Drainer:
             if channel.lifecycle.serves:
                 return len(entries)  # no other group serves, so they would come back
             going = [entry for entry in entries if self._has_target(entry) and (as_lost or self._can_migrate(entry))]
-            if going:
-                self._migrate(channel, going, cause, "left" if channel.lifecycle.is_exiting else "operator")
-            return len(entries) - len(going)
+            has_time = _has_time_left(channel.lifecycle)
+            targets = self._targets([entry for entry in going if has_time and entry.had_token])
+            targets |= {entry.rid: None for entry in going if not (has_time and entry.had_token)}
+            if targets:
+                self._migrate(channel, targets, cause, "left" if channel.lifecycle.is_exiting else "operator")
+            return len(entries) - len(targets)
 
     def may_get_streams_back(self, lifecycle: GroupLifecycle) -> bool:
         """Whether a stream that has left the group has not resumed yet, so that its target may still refuse it."""
@@ -97,39 +106,53 @@ class Drainer:
         async with self._lock:
             if channel.closed or channel.lifecycle.serves or dispatcher.hold.has_accepted():
                 return
-            free = [copy.copy(load) for load in self._groups.router.groups.values() if load.has_place]
-            entries = dispatcher.journal.running_on(channel.group, channel.epoch) if free else []
-            going = []
-            for entry in sorted(entries, key=lambda entry: not entry.delivered):
-                request, tokens = dispatcher.in_flight[entry.rid], entry.reserved_tokens
-                if dispatcher.judge.may_be_relieved(request) and not request.is_probe and self._can_migrate(entry):
-                    able = dispatcher.able_to_take(request, [load for load in free if load.takes(tokens)])
-                    if able and not able[0].lifecycle.suspicions:
-                        able[0].requests, able[0].tokens = able[0].requests + 1, able[0].tokens + tokens
-                        going.append(entry)
-            if going:
-                self._migrate(channel, going, "; ".join(channel.lifecycle.suspicions), "hang")
+            on_group = dispatcher.journal.running_on(channel.group, channel.epoch)
+            requests = (dispatcher.in_flight[entry.rid] for entry in on_group if self._can_migrate(entry))
+            going = [each.entry for each in requests if dispatcher.judge.may_be_relieved(each) and not each.is_probe]
+            if targets := self._targets(going):
+                self._migrate(channel, targets, "; ".join(channel.lifecycle.suspicions), "hang")
 
-    def _migrate(self, channel: Channel, entries: list[Entry], cause: str, kind: LossKind) -> None:
+    def _targets(self, entries: list[Entry]) -> dict[str, int | None]:
+        """A group for each of these requests that a healthy group would run at once. Streams get theirs first."""
+        loads = self._groups.router.groups.items()
+        free = {group: copy.copy(load) for group, load in loads if load.has_place and not load.lifecycle.suspicions}
+        targets: dict[str, int | None] = {}
+        for entry in sorted(entries, key=lambda entry: (not entry.delivered, -entry.context_tokens)):
+            request = self._dispatcher.in_flight[entry.rid]
+            able = [load for load in free.values() if load.can_run(entry.reserved_tokens, request.adapter)]
+            if able := self._dispatcher.able_to_take(request, able):
+                group = targets[entry.rid] = self._dispatcher.ranking(request, Cause.FAILOVER, able)[0]
+                free[group].add(entry.reserved_tokens, request.adapter)
+        return targets
+
+    def _migrate(self, channel: Channel, targets: dict[str, int | None], cause: str, kind: LossKind) -> None:
         dispatcher = self._dispatcher
-        if channel.lifecycle.is_stalled:
-            leavers = [dispatcher.in_flight[entry.rid] for entry in entries]
-            dispatcher.judge.on_relief(channel.group, channel.epoch, leavers, clock.monotonic())
         # The longest go first, as after a loss.
-        entries.sort(key=lambda entry: entry.context_tokens, reverse=True)
-        for entry in entries:
-            dispatcher.abort_attempt(dispatcher.in_flight[entry.rid])
-            dispatcher.end_for_migration(entry)
-        dispatcher.migrate_all(channel, entries, self._groups.shadow_holder(channel.group), cause, kind)
+        leavers = sorted((dispatcher.in_flight[rid] for rid in targets), key=lambda each: -each.entry.context_tokens)
+        if channel.lifecycle.is_stalled:
+            dispatcher.judge.on_relief(channel.group, channel.epoch, leavers, clock.monotonic())
+        rids = [request.entry.rid for request in leavers]
+        self._events.failover(
+            group=channel.group, epoch=channel.epoch, cause=cause, kind=kind, detect_ms=0.0, rids=rids
+        )
+        for request in leavers:
+            dispatcher.relocate(request, Cause.FAILOVER, targets[request.entry.rid])
         dispatcher.pump()
 
     def _has_target(self, entry: Entry) -> bool:
         dispatcher = self._dispatcher
-        return bool(dispatcher.fitting(dispatcher.in_flight[entry.rid], dispatcher.candidates(entry)))
+        return bool(dispatcher.supporting(dispatcher.in_flight[entry.rid], dispatcher.candidates(entry)))
 
     def _can_migrate(self, entry: Entry) -> bool:
         request = self._dispatcher.in_flight[entry.rid]
         return request.migrates_without_loss and self._dispatcher.may_migrate(request)
+
+
+def _has_time_left(lifecycle: GroupLifecycle) -> bool:
+    """Whether only an operator drains a healthy group, so that a stream is better off there than in another's queue."""
+    drains, is_healthy = lifecycle.known.drains, not lifecycle.suspicions
+    is_only_cause = drains.keys() == {"operator"} and _drain_cause(lifecycle) == _DRAIN_CAUSES["operator"]
+    return is_healthy and is_only_cause and clock.monotonic() < drains["operator"] + MAX_WAIT_FOR_CAPACITY_S
 
 
 def _drain_cause(lifecycle: GroupLifecycle) -> str:

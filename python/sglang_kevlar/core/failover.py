@@ -36,6 +36,7 @@ from sglang_kevlar.core.kv_discards import KvDiscards
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.core.outages import Outages
+from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.rebalance import Rebalancer
 from sglang_kevlar.core.request_slots import RequestSlots
 from sglang_kevlar.core.retry import Retries
@@ -99,7 +100,7 @@ class Failover(ABC, Generic[RequestT]):
             settings, journal, self.groups, clients, events, self.hooks, make_abort, self.spawn
         )
         self.slots = RequestSlots(settings, self.groups, events)
-        self.drainer = Drainer(groups, self.groups, self.dispatcher, self.lock, settings.hang_timeout)
+        self.drainer = Drainer(groups, self.groups, self.dispatcher, events, self.lock, settings.hang_timeout)
         self.rebalancer = Rebalancer(self.groups, self.dispatcher, self.lock)
         self._slow_groups = (
             SlowGroups(self.groups, self.dispatcher, events, self.lock) if settings.detects_slow_groups else None
@@ -271,10 +272,15 @@ class Failover(ABC, Generic[RequestT]):
             hook.on_group_lost(event.group, event.epoch)
         entries = self.journal.fence(event.group, event.epoch, counted=not event.is_on_purpose)
         if entries or (lifecycle.has_joined and not removed):
-            preferred = lifecycle.shadow_holder
-            self.dispatcher.migrate_all(
-                channel, entries, preferred, event.cause, event.kind, event.detect_s, conviction
+            rids, member = [entry.rid for entry in entries], {"group": event.group, "epoch": event.epoch}
+            self._events.failover(
+                **member, cause=event.cause, kind=event.kind, detect_ms=event.detect_s * 1e3, rids=rids
             )
+            if conviction is not None:
+                self.dispatcher.convict(conviction)
+            for request in filter(None, map(self.dispatcher.in_flight.get, rids)):
+                request.kv_holder = lifecycle.shadow_holder
+                self.dispatcher.relocate(request, Cause.FAILOVER)
         elif not removed:  # the group never served, so this is no failover
             logger.error("%s was lost before it served: %s", lifecycle, event.cause)
         self.dispatcher.follow_verdicts()
@@ -303,10 +309,8 @@ class Failover(ABC, Generic[RequestT]):
         """End the requests that ``which`` selects with an error, whether they run or are held."""
         async with self.lock:
             for request in [r for r in self.dispatcher.in_flight.values() if which(r.entry) and not r.ended]:
-                if request.entry.attempt is not None:
-                    self.dispatcher.abort_attempt(request)
                 named = dataclasses.replace(failure, message=f"request {request.entry.rid}: {failure.message}")
-                self.dispatcher.refuse(request, named)
+                self.dispatcher.refuse(request, named, aborts=True)
 
     async def before_control(self, request: object) -> None:
         """See `RequestHooks.before_control`."""

@@ -84,7 +84,7 @@ class Situation(NamedTuple):
     """A request at the moment of a fault."""
 
     group: int
-    #: the other groups to which the request can migrate, the least busy first
+    #: the other groups to which the request can migrate, the best first
     others: Sequence[int] = ()
     #: how much output the client has, in any unit
     output: int = 0

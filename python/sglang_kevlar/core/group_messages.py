@@ -6,7 +6,8 @@ every change and every ``REPORT_INTERVAL_S``. So a frontend that starts late or 
 
 from __future__ import annotations
 
-from typing import Literal
+from collections.abc import Mapping
+from typing import Any, Literal
 
 import msgspec
 
@@ -16,6 +17,8 @@ REPORT_INTERVAL_S = 0.5
 #: Keys of the ``init_info`` that ranks report when they are ready:
 #: how many requests a DP rank runs at once, whether --max-running-requests was given or SGLang has derived it
 REQUEST_PLACES = "request_places"
+#: `GroupLoad.adapter_slots`, and whether HiCache keeps what the KV pool evicts
+ADAPTER_SLOTS, HAS_HOST_CACHE = "adapter_slots", "has_host_cache"
 #: the fields of `core.queue_rules.QueueRules`, as a list
 QUEUE_RULES = "queue_rules"
 #: `GroupLifecycle.hardware`
@@ -58,6 +61,12 @@ NextState = Literal["none", "starting", "ready"]
 #: "unfit": the frontend cannot use the group, which does not connect, does not read, or cannot be brought up to date.
 #: Only groups on other hosts have "network" (the session ended) and "left" (the group said that it leaves).
 LossKind = Literal["exit", "stopped", "hang", "errors", "report", "unfit", "operator", "network", "left"]
+
+
+def cache_info(flags: Mapping[str, Any]) -> dict[str, object]:
+    """The ``init_info`` that follows from SGLang's flags. SGLang 1.0 has renamed --max-loras-per-batch."""
+    adapter_slots = flags.get("max_device_loras") or flags.get("max_loras_per_batch") or 0
+    return {ADAPTER_SLOTS: adapter_slots, HAS_HOST_CACHE: bool(flags.get("enable_hierarchical_cache"))}
 
 
 class ProcessRef(msgspec.Struct, frozen=True):

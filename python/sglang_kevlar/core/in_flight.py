@@ -15,6 +15,7 @@ from sglang_kevlar.core.faults import AttemptBudget
 from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.journal import Attempt, Entry
+from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.weights_name import WeightsName
 
 
@@ -94,9 +95,11 @@ class InFlight(ABC):
         self.max_new_tokens = entry.max_new_tokens or None
         #: a higher one goes first (`queue_rules.QueueRules.priority_of`)
         self.priority: float = 0
-        #: where the next attempt goes if that group has capacity: the group with a replica of the KV, the group of the
-        #: routing key, or the target of a retry
+        #: why it is placed next
+        self.cause = Cause.ARRIVAL
+        #: see `placement.Demand`; after a `Cause.RETRY`, the preferred group gets the request even if it is full
         self.preferred_group: int | None = None
+        self.kv_holder: int | None = None
         #: the tokens of its context for which the current attempt's group probably had KV
         self.cached_tokens_on_group = 0
         #: whether that group was full when the attempt began; if not, the request has probably started
@@ -122,7 +125,7 @@ class InFlight(ABC):
         self.budget: AttemptBudget | None = None
         #: the last healthy group that it was taken from, and to which it returns if others refuse it
         self.origin: GroupLifecycle | None = None
-        #: the groups that could not resume it; no move by choice goes there
+        #: the groups that could not resume it, or lack its adapter; no move by choice goes there
         self.refused_by: frozenset[GroupLifecycle] = frozenset()
         #: the context that it is known to need, because a group was too small for it
         self.min_context_tokens = 0
@@ -140,6 +143,11 @@ class InFlight(ABC):
     def is_on_retry(self) -> bool:
         """Whether a group has failed this request, and the retry has no output yet."""
         return self.retry is not None and self.delivered_tokens <= self.retry.delivered_tokens
+
+    @property
+    def adapter(self) -> str | None:
+        """The id of the LoRA adapter with which it runs."""
+        return None
 
     @property
     def has_outlasted_trial(self) -> bool:

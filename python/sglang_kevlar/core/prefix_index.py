@@ -1,12 +1,13 @@
 """Remembers which prompt prefixes were routed to a group or DP rank, in blocks of tokens.
 
 That only approximates its radix cache, but is good enough for routing, and bounded. A block's hash covers all tokens
-before it, so a long prompt needs only some of its blocks in the index: its checkpoints, and its last block, at which
-the next turn of a session continues. A prompt of 100,000 tokens takes about 120 entries.
+before it, so a long prompt needs only some of its blocks in the index: its checkpoints, and its last blocks, at which
+the next turn of a session continues. A prompt of 100,000 tokens takes about 135 entries.
 """
 
 from __future__ import annotations
 
+import math
 import zlib
 from array import array
 from bisect import bisect_right
@@ -22,39 +23,51 @@ MAX_BLOCKS = 65_536
 #: The lengths, in blocks, of the prefixes that an index keeps: each up to 32, and then 16 for each doubling. So a
 #: match is found to within a sixteenth of its length.
 CHECKPOINTS = (*range(1, 32), *(step << doubling for doubling in range(1, 20) for step in range(16, 32)))
+#: It keeps a prompt's last blocks too. A chat template may render the end of a prompt differently in the next turn.
+TAIL_BLOCKS = 16
 #: the namespace of prompts without any
 DEFAULT_NAMESPACE = "\0\0"
 
 
 class PrefixIndex:
+    """Follows the group's eviction too: a block is gone once a whole cache of other tokens was used after it."""
+
     def __init__(self) -> None:
-        self.blocks: OrderedDict[int, None] = OrderedDict()
+        self.capacity_tokens = math.inf
+        self._used_tokens = 0.0
+        #: each with ``_used_tokens`` at its last use
+        self.blocks: OrderedDict[int, float] = OrderedDict()
 
     def remember(self, blocks: Sequence[int]) -> None:
         """Add a prompt (`block_hashes`). Its head is evicted last, because the rest is useless without it."""
+        hits = self.matched(blocks)
+        # A hit displaces only the part of the cache that was used after it.
+        passed_share = hits and (self._used_tokens - self.blocks[blocks[hits - 1]]) / self.capacity_tokens
+        self._used_tokens += BLOCK * (len(blocks) - hits + hits * passed_share)
         lengths = CHECKPOINTS[: bisect_right(CHECKPOINTS, len(blocks))]
-        self.add([*blocks[-1:], *(blocks[length - 1] for length in reversed(lengths))])
+        self.add([*reversed(blocks[-TAIL_BLOCKS:]), *(blocks[length - 1] for length in reversed(lengths))])
 
     def add(self, blocks: Iterable[int]) -> None:
         """Add single blocks, or mark them as used."""
         for block in blocks:
-            if block in self.blocks:
-                self.blocks.move_to_end(block)
-            else:
-                self.blocks[block] = None
-        while len(self.blocks) > MAX_BLOCKS:
+            self.blocks[block] = self._used_tokens
+            self.blocks.move_to_end(block)
+        evicted_before = self._used_tokens - self.capacity_tokens
+        while len(self.blocks) > MAX_BLOCKS or next(iter(self.blocks.values()), math.inf) < evicted_before:
             self.blocks.popitem(last=False)
 
     def matched(self, blocks: Sequence[int]) -> int:
         """The length of the longest known prefix of a prompt, in blocks."""
-        known = 0
+        known, total, index = 0, len(blocks), self.blocks
         for length in CHECKPOINTS:
-            if length > len(blocks) or blocks[length - 1] not in self.blocks:
+            if length > total or blocks[length - 1] not in index:
                 break
             known = length
         # An earlier prompt may have ended before the next checkpoint.
-        between = range(min(length - 1, len(blocks)), known, -1)
-        return next((end for end in between if blocks[end - 1] in self.blocks), known)
+        end = length - 1 if length <= total else total
+        while end > known and blocks[end - 1] not in index:
+            end -= 1
+        return end
 
 
 def block_hashes(prompt: array[int] | list[int], namespace: str = DEFAULT_NAMESPACE) -> array[int]:

@@ -7,6 +7,8 @@ import sys
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+
 #: the fields of SGLang's ``ServerArgs`` that `QueueRules.from_flags` reads
 QUEUE_FLAG_NAMES = (
     "enable_priority_scheduling",
@@ -18,6 +20,10 @@ QUEUE_FLAG_NAMES = (
 )
 #: the priority of a request that runs no model, and so needs no place in a batch
 NEVER_QUEUED = math.inf
+#: with SGLang's status and text
+QUEUE_FULL = Failure(503, "The request queue is full.", "queue_full", RETRY_AFTER_S)
+DISPLACED = Failure(503, "The request is aborted by a higher priority request.", "queue_full", RETRY_AFTER_S)
+WAITING_TIMEOUT = Failure(503, "Request waiting timeout reached.", "timeout", RETRY_AFTER_S)
 
 
 class QueueRules(NamedTuple):

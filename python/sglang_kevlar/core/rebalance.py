@@ -24,13 +24,12 @@ from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.capacity import Capacity
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST_COST, Dispatcher
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.core.prefill_time import Prefill
-from sglang_kevlar.core.prefix_index import BLOCK
+from sglang_kevlar.core.placement import Cause, Demand, prefill_tokens
 from sglang_kevlar.core.queue_report import Precedence
 from sglang_kevlar.core.queue_rules import NEVER_QUEUED
-from sglang_kevlar.core.routing import GroupLoad
 
 #: How long a request waits before it moves to a group that can run it. A stream that certainly has no place waits this
 #: long at most. `_due_s` has the wait before further moves.
@@ -44,8 +43,6 @@ MAX_TRIES = 2
 MAX_MISFITS = 32
 #: One portion examines the first requests of each queue: so many in all, and at least so many of each.
 EXAMINED_REQUESTS, EXAMINED_PER_QUEUE = 512, 16
-#: A cached prefix decides between the targets of a move in steps of so many tokens.
-LONG_PREFIX_TOKENS = 1024
 #: For this long after requests of different priorities have waited, a backlog stays in the frontend. Otherwise each
 #: request of high priority would have all of it withdrawn again.
 SHORT_QUEUES_S = 30.0
@@ -61,6 +58,10 @@ class Queued(NamedTuple):
     is_retracted: bool = False
     #: whether --max-running-requests keeps it waiting, so that it certainly does not start with the next batch
     lacks_place: bool = False
+
+    @property
+    def cause(self) -> Cause:
+        return Cause.RETRACTION if self.is_retracted else Cause.QUEUE_MOVE
 
     @property
     def waited_s(self) -> float:
@@ -95,9 +96,9 @@ class Targets:
             ]
         return found
 
-    def fits(self, load: GroupLoad, request: InFlight) -> bool:
+    def would_start(self, load: GroupLoad, request: InFlight) -> bool:
         group, capacity = load.lifecycle.group, self.capacity(load)
-        if capacity.fits(request):
+        if capacity.would_start(request):
             return True
         self._misfits[group] += 1
         if capacity.is_estimate:  # the next report may show that the request fits, so no lower priority goes first
@@ -156,6 +157,7 @@ class Rebalancer:
             self._next_measurement = now + MIN_WAIT_S
             for channel in self._groups.channels.values():
                 channel.lifecycle.prefill_time.on_load_reports(channel.rank_loads())
+            self._groups.router.update_speeds()
 
     def _count_foreign_requests(self) -> None:
         """Other frontends may fill a group that we share with them. An external worker's source counts by itself."""
@@ -314,7 +316,7 @@ class Rebalancer:
             self._send(queued, target.lifecycle.group)
         elif source is not None and not queued.is_retracted and self._dispatcher.must_give_way(request, source):
             _count_try(request, source)
-            self._dispatcher.hold_back(request)
+            self._dispatcher.relocate(request, Cause.QUEUE_MOVE)
         else:
             return 0
         if source is not None:
@@ -329,10 +331,7 @@ class Rebalancer:
             request.queue_moves, request.left_queues = 0, {}
         request.queue_moves += 1
         _count_try(request, queued.load)
-        if queued.is_retracted:
-            self._dispatcher.move_retracted(request, group)
-        else:
-            self._dispatcher.move(request, group)
+        self._dispatcher.relocate(request, queued.cause, group)
 
     def _capacity_for(self, queued: Queued, targets: Targets) -> GroupLoad | None:
         """The group that should run a request from now on. One that will move shortly may reserve it."""
@@ -342,14 +341,15 @@ class Rebalancer:
         if (is_early and not goes_first) or not (loads := targets.open_to(request)):
             return None
         able = self._able_to_run(queued, loads)
-        able.sort(key=lambda load: _preference(load, request))
-        fitting = (load for load in able if targets.fits(load, request))
-        if (target := next(fitting, None)) is None:
+        tried = {load.lifecycle.group for load in able if _tries(request, load)}
+        demand = self._dispatcher.demand(request, queued.cause)._replace(tried_groups=tried)
+        ranking = self._groups.router.ranking(demand, able)
+        if (target := next((load for load in ranking if targets.would_start(load, request)), None)) is None:
             return None
-        if queued.waited_s >= _due_s(queued, target):
+        if queued.waited_s >= (due_s := _due_s(queued, demand, target)):
             targets.add(target, request)
             return target
-        if goes_first and queued.waited_s + MIN_WAIT_S >= _due_s(queued, target):
+        if goes_first and queued.waited_s + MIN_WAIT_S >= due_s:
             targets.capacity(target).keep_for(request)
             self._reservations.expect(target.lifecycle, request.priority - 1)  # priorities are whole numbers
         if is_stream and queued.lacks_place:
@@ -381,15 +381,14 @@ class Rebalancer:
         able = self._dispatcher.able_to_take(
             request, [each for each in loads if each.is_full and not each.lifecycle.is_slow]
         )
-        if (target := min(able, key=lambda load: streams[load.lifecycle.group], default=None)) is None:
+        there = min((streams[load.lifecycle.group] for load in able), default=here)
+        if there and there + 1 >= here:
             return None
-        if (there := streams[target.lifecycle.group]) + 1 < here:
-            wait_s = MIN_WAIT_S
-        elif not there:
-            wait_s = STUCK_WAIT_S
-        else:
-            return None
-        return target if queued.waited_s >= backoff * wait_s + _lost_prefill_s(request, source, target) else None
+        demand = self._dispatcher.demand(request, queued.cause)
+        shortest = (load for load in able if streams[load.lifecycle.group] == there)
+        target = next(self._groups.router.ranking(demand, shortest))
+        wait_s = backoff * (MIN_WAIT_S if there + 1 < here else STUCK_WAIT_S)
+        return target if queued.waited_s >= wait_s + _lost_prefill_s(request, demand, target) else None
 
 
 def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> list[InFlight]:
@@ -423,13 +422,6 @@ def _head_of(load: GroupLoad, queue: list[Queued]) -> Precedence:
     if load.lifecycle.queued_requests > len(queue):
         return math.inf, True
     return max(((each.request.priority, _is_resuming(each)) for each in queue), default=(-math.inf, False))
-
-
-def _preference(load: GroupLoad, request: InFlight) -> tuple[float, int, int, float]:
-    """The smallest is the best target. A group that has kept the request waiting will probably do so again, and the
-    emptiest group is the least likely to have filled since its report."""
-    cached_steps = BLOCK * load.prompts.matched(request.blocks) // LONG_PREFIX_TOKENS
-    return load.lifecycle.slowdown, _tries(request, load), -cached_steps, load.kv_share
 
 
 def _precedence(request: InFlight) -> Precedence:
@@ -471,22 +463,21 @@ def _backoff(moves: int) -> float:
     return 2.0 ** min(moves, 16)
 
 
-def _due_s(queued: Queued, target: GroupLoad) -> float:
+def _due_s(queued: Queued, demand: Demand, target: GroupLoad) -> float:
     """How long a request waits before it moves to a group that can run it."""
     if queued.load is None:
         return 0.0
     request = queued.request
     moves = 0 if queued.is_retracted else request.queue_moves
     # Once the wait has cost as much as the prefill would, waiting on risks more than it can save.
-    prefill_s = _lost_prefill_s(request, queued.load, target)
+    prefill_s = _lost_prefill_s(request, demand, target)
     if request.delivered_tokens and queued.lacks_place:
         return MIN_WAIT_S if moves else min(prefill_s, MIN_WAIT_S)
     # One move in vain may be due to an old report, so the next one comes sooner.
     return MIN_WAIT_S * (_backoff(moves - 1) / 2 if moves and not queued.lacks_place else 1) + prefill_s
 
 
-def _lost_prefill_s(request: InFlight, source: GroupLoad, target: GroupLoad) -> float:
+def _lost_prefill_s(request: InFlight, demand: Demand, target: GroupLoad) -> float:
     """How much longer the request's prefill takes on ``target``."""
-    lost_tokens = request.cached_tokens_on_group - BLOCK * target.prompts.matched(request.blocks)
-    measured = target if target.lifecycle.prefill_time.token_s else source  # a new group has prefilled nothing yet
-    return measured.lifecycle.prefill_time.seconds(Prefill(max(0, lost_tokens)))
+    cached_there = demand.context_tokens - prefill_tokens(demand, target, target.prompts.matched(demand.blocks))
+    return max(0.0, request.cached_tokens_on_group - cached_there) * target.speed.prefill_token_s

@@ -14,7 +14,7 @@ import math
 from collections.abc import Iterable
 
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.routing import GroupLoad
+from sglang_kevlar.core.group_load import GroupLoad
 
 #: how many requests queue at each group while the frontend keeps a backlog, so that no group runs out of work
 SHORT_QUEUE_REQUESTS = 8

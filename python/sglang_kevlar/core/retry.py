@@ -28,6 +28,7 @@ from sglang_kevlar.core.group_limits import PROMPT_MARGIN_TOKENS
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import InFlight, PendingRetry
 from sglang_kevlar.core.kv_discards import KvDiscards
+from sglang_kevlar.core.placement import Cause
 
 logger = logging.getLogger(__name__)
 
@@ -76,9 +77,8 @@ class Retries:
             said = "Request %r failed on worker group %d; retrying on group %d: %.300s"
             logger.warning(said, entry.rid, attempt.group, target, fault.message)
         if decision.failure is not None:
-            dispatcher.abort_attempt(request)
             message = f"request {entry.rid}: {decision.failure.message}"
-            dispatcher.refuse(request, replace(decision.failure, message=message))
+            dispatcher.refuse(request, replace(decision.failure, message=message), aborts=True)
         elif decision.step is Step.MIGRATE:
             if fault.blames_worker or fault.kind is FaultKind.INTERNAL_ERROR:
                 reason = {"type": "abort", "status_code": fault.status, "message": fault.message}
@@ -94,8 +94,7 @@ class Retries:
                     request.delivered_tokens,
                 )
             dispatcher.abort_attempt(request)
-            dispatcher.end_for_migration(entry)
-            dispatcher.migrate(request, decision.group)
+            dispatcher.relocate(request, Cause.RETRY, decision.group)
         else:
             return decision.step
         dispatcher.pump()
@@ -123,9 +122,9 @@ class Retries:
             self._worker_groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
 
     def other_groups(self, request: InFlight, group: int) -> list[int]:
-        """The groups but ``group`` that could serve the request, the least busy first."""
-        serving = self._dispatcher.candidates(request.entry)
-        return sorted(serving.keys() - {group}, key=lambda other: (serving[other].tokens, other))
+        """The groups but ``group`` that could serve the request, the best first."""
+        others = (load for other, load in self._dispatcher.candidates(request.entry).items() if other != group)
+        return self._dispatcher.ranking(request, Cause.RETRY, others)
 
     def _situation(self, request: InFlight, group: int, fault: Fault) -> Situation:
         dispatcher, entry = self._dispatcher, request.entry
@@ -176,8 +175,7 @@ class Retries:
             entry.delivered + tokens,
             delivered_tokens=request.delivered_tokens,
         )
-        self._dispatcher.end_for_migration(entry)
-        self._dispatcher.migrate(request, target)
+        self._dispatcher.relocate(request, Cause.RETRY, target)
         return True
 
     def _judge(self, request: InFlight, pending: PendingRetry, tokens: array[int], reason: Reason) -> None:

@@ -1,8 +1,8 @@
 """Finds groups that are alive but slow, as with a throttled GPU, and migrates their streams to groups with capacity.
 
 A group's slowdown is its ratio (`core.step_times`) over the best ratio of another group. So what slows all groups, such
-as requests with heavy grammars, marks none. A slow group is never restarted: it gets less traffic (`core.routing`).
-The cause may also be one expensive request, so streams leave by halves (`blame.leavers_of_slow_group`).
+as requests with heavy grammars, marks none. A slow group is never restarted: it gets less traffic (`core.placement`).
+The cause may also be one expensive request, so streams leave by halves (`_leavers`).
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.blame import leavers_of_slow_group
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestEvents
-from sglang_kevlar.core.routing import VERY_SLOW_FACTOR, GroupLoad
+from sglang_kevlar.core.placement import VERY_SLOW_FACTOR, Cause
 from sglang_kevlar.core.step_times import ReferenceSteps, Sample, StepCounters
 
 SAMPLE_INTERVAL_S = 2.0
@@ -36,6 +36,8 @@ MIGRATE_AFTER_S = 10.0
 STALE_AFTER_S = 30.0
 #: After this long without a sample a group is slow no longer: its requests may be too short to give any.
 FORGET_AFTER_S = 300.0
+#: So many samples after a stream's arrival may have begun without it, because load reports are late.
+EARLY_SAMPLES = 2
 #: streams that leave a group after each of its samples, so that their prefills stall other groups only briefly
 MIGRATIONS_PER_SAMPLE = 16
 GROUPS_PER_ITERATION = 16
@@ -54,6 +56,7 @@ class _Speed:
     very_slow_since: float | None = None
     #: the group from which streams came last, until a sample shows that they have not made this one slow
     relieved: GroupLifecycle | None = None
+    early_samples: int = 0
 
     @property
     def ratio(self) -> float:
@@ -90,6 +93,8 @@ class SlowGroups:
                 self._sample(channel, contexts[channel.group], now)
                 if number % GROUPS_PER_ITERATION == 0:
                     await asyncio.sleep(0)
+            for speed in self._groups.router.speeds.values():
+                speed.fit_steps()
             async with self._lock:
                 self._judge(now)
 
@@ -127,6 +132,7 @@ class SlowGroups:
             speed.sampled_at = now
         if knows_context and not lifecycle.is_slow:
             references.learn(sample)
+            self._groups.router.speeds[lifecycle.hardware].steps.append(sample)
 
     def _judge(self, now: float) -> None:
         for lifecycle in self._speeds:
@@ -138,7 +144,9 @@ class SlowGroups:
         speeds = [self._speeds[load.lifecycle] for load in loads]
         best = heapq.nsmallest(2, speeds, key=lambda speed: (now - speed.sampled_at > STALE_AFTER_S, speed.ratio))
         for load, speed in zip(loads, speeds, strict=True):
-            if now - speed.sampled_at > FORGET_AFTER_S:
+            # An idle group's ratio may be due to a request that has left, and would hide that another group is slow.
+            is_idle_peer = not (load.all_requests or load.lifecycle.is_slow) and speed.ratio >= SLOW_FACTOR
+            if now - speed.sampled_at > (STALE_AFTER_S if is_idle_peer else FORGET_AFTER_S):
                 speed.ratios.clear()
             if len(best) < 2 or len(speed.ratios) < SAMPLES:
                 self._set_slowdown(load.lifecycle, 1.0)
@@ -178,12 +186,14 @@ class SlowGroups:
         speed = self._speeds[lifecycle]
         if speed.relieved is None or speed.sampled_at != now:
             return
-        if speed.latest < SLOW_FACTOR:
+        speed.early_samples -= 1
+        if speed.latest >= SLOW_FACTOR:
+            if speed.relieved in self._speeds and not self._groups.router.requests_on(speed.relieved.group):
+                self._speeds[speed.relieved].ratios.clear()  # that group is idle, so no sample would ever clear it
+        elif speed.early_samples < 0:
             for request in self._streams_on(lifecycle):
                 request.may_carry_slowness = False
             speed.relieved = None
-        elif speed.relieved in self._speeds and not self._groups.router.requests_on(speed.relieved.group):
-            self._speeds[speed.relieved].ratios.clear()  # that group is idle, so no sample would ever clear it
 
     def _migrate_streams(self, source: GroupLoad, loads: list[GroupLoad], limit: int) -> None:
         dispatcher = self._dispatcher
@@ -194,17 +204,16 @@ class SlowGroups:
         fast = [
             load for load in loads if not load.lifecycle.is_slow and self._speeds[load.lifecycle].latest < slow_from
         ]
-        for request in leavers_of_slow_group(streams):
+        for request in _leavers(streams):
             free = [load for load in fast if not load.is_full]
             if not free or not limit or len(dispatcher.hold):
                 return
             able = dispatcher.able_to_take(request, free)
             if targets := [load for load in able if _has_capacity(load, source, request.entry.reserved_tokens)]:
-                holder = self._groups.shadow_holder(source.lifecycle.group)
-                target = min(targets, key=lambda load: (load.lifecycle.group != holder, load.kv_share)).lifecycle
+                target = self._groups.channels[dispatcher.ranking(request, Cause.RELIEF, targets)[0]].lifecycle
                 request.may_carry_slowness |= not has_carriers
-                self._speeds[target].relieved = source.lifecycle
-                dispatcher.migrate_to(request, target.group)
+                self._speeds[target].relieved, self._speeds[target].early_samples = source.lifecycle, EARLY_SAMPLES
+                dispatcher.relocate(request, Cause.RELIEF, target.group)
                 self._events.left_slow_group(request.entry.rid, from_group=source.lifecycle.group, group=target.group)
                 limit -= 1
 
@@ -215,4 +224,16 @@ def _has_capacity(target: GroupLoad, source: GroupLoad, tokens: int) -> bool:
     A prefix that requests share counts once for each of them, so a group may have free KV although none seems to be.
     """
     is_emptier = (target.tokens + tokens) * source.capacity_tokens <= (source.tokens - tokens) * target.capacity_tokens
-    return target.takes(tokens) or is_emptier
+    return target.can_run(tokens) or is_emptier
+
+
+def _leavers(streams: list[InFlight]) -> list[InFlight]:
+    """Which streams should leave a very slow group next. Its hardware may be slow, or one stream may be expensive.
+
+    Half of them go, so that the next sample shows whether the cause has stayed. If the slowness has come with streams
+    from another group, all others leave first. Those streams are then halved in turn, and the last one stays.
+    """
+    carriers = [request for request in streams if request.may_carry_slowness]
+    if not carriers:
+        return streams[: (len(streams) + 1) // 2]
+    return [request for request in streams if not request.may_carry_slowness] or carriers[: len(carriers) // 2]

@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from sglang_kevlar.config.plan import DRAIN_GRACE_S, KevlarArgs
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.layout import Layout
-from sglang_kevlar.core.routing import GroupLoad
 from sglang_kevlar.devices.domain import Domain, homes_of, is_left_by
 from sglang_kevlar.devices.inventory import Host, Inventory
 from sglang_kevlar.devices.lost_nodes import LostNodes

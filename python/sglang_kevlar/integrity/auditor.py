@@ -156,7 +156,7 @@ class Auditor:
     def _fits(self, group: int, context: Context) -> bool:
         """Whether the group can recompute a context without retracting a client's request."""
         load = self._failover.groups.router.groups.get(group)
-        return load is None or load.requests == 0 or load.has_kv_for(len(context.tokens))
+        return load is None or load.requests == 0 or load.tokens + len(context.tokens) <= load.capacity_tokens
 
     # ---- one round on one group ----------------------------------------------------------------------------------
 

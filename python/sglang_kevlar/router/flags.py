@@ -88,6 +88,7 @@ FLAGS: tuple[RouterFlag, ...] = (
     RouterFlag(
         "--cache-threshold",
         "obeyed",
+        remark="without this flag and --balance-*, cache_aware places a request by its delay",
         default=0.3,
         kind=float,
     ),

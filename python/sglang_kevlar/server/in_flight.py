@@ -64,8 +64,6 @@ class SglangRequest(InFlight):
         self.has_stop_strings = _has_stop_texts(message)
         #: how many tokens the current group recomputed
         self.recomputed_now = 0
-        #: the groups that were tried after a group lacked the request's LoRA adapter, including that group
-        self.tried_for_adapter: frozenset[int] = frozenset()
         #: why the response has ended early (`server.truncation_mark`); empty if it has not
         self.truncated = ""
         #: fields of ``meta_info`` that only the group knows
@@ -98,7 +96,6 @@ class SglangRequest(InFlight):
 
     @property
     def adapter(self) -> str | None:
-        """The ``lora_id`` of the LoRA adapter with which it runs."""
         adapter: str | None = self.message.lora_id
         return adapter
 

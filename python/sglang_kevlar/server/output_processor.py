@@ -20,8 +20,8 @@ from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume, is_refused_stream
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.in_flight import PendingRetry
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.retry import Retries
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
@@ -237,12 +237,8 @@ class OutputProcessor:
         elif is_refused_resume(entry, reason):
             self._refuse(channel, request, reason)
         elif (other := self._group_with_adapter(channel, request, reason)) is not None:
-            request.tried_for_adapter |= {channel.group, other}
-            # A retry waits for its group even if that group is full. This one is settled, because no group is to blame.
-            request.retry = PendingRetry(channel.group, channel.epoch, reason, True, clock.monotonic(), array("q"))
-            request.retry.settled = True
-            self._dispatcher.end_for_migration(entry)
-            self._dispatcher.migrate(request, other)
+            request.refused_by |= {channel.lifecycle}
+            self._dispatcher.relocate(request, Cause.RETRY, other)
         elif not (is_refused_stream(entry, reason) and self._dispatcher.try_elsewhere(request)):
             if reason and "message" in reason:
                 reason["message"] = str(reason["message"]).replace(abort.rid, entry.rid)
@@ -254,8 +250,8 @@ class OutputProcessor:
         """If the request's group lacks its LoRA adapter: the next group to try. Each group is tried once."""
         if not reason or reason.get("err_type") != MISSING_ADAPTER or not self._dispatcher.may_migrate(request):
             return None
-        others = self._retries.other_groups(request, channel.group)
-        return next((group for group in others if group not in request.tried_for_adapter), None)
+        tried = {lifecycle.group for lifecycle in request.refused_by}
+        return next((group for group in self._retries.other_groups(request, channel.group) if group not in tried), None)
 
     def _refuse(self, channel: Channel, request: SglangRequest, reason: Any) -> None:
         """End a request that its new group cannot resume, unless another group may."""

@@ -34,7 +34,15 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import ErrorKind, kind_of_error
 from sglang_kevlar.core.feature_switches import Switch
-from sglang_kevlar.core.group_messages import GPU_NAME, HARDWARE, KV_REUSE_TOKENS, QUEUE_RULES, REQUEST_PLACES, SWITCHES
+from sglang_kevlar.core.group_messages import (
+    GPU_NAME,
+    HARDWARE,
+    KV_REUSE_TOKENS,
+    QUEUE_RULES,
+    REQUEST_PLACES,
+    SWITCHES,
+    cache_info,
+)
 from sglang_kevlar.core.pass_times import PassTimes
 from sglang_kevlar.core.prefill_time import Prefill, PrefillTime
 from sglang_kevlar.core.queue_rules import QUEUE_FLAG_NAMES, QueueRules
@@ -360,6 +368,7 @@ class KevlarScheduler(_Base):
         gpu_name = torch.cuda.get_device_name() if self.device == "cuda" else ""
         hardware = hardware_name(gpu_name or socket.gethostname(), layout)
         info |= {QUEUE_RULES: [*self._queue_rules], HARDWARE: hardware, GPU_NAME: gpu_name}
+        info |= cache_info(vars(self))
         if self._self_check is not None:
             return info  # features report once, when it has ended
         for feature in self._features:

@@ -11,7 +11,7 @@ from kevlar_testing.fakes.frontend_fakes import AbortReq
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.drain import RETRY_INTERVAL_S
+from sglang_kevlar.core.drain import MAX_WAIT_FOR_CAPACITY_S, RETRY_INTERVAL_S
 from sglang_kevlar.core.journal import Journal
 
 
@@ -193,3 +193,27 @@ def test_error_during_migration_ends_the_frontend() -> None:
 
     with pytest.raises(TypeError):
         play(script)
+
+
+@pytest.mark.parametrize("target", [{"adapter_slots": 1}, {"places": 1}], ids=["no LoRA slot", "no place"])
+@pytest.mark.parametrize("then", ["capacity", "time is up", "replica exits"])
+def test_a_drain_with_time_left_takes_no_stream_to_a_group_that_cannot_run_it(target, then) -> None:
+    async def script(world: World) -> None:
+        await world.ready(0, 1, **target)
+        for group, rid in enumerate("ab"):
+            world.submit(rid, lora_id=f"adapter of {rid}")
+            await world.output(group, (world.wire(rid), [5], "x", None))
+        world.drain(0, migrates_at=world.loop.time())
+        world.actor.route()
+        await asyncio.sleep(MAX_WAIT_FOR_CAPACITY_S / 2)
+        assert world.attempt("a").group == 0
+        if then == "capacity":
+            await world.output(1, (world.wire("b"), [6], "y", LENGTH))
+        elif then == "replica exits":
+            world.suspect(0, f"the group {Symptom.EXITING.value}")
+        else:
+            await asyncio.sleep(MAX_WAIT_FOR_CAPACITY_S / 2)
+        await asyncio.sleep(2 * RETRY_INTERVAL_S)
+        assert world.attempt("a").group == 1
+
+    play(script)

@@ -14,6 +14,7 @@ from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq, tokenized
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failover import POLL_INTERVAL_S
+from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.queue_rules import QueueRules
@@ -329,7 +330,7 @@ def test_a_held_request_passes_a_lower_priority_on_a_worker_that_the_waiting_str
         for group, rid, priority, free_tokens in ((0, "s", 1, 0), (1, "l", 0, 1000)):
             submit_to(w, 2, rid, 3000, priority=priority)
             await w.output(2, (w.wire(rid), [1], "x", None))
-            w.actor.dispatcher.move_retracted(w.actor.dispatcher.in_flight[rid], group)
+            w.actor.dispatcher.relocate(w.actor.dispatcher.in_flight[rid], Cause.RETRACTION, group)
             w.known[group].lifecycle.report_queues({0: RankReport(1, 1, free_tokens)}, w.loop.now)
         w.lose(2)
         await asyncio.sleep(0.5)

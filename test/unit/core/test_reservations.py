@@ -21,6 +21,7 @@ async def stream_waits(w: World, places: int = 1, capacity: int = 10_000, max_qu
         w.actor.groups.channels[group].reports_progress = False
         w.submit(rid)
         await w.output(group, (w.wire(rid), [1], "x", None))
+    w.known[1].lifecycle.leave_rotation()
     w.submit("queued")
     w.lose(1)
     await asyncio.sleep(0.01)
@@ -74,16 +75,16 @@ def test_the_hold_timeout_counts_from_the_loss_of_the_last_worker():
 
 
 @pytest.mark.parametrize(
-    ("hold_queue", "max_queued", "flag"), [(9, 2, "--max-queued-requests"), (2, 9, "--hold-queue")]
+    ("hold_queue", "max_queued", "text"), [(9, 2, "The request queue is full."), (2, 9, "--hold-queue")]
 )
-def test_a_full_queue_refuses_a_request_or_displaces_one_of_lower_priority(hold_queue, max_queued, flag):
+def test_a_full_queue_refuses_a_request_or_displaces_one_of_lower_priority(hold_queue, max_queued, text):
     async def script(w: World) -> None:
         await stream_waits(w, max_queued=max_queued)
         for rid, priority in (("low", -1), ("equal", -1), ("higher", 0)):
             w.submit(rid, priority=priority)
         await asyncio.sleep(0.01)
         assert held(w) == ["queued", "higher"] and w.refusals() == {"equal": "queue_full", "low": "queue_full"}
-        assert flag in w.aborted[0].finished_reason["message"]
+        assert any(text in abort.finished_reason["message"] for abort in w.aborted if abort.rid == "equal")
 
     play(script, KevlarArgs(worker_groups=2, hold_queue=hold_queue))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter
+from collections.abc import Sequence
 from random import Random
 from typing import Any
 
@@ -13,16 +14,44 @@ from hypothesis import strategies as st
 
 from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core import prefix_index, routing
+from sglang_kevlar.core import clock, prefix_index, routing
+from sglang_kevlar.core.placement import BALANCE_ABS_THRESHOLD, BRANCHES_PER_COPY, Cause, Demand
 from sglang_kevlar.core.prefix_index import BLOCK, block_hashes
 from sglang_kevlar.core.routing import RequestRouter
+from sglang_kevlar.core.step_times import Sample
 
 
-def router(groups: int = 2, capacity: int = 1000, **flags: Any) -> RequestRouter:
+def router(groups: int = 2, capacity: int = 100_000, **flags: Any) -> RequestRouter:
     made = RequestRouter(KevlarArgs(**flags), Random(5))
     for group in range(groups):
         made.add(lifecycle(group, 1, "serving"), capacity)
     return made
+
+
+@pytest.fixture(autouse=True)
+def stopped_clock(monkeypatch):
+    monkeypatch.setattr(clock, "monotonic", lambda: 1000.0)
+
+
+def demand(blocks: Sequence[int], tokens: int | None = None, cause: Cause = Cause.ARRIVAL, **more: Any) -> Demand:
+    return Demand(cause, tokens or BLOCK * len(blocks) or 1, 0, blocks, **more)
+
+
+def choose(router: RequestRouter, blocks: Sequence[int], tokens: int | None = None, weights: str = "", **more: Any):
+    return router.choose(demand(blocks, tokens, **more), router.with_weights(weights).values())
+
+
+def start(router: RequestRouter, group: int, tokens: int, blocks: Sequence[int]) -> None:
+    """A request whose prefill is done."""
+    router.started(group, demand(blocks, tokens))
+    router.load_of(group).prefills_end_at = 0
+
+
+def serve(router: RequestRouter, blocks: Sequence[int]) -> int:
+    """A request that ends before the next one comes."""
+    start(router, group := choose(router, blocks), 1, blocks)
+    router.finished(group, 1, 1)
+    return group
 
 
 def give(router: RequestRouter, group: int, weights: str) -> None:
@@ -38,30 +67,65 @@ def prompt(blocks: int, seed: int = 0, namespace: str = "") -> array[int]:
     return block_hashes(tokens(blocks, seed), namespace)
 
 
-def test_router_without_groups_chooses_none_and_has_no_capacity():
-    assert RequestRouter(KevlarArgs()).choose([]) is None
-    assert not RequestRouter(KevlarArgs()).has_capacity(0)
+def test_router_without_groups_chooses_none():
+    assert choose(RequestRouter(KevlarArgs()), []) is None
 
 
-def test_least_loaded_group_is_chosen_by_tokens_then_requests():
+def test_a_short_prompt_goes_where_decode_steps_read_the_least_context():
     r = router(3)
-    r.started(0, 50, [])
-    r.started(1, 20, [])
-    r.started(2, 10, [])
-    r.started(2, 10, [])
-    assert r.choose([]) == 1
-    r.finished(2, 1, 10)
-    assert r.choose([]) == 2
+    start(r, 0, 5000, [])
+    start(r, 1, 2000, [])
+    start(r, 2, 1000, [])
+    start(r, 2, 1000, [])
+    assert choose(r, []) == 1
+    r.finished(2, 1, 1000)
+    assert choose(r, []) == 2
+
+
+def test_a_long_prefill_goes_where_it_holds_up_the_fewest_streams():
+    r = router()
+    start(r, 0, 5000, [])
+    for _ in range(3):
+        start(r, 1, 100, [])
+    assert choose(r, [], 10) == 1 and choose(r, [], 20_000) == 0
+
+
+def test_a_request_avoids_the_prefill_ahead_until_that_is_done_or_withdrawn(monkeypatch):
+    r = router()
+    start(r, 0, 10, [])
+    start(r, 1, 40_000, [])
+    r.started(0, demand([], 30_000))
+    assert choose(r, [], 100) == 1
+    r.finished(0, 1, 30_000, unused_tokens=30_000)
+    assert choose(r, [], 100) == 0
+    r.started(0, demand([], 30_000))
+    monkeypatch.setattr(clock, "monotonic", lambda: 1003.0)
+    assert choose(r, [], 100) == 0
+
+
+def test_measured_times_decide_between_kinds_of_hardware_and_not_between_equal_groups():
+    r = router(3)
+    for load, hardware, token_s in zip(r.groups.values(), ("A10", "H100", "H100"), (2e-4, 4e-5, 5e-5), strict=True):
+        load.lifecycle.hardware, load.lifecycle.prefill_time.token_s = hardware, token_s
+    r.update_speeds()
+    assert [choose(r, [], 5000) for _ in range(4)] == [1, 2, 1, 2]
+
+
+@pytest.mark.parametrize(("slope", "expected"), [(4e-8, 4e-8), (-1e-8, 8e-10)], ids=["measured", "noise"])
+def test_the_cost_of_context_in_a_decode_step_follows_the_samples(slope, expected):
+    speed = router().groups[0].speed
+    speed.steps += (Sample(0.009 + slope * context, 8, context, context, 0) for context in range(0, 200_001, 10_000))
+    speed.fit_steps()
+    assert speed.step_token_s == pytest.approx(expected)
 
 
 def test_request_goes_to_the_group_with_its_cached_prefix():
     r = router()
-    r.started(1, 10, prompt(3))
-    assert r.choose(prompt(3)) == 1
-    assert r.choose(prompt(5)) == 1
-    assert r.choose(prompt(2)) == 1
-    assert r.choose(prompt(3, seed=1)) == 0
-    assert r.choose(block_hashes(tokens(1)[:-1])) == 0  # less than a block is not remembered
+    start(r, 1, 10, prompt(3))
+    assert choose(r, prompt(3)) == choose(r, prompt(4)) == choose(r, prompt(2)) == 1
+    assert choose(r, prompt(9)) == 0, "the rest of its prefill would hold up a stream"
+    assert choose(r, prompt(3, seed=1)) == 0
+    assert choose(r, block_hashes(tokens(1)[:-1])) == 0  # less than a block is not remembered
 
 
 def test_twelve_chats_with_one_short_system_prompt_run_as_six_and_six():
@@ -69,15 +133,57 @@ def test_twelve_chats_with_one_short_system_prompt_run_as_six_and_six():
     for chat in range(12):
         prompt_ids = [*range(70), *tokens(4, seed=chat + 1)]
         blocks = block_hashes(prompt_ids)
-        r.started(r.choose(blocks, len(prompt_ids)), len(prompt_ids), blocks)
+        start(r, choose(r, blocks, len(prompt_ids)), len(prompt_ids), blocks)
     assert [load.requests for load in r.groups.values()] == [6, 6]
+
+
+@pytest.mark.parametrize("system_blocks", [0, 1, 200])
+def test_sessions_that_never_overlap_use_all_caches_and_stay_with_theirs(system_blocks):
+    r = router(4)
+
+    def turn(session: int, number: int) -> int:
+        return serve(r, [*range(system_blocks), *range(1000 * (session + 1), 1000 * (session + 1) + 4 * number)])
+
+    first = [turn(session, 1) for session in range(16 * BRANCHES_PER_COPY)]
+    assert all(first.count(group) >= len(first) / 8 for group in range(4))
+    assert [turn(session, 2) for session in range(len(first))] == first
+
+
+def test_a_long_session_stays_although_each_turn_renders_the_end_of_the_last_one_anew():
+    r = router()
+    assert {serve(r, [*range(1024 + 2 * turn), -turn - 1]) for turn in range(20)} == {0}
+
+
+def test_a_prefix_is_forgotten_once_the_group_has_evicted_it():
+    r = router(capacity=100 * BLOCK)
+    for seed in range(1, 13):
+        start(r, 0, 1, prompt(10, seed))
+        start(r, 0, 1, prompt(10))  # a hit keeps its blocks, and evicts nothing
+    assert [r.groups[0].prompts.matched(prompt(10, seed)) for seed in (0, 1, 5, 12)] == [10, 0, 10, 10]
+
+
+def test_a_session_follows_its_kv_to_the_store_once_its_group_is_gone():
+    r = router(3)
+    r.started(0, demand(prompt(50)), replicated_to=2)
+    r.finished(0, 1, 50 * BLOCK)
+    assert choose(r, prompt(52)) == 0, "a promotion is not free"
+    r.remove(0)
+    assert choose(r, prompt(52)) == choose(r, prompt(52), cause=Cause.QUEUE_MOVE) == 2
+
+
+def test_a_group_without_a_slot_for_the_adapter_is_passed_over():
+    r = router()
+    r.groups[0].adapter_slots = 1
+    r.started(0, demand([], adapter="a"))
+    start(r, 1, 5000, [])
+    assert choose(r, [], adapter="a") == 0 and choose(r, [], adapter="b") == choose(r, []) == 1
 
 
 def test_the_longest_prefix_wins():
     r = router(3)
-    r.started(1, 10, prompt(1))
-    r.started(2, 10, prompt(4))
-    assert r.choose(prompt(4)) == 2
+    start(r, 1, 10, prompt(1))
+    start(r, 2, 10, prompt(4))
+    assert choose(r, prompt(4)) == 2
 
 
 def test_block_hash_depends_on_the_preceding_blocks():
@@ -86,42 +192,52 @@ def test_block_hash_depends_on_the_preceding_blocks():
 
 def test_prefixes_do_not_match_across_namespaces():
     r = router()
-    r.started(1, 10, prompt(3, namespace="lora"))
-    assert r.choose(prompt(3, namespace="lora")) == 1
-    assert r.choose(prompt(3)) == 0
+    start(r, 1, 10, prompt(3, namespace="lora"))
+    assert choose(r, prompt(3, namespace="lora")) == 1
+    assert choose(r, prompt(3)) == 0
 
 
 def test_cached_prefix_is_ignored_if_only_another_group_has_capacity():
-    r = router(capacity=100)
-    r.started(1, 80, prompt(1))
-    assert r.choose(prompt(1), tokens=20) == 1
-    assert r.choose(prompt(1), tokens=21) == 0
-    r.started(0, 79, [])
-    assert r.choose(prompt(1), tokens=30) == 1  # the request would have to wait on the other group, too
+    r = router(capacity=1000)
+    start(r, 1, 360, prompt(10))
+    assert choose(r, prompt(10), tokens=640) == 1
+    assert choose(r, prompt(10), tokens=641) == 0
+    start(r, 0, 361, [])
+    assert choose(r, prompt(10), tokens=641) == 1  # the request would have to wait on the other group, too
 
 
-def test_cached_prefix_is_ignored_if_its_group_is_much_busier():
-    r = router()
-    for _ in range(KevlarArgs().balance_abs_threshold):
-        r.started(1, 1, prompt(1))
-    assert r.choose(prompt(1)) == 1
-    r.started(1, 1, prompt(1))
-    assert r.choose(prompt(1)) == 0
-    for _ in range(3 * KevlarArgs().balance_abs_threshold):  # between two busy groups, the same difference is small
-        r.started(0, 1, [])
-        r.started(1, 1, [])
-    assert r.choose(prompt(1)) == 1
+def test_with_a_given_threshold_a_cached_prefix_is_ignored_only_if_its_group_is_much_busier():
+    r = router(cache_threshold=0.3)
+    for _ in range(BALANCE_ABS_THRESHOLD):
+        start(r, 1, 1, prompt(1))
+    assert choose(r, prompt(2)) == 1
+    start(r, 1, 1, prompt(1))
+    assert choose(r, prompt(2)) == 0
+    for _ in range(3 * BALANCE_ABS_THRESHOLD):  # between two busy groups, the same difference is small
+        start(r, 0, 1, [])
+        start(r, 1, 1, [])
+    assert choose(r, prompt(2)) == 1
 
 
-def test_spread_ignores_prefixes():
-    r = router()
-    r.started(1, 10, prompt(3))
-    assert r.choose(prompt(3), spread=True) == 0
+def test_the_streams_of_a_lost_group_spread_although_one_group_has_their_prefix():
+    r = router(3)
+    start(r, 1, 10, prompt(30))
+    for seed in range(1, 13):
+        resuming = demand([*prompt(30), *prompt(10, seed)], cause=Cause.FAILOVER)
+        r.started(r.choose(resuming, r.groups.values()), resuming)
+    assert min(load.requests for load in r.groups.values()) >= 3
+
+
+def test_a_stream_resumes_at_the_replica_of_its_kv_while_that_group_has_capacity():
+    r = router(capacity=1000)
+    start(r, 1, 900, [])
+    for cause in (Cause.FAILOVER, Cause.QUEUE_MOVE, Cause.RETRACTION, Cause.RELIEF):
+        assert [choose(r, [], tokens, cause=cause, kv_holder=1) for tokens in (100, 101)] == [1, 0]
 
 
 def test_finish_on_a_removed_group_or_an_old_epoch_changes_no_load():
     r = router()
-    r.started(0, 10, [])
+    start(r, 0, 10, [])
     r.remove(0)
     r.finished(0, 1, 10)
     r.add(lifecycle(0, 2, "serving"), 1000)
@@ -135,39 +251,36 @@ def test_finish_on_a_removed_group_or_an_old_epoch_changes_no_load():
 
 def test_capacity_is_counted_per_group():
     r = router(2, capacity=100)
-    r.started(0, 60, [])
-    r.started(1, 60, [])
-    assert r.has_capacity(40)
-    assert not r.has_capacity(41)
+    start(r, 0, 60, [])
+    start(r, 1, 60, [])
+    assert all(load.can_run(40) and not load.can_run(41) for load in r.groups.values())
 
 
 def test_only_groups_with_the_requests_weights_are_candidates():
     r = router()
-    r.started(0, 10, [])
+    start(r, 0, 10, [])
     give(r, 0, "new")
-    assert r.choose([]) == 1 and r.choose([], weights="new") == 0 and r.choose([], weights="gone") is None
+    assert choose(r, []) == 1 and choose(r, [], weights="new") == 0 and choose(r, [], weights="gone") is None
     assert set(r.with_weights("new")) == {0} and 0 not in r.with_weights("")
-    assert not r.has_capacity(0, "gone") and r.has_capacity(0, "new")
     r.add(lifecycle(9, 1, "serving", weights="new"), 5)
-    assert r.has_capacity(1 << 40, "new"), "an idle one takes any"
-    r.started(9, 5, [])
-    assert not r.has_capacity(1 << 40, "new")
+    assert r.groups[9].can_run(1 << 40), "an idle one takes any"
+    start(r, 9, 5, [])
+    assert not r.groups[9].can_run(1 << 40)
 
 
-def test_affinity_is_not_transferred_to_a_group_with_other_weights():
+def test_the_store_of_a_group_with_other_weights_draws_no_request():
     r = router()
-    r.started(1, 10, prompt(3))
+    r.started(1, demand(prompt(3)), replicated_to=0)
     give(r, 0, "new")
-    r.transfer_affinity(1, 0)
-    assert not r.groups[0].prompts.blocks
+    assert not r.groups[0].stored.blocks
 
 
 def test_prefixes_are_forgotten_after_a_weight_update():
     r = router()
-    r.started(1, 10, prompt(3))
+    start(r, 1, 10, prompt(3))
     for group in list(r.groups):
         give(r, group, "new")
-    assert r.choose(prompt(3), weights="new") == 0
+    assert choose(r, prompt(3), weights="new") == 0
 
 
 def test_two_hundred_sessions_of_100_000_tokens_keep_their_worker():
@@ -177,13 +290,13 @@ def test_two_hundred_sessions_of_100_000_tokens_keep_their_worker():
     def session(number: int, turn: int) -> array[int]:
         return array("q", [at + (number << 32) * (at >= shared) for at in range(100_000 // BLOCK + 3 * turn)])
 
-    r.started(0, 1, session(0, 0))
+    start(r, 0, 1, session(0, 0))
     for turn in range(4):
         for number in range(1, 201):
             blocks = session(number, turn)
             if turn:
-                assert r.groups[1].prompts.matched(blocks) == len(blocks) - 3 and r.choose(blocks) == 1
-            r.started(1, 1, blocks)
+                assert r.groups[1].prompts.matched(blocks) == len(blocks) - 3 and choose(r, blocks) == 1
+            start(r, 1, 1, blocks)
             r.finished(1, 1, 1)
 
 
@@ -207,29 +320,28 @@ def test_a_group_without_a_free_place_is_passed_over_even_with_the_prefix():
     r = router(groups=0)
     r.add(lifecycle(0, 1, "serving"), 10_000, places=1)
     r.add(lifecycle(1, 1, "serving"), 10_000, places=2)
-    r.started(0, 10, prompt(3))
-    r.started(1, 5000, [])
-    assert r.choose(prompt(3), 10) == r.choose([], 10, spread=True) == 1
+    start(r, 0, 10, prompt(3))
+    start(r, 1, 5000, [])
+    assert choose(r, prompt(3), 10) == choose(r, [], 10, cause=Cause.FAILOVER) == 1
 
 
-def test_load_counts_relative_to_each_groups_capacity():
+def test_if_all_groups_are_full_their_load_counts_relative_to_their_capacity():
     r = router(groups=1, capacity=1000)
     r.add(lifecycle(1, 1, "serving"), 4000)
-    r.started(0, 300, [])
-    r.started(1, 1000, [])
-    assert r.choose([], 10) == 1
+    start(r, 0, 1500, [])
+    start(r, 1, 5000, [])
+    assert choose(r, [], 10) == 1
 
 
 def test_prefix_index_is_bounded_and_evicts_the_least_recently_used(monkeypatch):
     monkeypatch.setattr(prefix_index, "MAX_BLOCKS", 4)
     r = router()
-    r.started(1, 1, prompt(2, seed=1))
-    r.started(1, 1, prompt(2, seed=2))
-    r.started(1, 1, prompt(2, seed=1))  # used again: now the most recent
-    r.started(1, 1, prompt(2, seed=3))
+    start(r, 1, 1, prompt(2, seed=1))
+    start(r, 1, 1, prompt(2, seed=2))
+    start(r, 1, 1, prompt(2, seed=1))  # used again: now the most recent
+    start(r, 1, 1, prompt(2, seed=3))
     assert len(r.groups[1].prompts.blocks) == 4
-    assert r.choose(prompt(2, seed=1)) == 1
-    assert r.choose(prompt(2, seed=2)) == 0
+    assert [r.groups[1].prompts.matched(prompt(2, seed)) for seed in (1, 2)] == [2, 0]
 
 
 calls = st.one_of(
@@ -241,14 +353,14 @@ calls = st.one_of(
 
 
 @settings(max_examples=60, deadline=None)
-@given(st.lists(calls, max_size=50), st.booleans(), st.integers(0, 2))
-def test_loads_equal_the_running_requests(script, spread, seed):
+@given(st.lists(calls, max_size=50), st.sampled_from([Cause.ARRIVAL, Cause.FAILOVER]), st.integers(0, 2))
+def test_loads_equal_the_running_requests(script, cause, seed):
     r = RequestRouter(KevlarArgs())
     epochs = dict.fromkeys(range(4), 0)
     work: list[tuple[int, int, int]] = []
     for kind, *rest in script:
         if kind == "start" and rest[0] in r.groups:
-            r.started(rest[0], rest[1], prompt(2, rest[2]))
+            start(r, rest[0], rest[1], prompt(2, rest[2]))
             work.append((rest[0], r.groups[rest[0]].lifecycle.epoch, rest[1]))
         elif kind == "finish" and work:
             r.finished(*work.pop(rest[0] % len(work)))
@@ -260,20 +372,20 @@ def test_loads_equal_the_running_requests(script, spread, seed):
         for group, load in r.groups.items():
             mine = [tokens for g, epoch, tokens in work if (g, epoch) == (group, load.lifecycle.epoch)]
             assert (load.requests, load.tokens) == (len(mine), sum(mine))
-        chosen = r.choose(prompt(2, seed), spread=spread)
+        chosen = choose(r, prompt(2, seed), cause=cause)
         assert (chosen in r.groups) if r.groups else (chosen is None)
-        if chosen is not None and spread:
-            assert r.groups[chosen].tokens == min(load.tokens for load in r.groups.values())
+        ranking = [load.lifecycle.group for load in r.ranking(demand(prompt(2, seed), cause=cause), r.groups.values())]
+        assert sorted(ranking) == sorted(r.groups)
 
 
 def test_exact_groups_are_preferred_while_they_have_capacity():
-    r = router(3)
+    r = router(3, capacity=1000)
     r.groups[0].lifecycle.known.exact = False
-    r.started(1, 400, [])
-    r.started(2, 500, [])
-    assert r.choose([]) == 0
-    assert r.choose([], 100, exact=True) == 1
-    assert r.choose([], 700, exact=True) == 0
+    start(r, 1, 400, [])
+    start(r, 2, 500, [])
+    assert choose(r, []) == 0
+    assert choose(r, [], 100, needs_exact_group=True) == 1
+    assert choose(r, [], 700, needs_exact_group=True) == 0
 
 
 # ---- policies
@@ -282,23 +394,25 @@ def test_exact_groups_are_preferred_while_they_have_capacity():
 def test_routing_policy_applies_only_to_new_requests():
     for policy in ("round_robin", "random", "power_of_two"):
         r = router(3, policy=policy)
-        r.started(0, 10, prompt(3))
-        r.started(1, 10, [])
-        assert {r.choose(prompt(3), spread=True) for _ in range(9)} == {2}, "moved requests go where there is room"
+        start(r, 0, 10, prompt(3))
+        start(r, 1, 10, [])
+        assert {choose(r, prompt(3, seed=1), cause=Cause.FAILOVER) for _ in range(9)} == {2}, (
+            "moved requests go where there is room"
+        )
 
 
 def test_round_robin_cycles_through_the_serving_groups():
     r = router(3, policy="round_robin")
-    r.started(1, 500, prompt(3))
-    assert [r.choose(prompt(3)) for _ in range(5)] == [0, 1, 2, 0, 1]
+    start(r, 1, 500, prompt(3))
+    assert [choose(r, prompt(3)) for _ in range(5)] == [0, 1, 2, 0, 1]
     r.groups[2].lifecycle.leave_rotation()
-    assert [r.choose([]) for _ in range(3)] == [0, 1, 0]
+    assert [choose(r, []) for _ in range(3)] == [0, 1, 0]
 
 
 def test_random_policy_chooses_all_groups_about_equally_often():
     r = router(3, policy="random")
-    r.started(1, 500, prompt(3))
-    chosen = Counter(r.choose(prompt(3)) for _ in range(300))
+    start(r, 1, 500, prompt(3))
+    chosen = Counter(choose(r, prompt(3)) for _ in range(300))
     assert min(chosen.values()) > 70 and len(chosen) == 3
 
 
@@ -309,39 +423,39 @@ def test_prefill_and_decode_workers_may_have_their_own_policies():
         answers.add(lifecycle(group, 1, "serving"), 1000)
         prompts.add(lifecycle(group, 1, "serving"), 1000)
         prompts._loads[group].lifecycle.known.worker_type = "prefill"
-    assert [answers.choose([]) for _ in range(6)] == [0, 1, 2] * 2
-    drawn = [prompts.choose([]) for _ in range(30)]
+    assert [choose(answers, []) for _ in range(6)] == [0, 1, 2] * 2
+    drawn = [choose(prompts, []) for _ in range(30)]
     assert set(drawn) == {0, 1, 2} and drawn != [0, 1, 2] * 10
 
 
 def test_power_of_two_never_takes_the_busiest_of_three():
     r = router(3, policy="power_of_two")
-    r.started(1, 500, prompt(3))
-    r.started(2, 10, [])
-    chosen = Counter(r.choose(prompt(3)) for _ in range(300))
+    start(r, 1, 500, prompt(3))
+    start(r, 2, 10, [])
+    chosen = Counter(choose(r, prompt(3)) for _ in range(300))
     assert chosen[0] > chosen[2] > 70 and not chosen[1]
 
 
 def test_cache_aware_policy_honors_its_cache_and_balance_thresholds():
     r = router(cache_threshold=0.5)
-    r.started(1, 10, prompt(2))
-    assert r.choose(prompt(3)) == 1 and r.choose(prompt(4)) == 0
+    start(r, 1, 10, prompt(2))
+    assert choose(r, prompt(3)) == 1 and choose(r, prompt(4)) == 0
     r = router(balance_abs_threshold=2, balance_rel_threshold=3)
-    r.started(0, 1, [])
+    start(r, 0, 1, [])
     for _ in range(3):
-        r.started(1, 1, prompt(2))
-    assert r.choose(prompt(2)) == 1, "it has three times as many, and not more"
-    r.started(1, 1, prompt(2))
-    assert r.choose(prompt(2)) == 0
+        start(r, 1, 1, prompt(2))
+    assert choose(r, prompt(2)) == 1, "it has three times as many, and not more"
+    start(r, 1, 1, prompt(2))
+    assert choose(r, prompt(2)) == 0
 
 
 def test_session_aware_sends_new_sessions_and_requests_without_one_to_the_less_busy_group():
     r = router(2, policy="session_aware")
     first = r.of_key("old")
-    r.started(first, 1, prompt(1))
+    start(r, first, 1, prompt(1))
     assert r.of_key("old") == first
     assert (
-        {r.of_key(f"new {number}") for number in range(20)} == {r.choose(prompt(1)) for _ in range(20)} == {1 - first}
+        {r.of_key(f"new {number}") for number in range(20)} == {choose(r, prompt(1)) for _ in range(20)} == {1 - first}
     )
 
 
@@ -366,12 +480,13 @@ def test_a_routing_key_stays_with_its_group(monkeypatch, policy):
 
 def test_load_from_other_clients_counts_in_routing():
     r = router()
-    r.started(0, 10, [])
+    start(r, 0, 10, [])
     r.groups[0].lifecycle.foreign_requests = 3
-    for expected in (1, 1, 1, 0):
-        assert r.choose([]) == expected
-        r.started(expected, 1000, [])
-    r.started(1, 10, prompt(3))
-    assert r.choose(prompt(3)) == 1
+    for expected in (1, 1, 1, 1):
+        assert choose(r, [], 1000) == expected
+        start(r, expected, 1000, [])
+    assert choose(r, [], 1000) == 0
+    start(r, 1, 10, prompt(30))
+    assert choose(r, prompt(30)) == 1
     r.groups[1].lifecycle.foreign_requests = 40
-    assert r.choose(prompt(3)) == 0
+    assert choose(r, prompt(30)) == 0

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 
 import pytest
 
+from kevlar_testing.fakes.frontend_fakes import AbortReq
 from kevlar_testing.sim.load_world import PLACES, LoadWorld, play_load
 from sglang_cpu.pacing import Pace
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
@@ -57,6 +59,41 @@ def test_the_streams_of_a_very_slow_group_migrate_as_far_as_there_is_capacity(be
         entries = [request.entry for request in w.actor.dispatcher.in_flight.values()]
         assert all(entry.redirects == entry.uncounted_migrations <= 1 for entry in entries)
         await w.finish()
+
+    play_load(script)
+
+
+@pytest.mark.parametrize("expensive", [0, 2])
+@pytest.mark.parametrize("counts", [(2, 1), (3, 0)])
+def test_no_stream_crawls_beside_an_idle_group_because_another_stream_is_expensive(counts, expensive):
+    """As on busy cores, the load reports are late, so a sample may show steps from before a stream's arrival."""
+
+    async def script(w: LoadWorld) -> None:
+        await run_streams(w, counts)
+        reports = {group: deque([each.channel.step_counters()], maxlen=30) for group, each in w.schedulers.items()}
+        read = {group: each.channel.step_counters for group, each in w.schedulers.items()}
+        for group, each in w.schedulers.items():
+            each.channel.step_counters = lambda group=group: reports[group][0]
+        for _ in range(1800):
+            for group, each in w.schedulers.items():
+                w.factors[group] = 6 if any(job.name == f"r{expensive}" for job in each.running) else 1
+                reports[group].append(read[group]())
+            await asyncio.sleep(0.1)
+        assert running(w)[w.attempt(f"r{expensive}").group] == 1
+
+    play_load(script)
+
+
+def test_an_idle_group_does_not_hide_a_slow_one_because_it_was_slow_itself():
+    async def script(w: LoadWorld) -> None:
+        await run_streams(w, (2, 1))
+        w.factors = [5, 5]
+        await asyncio.sleep(30)
+        w.actor.abort(AbortReq(rid="r2"))
+        w.actor.dispatcher.close(w.actor.journal.get("r2"))
+        w.factors[1] = 1
+        await asyncio.sleep(90)
+        assert running(w) == [0, 2]
 
     play_load(script)
 

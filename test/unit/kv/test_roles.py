@@ -9,8 +9,10 @@ import pytest
 
 from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.group_load import PdRole
 from sglang_kevlar.core.journal import Entry, Journal
-from sglang_kevlar.core.routing import MIN_DECODE_TOKENS, PdRole, RequestRouter, role_for
+from sglang_kevlar.core.placement import Cause, Demand
+from sglang_kevlar.core.routing import MIN_DECODE_TOKENS, RequestRouter, role_for
 from sglang_kevlar.kv.disaggregation.roles import roles_of, successor, without_unreached
 
 P, D = "prefill", "decode"
@@ -66,14 +68,22 @@ def router(*capacities: int) -> RequestRouter:
 
 def test_requests_are_routed_by_role_and_fall_back_to_the_other_role() -> None:
     made = router(1000, 1000, 1000)
-    assert made.choose([], role=P) == 0 and made.choose([], role=D) == 1
-    made.started(0, 1000, [])
-    assert made.choose([], 100, role=P) == 0 and not made.has_capacity(100, role=P) and made.has_capacity(100, role=D)
+
+    def choose(role: PdRole) -> int | None:
+        return made.choose(Demand(Cause.FAILOVER, 100, 0, role=role), made.groups.values())
+
+    assert choose(P) == 0 and choose(D) == 1
+    made.started(0, demand(1000))
+    assert choose(P) == 0, "a prefill waits for the prefill group"
     made.remove(0)
-    assert made.choose([], role=P) == 1 and made.has_capacity(100, role=P)
+    assert choose(P) == 1
     made.remove(1)
     made.remove(2)
-    assert made.choose([], role=P) is None and made.choose([], role=D) is None
+    assert choose(P) is None and choose(D) is None
+
+
+def demand(tokens: int) -> Demand:
+    return Demand(Cause.ARRIVAL, tokens, 0)
 
 
 def entry(delivered: int = 1, new_tokens: int = 100, group: int = 0) -> Entry:
@@ -91,9 +101,9 @@ def test_handoff_picks_the_least_loaded_decode_group_with_capacity() -> None:
         return successor(request, made.groups, made.roles, {int(group[1:]): n for group, n in coming.items()})
 
     assert to(entry()) == 1 and to(entry(), _1=200) == 2
-    made.started(1, 900, [])
+    made.started(1, demand(900))
     assert to(entry()) == 2 and to(entry(), _2=900) is None
-    made.started(2, 900, [])
+    made.started(2, demand(900))
     assert to(entry()) is None, "both are full"
     made.finished(2, 1, 900)
     assert to(entry(new_tokens=5000)) == 2, "an idle group takes any"

@@ -20,6 +20,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.journal import Attempt
+from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.kv.common.request_context import context_of
@@ -155,7 +156,7 @@ class Handoffs(RequestHooks):
         incoming: Counter[int] = Counter()
         for copy in self._copies.values():
             incoming[copy.group] += copy.tokens
-        having = self._requests.fitting(request, self._groups.router.with_weights(entry.weights))
+        having = self._requests.supporting(request, self._groups.router.with_weights(entry.weights))
         paths = {group: path for group in having if (path := self._roles.kv_path(attempt.group, group)) is not None}
         group = successor(entry, {group: having[group] for group in paths}, roles, incoming)
         if group is None:
@@ -219,7 +220,7 @@ class Handoffs(RequestHooks):
         assert request.entry.attempt is not None
         progress = self._progress[request]
         progress.source, progress.last_token_at = request.entry.attempt.group, request.waits_since or clock.monotonic()
-        self._requests.hand_off(request, group)
+        self._requests.relocate(request, Cause.HANDOFF, group)
 
 
 def _shares_kv(request: SglangRequest) -> bool:

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.core.group_load import PdRole
 from sglang_kevlar.core.group_messages import KV_ADDRESS, KV_REUSE_TOKENS, KV_SOURCE
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
-from sglang_kevlar.core.routing import PdRole
 from sglang_kevlar.kv.disaggregation.roles import roles_of, without_unreached
 from sglang_kevlar.kv.disaggregation.transfer_paths import KvEnd, KvPath, kv_path
 from sglang_kevlar.server.failover import SglangFailover

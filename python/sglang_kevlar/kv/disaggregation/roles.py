@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
-from sglang_kevlar.core.routing import PdRole, is_worth_handoff
+from sglang_kevlar.core.group_load import PdRole
+from sglang_kevlar.core.routing import is_worth_handoff
 
 if TYPE_CHECKING:
+    from sglang_kevlar.core.group_load import GroupLoad
     from sglang_kevlar.core.journal import Entry
-    from sglang_kevlar.core.routing import GroupLoad
 
 
 #: A decode group takes a request if it lacks the KV of at most this many tokens, which it recomputes.
@@ -71,6 +72,6 @@ def successor(
         (load.tokens + coming.get(group, 0), group)
         for group, load in groups.items()
         if roles.get(group) == "decode"
-        and (load.fits(tokens + coming.get(group, 0)) or (load.requests == 0 and group not in coming))
+        and (not load.excess(tokens + coming.get(group, 0)) or (load.requests == 0 and group not in coming))
     ]
     return min(free)[1] if free else None

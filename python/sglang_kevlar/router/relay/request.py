@@ -87,6 +87,11 @@ class RelayedRequest(InFlight):
     def delivered_tokens(self) -> int:
         return self.events + self.unrecorded_events()
 
+    @property
+    def adapter(self) -> str | None:
+        fields = self.job.http.fields
+        return str(fields.get("lora_path") or str(fields.get("model")).partition(":")[2]) or None
+
     def context_need(self, full_tokens: int) -> ContextNeed:
         """The prompt may be much shorter than its estimate. A worker that is too small after all says so."""
         if self.job.reason is None:  # a question about a worker

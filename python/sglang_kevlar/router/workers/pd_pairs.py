@@ -20,6 +20,7 @@ import msgspec
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.router.workers.faults import FaultError, queue_full
 from sglang_kevlar.router.workers.http import WorkerHttp, message_of
@@ -166,8 +167,10 @@ class PdPairs:
         """
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
         largest = max((each.max_context_tokens for each in decode.partners if each.serves), default=0)
+        loads = self._router.with_weights(decode.weights).values()
         fitting = {each for each in decode.partners if each.max_context_tokens >= min(tokens, largest)}
-        group = self._router.choose(blocks, tokens, weights=decode.weights, among=fitting)
+        demand = Demand(Cause.ARRIVAL, tokens, 0, blocks)
+        group = self._router.choose(demand, (load for load in loads if load.lifecycle in fitting))
         if group is None:
             raise FaultError(queue_full("no ready prefill worker can transfer KV to its decode worker", is_outage=True))
         worker, bootstrap = self._channels[group], _bootstrap_fields(self._channels[group])
@@ -177,7 +180,7 @@ class PdPairs:
             rank = worker.choose_rank(tokens, lambda: blocks)
         if rank is not None:
             request[worker.server.dp_rank_field] = bootstrap["disagg_prefill_dp_rank"] = rank
-        self._router.started(group, tokens, blocks)
+        self._router.started(group, demand)
         request = {"rid": f"kevlar-{uuid.uuid4().hex}", **request, **bootstrap, "stream": False}
         prefilling = asyncio.ensure_future(worker.compute(prefill.path, request, tokens, prefill.headers))
         inside = True

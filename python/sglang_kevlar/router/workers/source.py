@@ -282,7 +282,8 @@ class ExternalWorkers(GroupSource):
         state = self._states[g.id] = _EpochState(facts, http, WorkerSilence(self._args), ranks)
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
         began, rules = clock.monotonic(), QueueRules.from_flags(facts.info, facts.ranks)
-        self.act(self.table.answers(g, facts.capacity, began, facts.worker_type, facts.places, rules, facts.limits))
+        limits = facts.places, rules, facts.limits, facts.info
+        self.act(self.table.answers(g, facts.capacity, began, facts.worker_type, *limits))
         lifecycle = g.lifecycle
         detectors = (
             wait_for_exit(http, idle),

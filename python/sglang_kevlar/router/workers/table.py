@@ -6,7 +6,9 @@ comes back at the same address begins a new epoch. This module must stay importa
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from itertools import count
+from typing import Any
 
 import msgspec
 
@@ -15,7 +17,7 @@ from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup, WorkerType
 from sglang_kevlar.core.group_limits import UNLIMITED, GroupLimits
-from sglang_kevlar.core.group_messages import QUEUE_RULES, REQUEST_PLACES
+from sglang_kevlar.core.group_messages import QUEUE_RULES, REQUEST_PLACES, cache_info
 from sglang_kevlar.core.membership import Event, GroupTable
 from sglang_kevlar.core.queue_rules import QueueRules
 
@@ -109,13 +111,14 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         places: int = 0,
         rules: QueueRules | None = None,
         limits: GroupLimits = UNLIMITED,
+        flags: Mapping[str, Any] | None = None,
     ) -> list[Event]:
         """Begin an epoch for a worker that passed its probe. ``capacity``, ``places``: see `ServerFacts`."""
         g.role, g.worker_type = "active", worker_type
         g.unreachable_since, g.unfit, g.needs_token_check = None, "", False
         info: dict[str, object] = {} if limits == UNLIMITED else limits._asdict()
         info |= {"max_total_num_tokens": capacity, REQUEST_PLACES: places, QUEUE_RULES: [*(rules or ())]}
-        return self.begins(g, info, now)
+        return self.begins(g, info | cache_info(flags or {}), now)
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
         """Record that the worker is unreachable."""

@@ -1,0 +1,114 @@
+"""What is in flight on one group, and how fast it is: the facts from which `core.placement` decides."""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from typing import Literal
+
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
+from sglang_kevlar.core.prefix_index import PrefixIndex
+from sglang_kevlar.core.step_times import Sample
+
+#: for a worker that does not report the size of its KV cache
+ASSUMED_CAPACITY_TOKENS = 500_000
+#: `Speed` follows so many of the latest samples of decode steps, and needs at least so many.
+STEP_SAMPLES, MIN_STEP_SAMPLES = 128, 16
+
+#: What a group prefers to do under PD disaggregation. Every group can do both.
+PdRole = Literal["prefill", "decode"]
+
+
+@dataclass
+class Speed:
+    """Measured times. Groups with the same hardware share them, or noise would decide between equal groups."""
+
+    prefill_token_s: float = 1 / DEFAULT_TOKENS_PER_S
+    #: the mean decode step, and what one token of context in the batch adds to a step
+    step_s: float = 0.02
+    step_token_s: float = 1e-7
+    steps: deque[Sample] = field(default_factory=lambda: deque(maxlen=STEP_SAMPLES))
+
+    def fit_steps(self) -> None:
+        contexts = [(each.least_context + each.most_context) / 2 for each in self.steps]
+        if len(set(contexts)) >= MIN_STEP_SAMPLES:
+            seconds = [each.step_s for each in self.steps]
+            self.step_s = statistics.fmean(seconds)
+            # Noise may give any slope, but context explains at most a whole step, and never shortens it.
+            most = self.step_s / statistics.fmean(contexts)
+            self.step_token_s = min(most, max(most / 100, statistics.linear_regression(contexts, seconds).slope))
+
+
+@dataclass(eq=False)
+class GroupLoad:
+    """The frontend counts this itself, so it is never out of date."""
+
+    lifecycle: GroupLifecycle
+    #: how many tokens of KV the group can hold (SGLang's max_total_num_tokens); 0 if that is unknown
+    capacity_tokens: int
+    #: how many requests the group runs at once (--max-running-requests); 0 if that is unknown
+    places: int = 0
+    requests: int = 0
+    tokens: int = 0
+    #: with how many LoRA adapters it runs requests at once, of which the base model is one; 0 if it has no limit
+    adapter_slots: int = 0
+    adapters: Counter[str | None] = field(default_factory=Counter)
+    #: how many of this frontend's requests have ended on it
+    ended_requests: int = 0
+    #: ``requests`` at the last polls, because a group's load report is as old as that
+    recent_requests: deque[int] = field(default_factory=lambda: deque(maxlen=4))
+    #: when the prefills that it was sent will be done, by estimate (monotonic time)
+    prefills_end_at: float = 0.0
+    #: the prompts that other groups have replicated to its store
+    stored: PrefixIndex = field(default_factory=PrefixIndex)
+    speed: Speed = field(default_factory=Speed)
+
+    @property
+    def prompts(self) -> PrefixIndex:
+        return self.lifecycle.prompts
+
+    @property
+    def all_requests(self) -> int:
+        """Including the requests of other frontends and clients."""
+        return self.requests + self.lifecycle.foreign_requests
+
+    @property
+    def has_place(self) -> bool:
+        return not self.places or self.all_requests < self.places
+
+    @property
+    def requests_without_place(self) -> int:
+        return max(0, self.all_requests - self.places) if self.places else 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether one more request would have to wait. Our count of tokens does not decide that alone, because it has
+        a shared prefix once for each request."""
+        lacks_kv = self.lifecycle.is_kv_full and self.tokens > self.capacity_tokens
+        return not self.has_place or lacks_kv or self.lifecycle.queued_requests > 0
+
+    @property
+    def slowness(self) -> float:
+        """How many times slower than its ``speed`` the group is. A smaller layout is slower before that is measured."""
+        if (reduced := self.lifecycle.reduced) is None or len(self.speed.steps) >= MIN_STEP_SAMPLES:
+            return self.lifecycle.slowdown
+        return self.lifecycle.slowdown / reduced.share
+
+    def add(self, tokens: int, adapter: str | None) -> None:
+        self.requests += 1
+        self.tokens += tokens
+        self.adapters = self.adapters + Counter([adapter])  # not in place, because a drain plans with copies
+
+    def excess(self, tokens: int) -> float:
+        """With one more request of ``tokens``: by what share the group would exceed its KV pool or its places."""
+        kv_share = (self.tokens + tokens) / (self.capacity_tokens or ASSUMED_CAPACITY_TOKENS)
+        share = max(kv_share, (self.all_requests + 1) / self.places) if self.places else kv_share
+        return share - 1 if share > 1 else 0.0
+
+    def can_run(self, tokens: int, adapter: str | None = None) -> bool:
+        """Whether the group would run a request at once, by our count. An idle group would: a request that is larger
+        than every group would wait for ever otherwise."""
+        lacks_slot = 0 < self.adapter_slots <= len(self.adapters) and adapter not in self.adapters
+        return not (lacks_slot or self.excess(tokens)) or not self.all_requests
