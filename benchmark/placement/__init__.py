@@ -1,0 +1,1 @@
+"""Replays a request trace under our placement and under its baselines. `run.py` is the program."""

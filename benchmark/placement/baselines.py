@@ -1,0 +1,125 @@
+"""The rules that we compare with, each written from its documents, with their default settings.
+
+After a kill, each rule places the replica's requests again at once, and they resume after their last token. The real
+routers do less than that, so the comparison is of placement alone.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import Counter, defaultdict
+
+from placement.engine import Engine, Job
+from placement.traces import TRACE_BLOCK
+
+
+class Baseline:
+    def __init__(self, replicas: int, pool_tokens: int) -> None:
+        self._pool_tokens = pool_tokens
+        self._random = random.Random(0)
+        self.engines = {replica: Engine(pool_tokens, self) for replica in range(replicas)}
+
+    def choose(self, job: Job) -> Engine:
+        raise NotImplementedError
+
+    def submit(self, job: Job) -> None:
+        self.choose(job).submit(job)
+
+    def kill(self, replica: int) -> None:
+        engine = self.engines.pop(replica)
+        engine.kill()
+        for job in engine.jobs:
+            self.submit(job)
+
+    def restart(self, replica: int) -> None:
+        self.engines[replica] = Engine(self._pool_tokens, self)
+
+    def close(self) -> None: ...
+
+    def on_start(self, job: Job) -> None: ...
+
+    def on_tokens(self, jobs: list[Job]) -> None: ...
+
+    def on_pass(self, engine: Engine) -> None: ...
+
+    def _cheapest(self, costs: dict[Engine, float]) -> Engine:
+        least = min(costs.values())
+        return self._random.choice([engine for engine, cost in costs.items() if cost == least])
+
+
+class RoundRobin(Baseline):
+    """As SGLang's ``--dp-size``."""
+
+    def __init__(self, replicas: int, pool_tokens: int) -> None:
+        super().__init__(replicas, pool_tokens)
+        self._turns = itertools.cycle(range(replicas))
+
+    def choose(self, job: Job) -> Engine:
+        return next(self.engines[replica] for replica in self._turns if replica in self.engines)
+
+
+class CacheAware(Baseline):
+    """sglang-router's ``cache_aware``, from the description at the top of its ``cache_aware.rs``.
+
+    The router remembers where it has sent each prefix, and does not learn of evictions. For a prompt without a match,
+    earlier descriptions name the worker with the smallest tree, and later ones the least loaded worker, as here.
+    """
+
+    CACHE_THRESHOLD, BALANCE_ABS_THRESHOLD, BALANCE_REL_THRESHOLD = 0.3, 64, 1.5
+
+    def __init__(self, replicas: int, pool_tokens: int) -> None:
+        super().__init__(replicas, pool_tokens)
+        self._sent_to: dict[int, Engine] = {}
+
+    def choose(self, job: Job) -> Engine:
+        loads: dict[Engine, float] = {engine: len(engine.jobs) for engine in self.engines.values()}
+        most, least, blocks = max(loads.values()), min(loads.values()), job.row.hash_ids
+        is_imbalanced = most - least > self.BALANCE_ABS_THRESHOLD and most > self.BALANCE_REL_THRESHOLD * least
+        matched = [*itertools.takewhile(lambda block: self._sent_to.get(block) in loads, blocks)]
+        if is_imbalanced or len(matched) * TRACE_BLOCK <= self.CACHE_THRESHOLD * job.row.prompt_tokens:
+            engine = self._cheapest(loads)
+        else:
+            engine = self._sent_to[matched[-1]]
+        self._sent_to.update(dict.fromkeys(blocks, engine))
+        return engine
+
+
+class Dynamo(Baseline):
+    """The cost of Dynamo's KV router, from its page "Router Design", with an overlap weight of 1 and temperature 0.
+
+    A worker costs the tokens that it has to prefill plus the KV of its active requests, both with the new request. The
+    router knows each cache exactly, as with KV events that have no delay.
+    """
+
+    def __init__(self, replicas: int, pool_tokens: int) -> None:
+        super().__init__(replicas, pool_tokens)
+        self._active_blocks: defaultdict[Engine, Counter[int]] = defaultdict(Counter)
+        #: the uncached tokens of each request, until its first token
+        self._prefills: defaultdict[Engine, dict[Job, int]] = defaultdict(dict)
+        self._engine_of: dict[Job, Engine] = {}
+
+    def choose(self, job: Job) -> Engine:
+        engine = self._cheapest({engine: self._cost(job, engine) for engine in self.engines.values()})
+        self._engine_of[job] = engine
+        self._active_blocks[engine].update(job.row.hash_ids)
+        self._prefills[engine][job] = job.context_tokens - engine.cache.cached_tokens(job.row)
+        return engine
+
+    def _cost(self, job: Job, engine: Engine) -> float:
+        prefill = sum(self._prefills[engine].values()) + job.context_tokens - engine.cache.cached_tokens(job.row)
+        active, blocks = self._active_blocks[engine], job.row.hash_ids
+        shared = sum(1 for _ in itertools.takewhile(active.__contains__, blocks))
+        decode = TRACE_BLOCK * (len(active) + len(blocks) - shared) + sum(each.generated for each in engine.decoding)
+        return prefill + decode
+
+    def on_tokens(self, jobs: list[Job]) -> None:
+        for job in jobs:
+            engine = self._engine_of[job]
+            self._prefills[engine].pop(job, None)
+            if job.generated >= job.row.output_tokens:
+                active = self._active_blocks[engine]
+                for block in job.row.hash_ids:
+                    active[block] -= 1
+                    if not active[block]:
+                        del active[block]
