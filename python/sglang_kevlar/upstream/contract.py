@@ -246,7 +246,7 @@ def _class_shape(cls: type) -> Shape:
 def _function_shape(function: Any) -> Shape:
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except (TypeError, ValueError, NameError):  # msgspec resolves annotations that only a type checker can
         return Shape()
     named = tuple(p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD))
     return Shape(parameters=named, open_ended=any(p.kind is p.VAR_KEYWORD for p in parameters))

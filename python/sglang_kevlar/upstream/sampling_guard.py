@@ -82,6 +82,17 @@ def guard_with_torch(logits: torch.Tensor) -> torch.Tensor | None:
     return torch.where(peak < 0, IMPOSSIBLE, NON_FINITE).masked_fill_(possible, 0)
 
 
+def guard_shard(logits: torch.Tensor, group: Any) -> torch.Tensor:
+    """Like `guard`, for a rank's part of the vocabulary. A collective call in ``group``, whose ranks must abort alike.
+
+    SGLang shards only logits that no request has restricted, so a row can be non-finite, but never impossible.
+    """
+    is_finite = logits.amax(dim=-1, keepdim=True) < MAX_ABS_LOGIT
+    is_invalid = group.all_reduce((~is_finite).float()) > 0
+    logits.masked_fill_(is_invalid, 0.0)
+    return is_invalid * NON_FINITE
+
+
 def has_kernels(device: str) -> bool:
     return device == "cuda" and bool(torch.version.cuda) and contract.holds("sampling-kernel")
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import os
 from array import array
+from collections.abc import Generator
 from statistics import fmean
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -16,6 +17,7 @@ from sglang_kevlar.worker.interfaces import CheckSteps
 from sglang_kevlar.worker.messages import as_resumed
 from sglang_kevlar.worker.self_check import (
     CannotCheckError,
+    InconclusiveError,
     WrongResultError,
     abort_message,
     greedy,
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 _NAN_VARIABLES = ("SGLANG_SANITIZE_NAN_LOGITS", "SGLANG_ENABLE_NAN_LOGITS_CHECK", "SGLANG_ENABLE_ASYNC_ASSERT")
 #: a logit bias that decides the token
 _DECISIVE_BIAS = 10_000.0
+_GUARDED_TOKENS = 3
 _DELIVERED_TOKENS = 4
 #: Forced decode may differ from its control by this multiple of what the control differs from a prefill.
 _ROUNDING_MULTIPLE = 2.0
@@ -57,18 +60,31 @@ def check_sampling_kernel(device: str, vocabulary: int) -> CheckSteps:
 
 
 def check_sampling_guard(scheduler: Scheduler) -> CheckSteps:
-    """Of two requests in one batch, only the one with a NaN logit must fail."""
+    """Of two requests in one batch, only the one with a NaN logit must fail, in a prefill and in a decode step."""
     if own_handling := [name for name in _NAN_VARIABLES if os.environ.get(name, "").lower() not in ("", "0", "false")]:
         raise CannotCheckError(f"with {own_handling[0]} SGLang handles a NaN logit first")
     prompt = prompt_for(scheduler)
-    token = prompt[-1]
-    healthy, broken = yield [greedy(prompt, 1, logit_bias={str(token): bias}) for bias in (_DECISIVE_BIAS, math.nan)]
+    if not (yield from _fails_alone(scheduler, prompt, greedy(prompt, 1, logit_bias={str(prompt[-1]): math.nan}))):
+        raise WrongResultError("a request with a NaN logit got a token")
+    # A repetition penalty applies only to tokens of the output, so this NaN first appears in a decode step.
+    if not (yield from _fails_alone(scheduler, prompt, greedy(prompt, _GUARDED_TOKENS, repetition_penalty=math.nan))):
+        if scheduler.spec_algorithm.is_none():
+            raise WrongResultError("a request with a NaN logit in a decode step got a token")
+        # The guard stays on, because it protects the prefills.
+        raise InconclusiveError("a NaN logit goes unnoticed when this algorithm verifies its drafts")
+
+
+def _fails_alone(
+    scheduler: Scheduler, prompt: array[int], broken: TokenizedGenerateReqInput
+) -> Generator[list[Any], list[Req], bool]:
+    """Whether ``broken`` is aborted. Raises an error unless the healthy request in its batch gets its tokens."""
+    token, length = prompt[-1], broken.sampling_params.max_new_tokens
+    healthy, result = yield [greedy(prompt, length, logit_bias={str(token): _DECISIVE_BIAS}), broken]
     if abort_message(healthy) is not None and not scheduler.spec_algorithm.is_none():
         raise CannotCheckError(f"this algorithm may not support a logit bias: {abort_message(healthy)}")
-    if abort_message(healthy) is not None or list(healthy.output_ids) != [token]:
+    if abort_message(healthy) is not None or set(healthy.output_ids) != {token}:
         raise WrongResultError(f"a healthy request got {abort_message(healthy) or list(healthy.output_ids)}")
-    if abort_message(broken) is None:
-        raise WrongResultError("a request with a NaN logit got a token")
+    return abort_message(result) is not None
 
 
 def check_forced_decode(scheduler: Scheduler) -> CheckSteps:

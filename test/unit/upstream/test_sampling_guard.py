@@ -144,6 +144,46 @@ def test_only_the_invalid_token_of_a_draft_path_is_marked() -> None:
     assert tokens.tolist() == [1, 2, 3, 4, 5, 6]
 
 
+def verify_block(logits: list[list[float]], accepted: list[int], layout: Any = None) -> list[int]:
+    """The tokens of a step of DFLASH, DSPARK or DFLY with two rows for each request, as the scheduler gets them."""
+    from sglang.srt.model_executor.forward_mode import ForwardMode
+    from sglang.srt.sampling.sampling_pipeline import VerifyStep
+    from sglang.srt.sampling.verify_accept import BlockAccept
+    from sglang.srt.sampling.verify_rows import VerifyRows
+
+    facts = SimpleNamespace(edits_logits=False, custom_logit_processor=False)
+    info = SimpleNamespace(facts=facts, penalties=None)
+    batch = SimpleNamespace(sampling_info=info, forward_mode=ForwardMode.TARGET_VERIFY, return_logprob=False)
+    tokens, lengths = torch.ones(len(accepted), 2, dtype=torch.int64), torch.tensor(accepted)
+    step = VerifyStep(batch, VerifyRows.block(tokens), watermark=None)
+    output = SimpleNamespace(next_token_logits=torch.tensor(logits), next_token_logits_layout=layout)
+
+    guarded, _ = hook("VerifyStep.adjust")(VerifyStep.adjust, step, output, host_tree=None, barrier=None)
+    assert guarded.isfinite().all()
+    accept = BlockAccept(tokens, lengths, lengths - 1, tokens[:, -1], lengths)
+    hook("VerifyStep.commit")(VerifyStep.commit, step, accept, logits_output=output)
+    result = SimpleNamespace(logits_output=output, next_token_ids=tokens.flatten())
+    sampling_guard._mark(result)
+    return result.next_token_ids.tolist()
+
+
+@only_on("v1_0", "the verification of blocks is guarded from SGLang 1.0 on")
+def test_an_invalid_row_of_a_block_of_drafts_is_marked_only_if_it_yields_a_token() -> None:
+    valid, nan, masked = [0.0, 1.0], [0.0, NAN], [NOTHING, NOTHING]
+    tokens = verify_block([valid, nan, valid, nan, masked, valid], accepted=[2, 1, 1])
+    assert tokens == [1, sampling_guard.NON_FINITE, 1, 1, sampling_guard.IMPOSSIBLE, 1]
+    assert verify_block([valid, valid], accepted=[2]) == [1, 1]
+
+
+@only_on("v1_0", "the verification of blocks is guarded from SGLang 1.0 on")
+def test_a_nan_in_any_shard_of_the_vocabulary_marks_its_row() -> None:
+    invalid_on_other_rank = torch.tensor([[0.0], [0.0], [0.0], [1.0]])
+    group = SimpleNamespace(all_reduce=lambda own: own + invalid_on_other_rank)
+    layout = SimpleNamespace(kind="vocab", process_group=lambda: group)
+    tokens = verify_block([[0.0], [NAN], [0.0], [0.0]], accepted=[2, 2], layout=layout)
+    assert tokens == [1, sampling_guard.NON_FINITE, 1, sampling_guard.NON_FINITE]
+
+
 class Orchestrator(SimpleNamespace):
     """Unlike SimpleNamespace, this class supports weak references."""
 

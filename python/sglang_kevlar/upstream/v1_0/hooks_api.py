@@ -12,6 +12,7 @@ from sglang_kevlar.upstream.logit_processors import GuardedProcessor
 _REQ = "sglang.srt.managers.req.Req"
 _PROCESSOR = "sglang.srt.sampling.custom_logit_processor.CustomLogitProcessor"
 _PENALTIES = "sglang.srt.sampling.penalties.PenaltyRows"
+_VERIFY_STEP = "sglang.srt.sampling.sampling_pipeline.VerifyStep"
 
 
 def hooks() -> list[Hook]:
@@ -20,6 +21,8 @@ def hooks() -> list[Hook]:
         Hook(f"{_PROCESSOR}.from_str", _guard_processor, AFTER, "logit-processor-guard"),
         Hook(f"{_PENALTIES}._build_logit_penalties", _allow_stop_tokens, AFTER, "sampling-guard"),
         Hook(f"{SAMPLER}.forward", _guard_and_sample, AROUND, "sampling-guard", stays=True),
+        Hook(f"{_VERIFY_STEP}.adjust", _guard_block, AROUND, "sampling-guard"),
+        Hook(f"{_VERIFY_STEP}.commit", _keep_accepted_markers, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._accept_grammar_tokens", _accept_possible, AROUND, "sampling-guard"),
         Hook(f"{RESULTS}._apply_prefill_grammar", _accept_first, AROUND, "sampling-guard"),
         Hook(f"{_REQ}.bind_multimodal_cache_namespace", _key_media_by_tokens, AROUND, "kv-reuse"),
@@ -49,6 +52,28 @@ def _guard_and_sample(
             logits.clamp_(max=sampling_guard.CERTAIN)
         logits_output.kevlar_impossible = sampling_guard.guard(logits)
     return original(sampler, logits_output, info, *args, **options)
+
+
+def _guard_block(original: Callable[..., Any], step: Any, logits_output: Any, **options: Any) -> Any:
+    """DFLASH, DSPARK and DFLY verify a block of drafts without the sampler. Trees are guarded in `verification`."""
+    logits, info = original(step, logits_output, **options)
+    if step.rows.is_block and logits is not None and not step.batch.forward_mode.is_idle():
+        layout = logits_output.next_token_logits_layout
+        if layout is not None and layout.kind == "vocab":
+            logits_output.kevlar_block_markers = sampling_guard.guard_shard(logits, layout.process_group())
+        else:
+            if info.facts.custom_logit_processor:
+                logits.clamp_(max=sampling_guard.CERTAIN)
+            logits_output.kevlar_block_markers = sampling_guard.guard(logits)
+    return logits, info
+
+
+def _keep_accepted_markers(original: Callable[..., Any], step: Any, accept: Any, *, logits_output: Any) -> Any:
+    """The rows after a rejected draft yield no token, so they abort no request."""
+    accept = original(step, accept, logits_output=logits_output)
+    if (markers := vars(logits_output).pop("kevlar_block_markers", None)) is not None:
+        logits_output.kevlar_impossible = markers.view(accept.tokens.shape) * accept.accept_mask()
+    return accept
 
 
 def _accept_possible(original: Callable[..., Any], processor: Any, req: Any, tokens: int | list[int]) -> Any:
