@@ -66,8 +66,8 @@ second shows what happens to in-flight requests when their worker group fails:
 "Tested by" names a test that ran with the feature. Without one, the outcome is **expected** from reading the code, and
 not known. At startup, the server logs one warning about untested features.
 
-Models with sparse attention are untested too. They get [KV cache replication](../guides/tuning.md#kv-cache-replication)
-only if the self-check proves its result.
+Models with sparse attention, DFLASH and DSPARK were tested only with stand-ins for their CUDA kernels. Sparse attention
+gets [KV cache replication](../guides/tuning.md#kv-cache-replication) only if the self-check proves its result.
 """
 
 #: The documented commands, by section heading.

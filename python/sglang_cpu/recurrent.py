@@ -106,7 +106,8 @@ def _convolved(inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | 
         out += inputs[step : step + count] * weight[:, step]
     if bias is not None:
         out += bias
-    return exactly(silu, out) if activation in ("silu", "swish", True) else out
+    # Weights may be in float32 beside inputs in bf16, and a decode step must round as a prefill does.
+    return (exactly(silu, out) if activation in ("silu", "swish", True) else out).to(inputs.dtype)
 
 
 def norm_before_gate(self: Any, x: torch.Tensor, z: torch.Tensor | None = None) -> torch.Tensor:

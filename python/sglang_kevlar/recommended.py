@@ -21,11 +21,31 @@ from sglang_kevlar.config.support_table import KINDS, SERVED
 from sglang_kevlar.kv.replication import support
 from sglang_kevlar.upstream.releases import SUPPORTED
 
-#: Models whose architecture was tested with a tiny, randomly initialized model, and the failover test that did so.
-RAN: dict[str, str] = {
-    "Granite-4.2-30b": "test/e2e/test_architectures.py",
-    "Qwen3.8-27B": "test/e2e/test_qwen3_5.py",
+#: Models whose architecture was tested through a kill with a tiny, randomly initialized model, and the draft algorithms
+#: that it had. The test runs on a CPU, with stand-ins for the CUDA kernels.
+TESTED_DRAFTS: dict[str, tuple[str, ...]] = {
+    "DaisyRose-27B": ("DSPARK",),
+    "DeepSeek-V4-Pro-0813": ("DSPARK",),
+    "DeepSeek-V4.1-Flash-1017": ("DSPARK",),
+    "ERNIE-5.5-Flash-Preview": ("DSPARK",),
+    "Flint-40B": (),
+    "GLM-5.3": ("EAGLE",),
+    "GLM-5.3-Flash": ("EAGLE",),
+    "GigaChat4": ("DFLASH", "EAGLE"),
+    "Granite-4.2-30b": (),
+    "K2-Horizon-375B": (),
+    "Kimi-K3": ("DSPARK",),
+    "Kimi-K3.1-Pro": ("DFLASH",),
+    "Ling-3.1-flash": ("NEXTN",),
+    "Ling-3.2-air": (),
+    "MiniMax-M3.1-Flash": ("DSPARK",),
+    "Muse-Spark-Open": ("DFLASH",),
+    "Nemotron-3.5-Super-VL": ("EAGLE",),
+    "Qwen3.8-27B": ("DSPARK",),
+    "Qwen3.8-Flash-Next": ("NEXTN",),
 }
+#: The failover test of each of these models.
+RAN: dict[str, str] = dict.fromkeys(TESTED_DRAFTS, "test/e2e/test_recommended_architectures.py")
 
 #: The report describes one host with this many GPUs.
 HOST_GPUS = 8
@@ -66,6 +86,12 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True):
     def has_one_replica(self) -> bool:
         return group_count.groups_that_fit(group_count.GroupNeeds(ranks=self.gpus), HOST_GPUS) == 1
 
+    @property
+    def has_tested_architecture(self) -> bool:
+        """With the command's draft algorithm, if it has one."""
+        algorithm = self.server_args.get("speculative_algorithm")
+        return self.model in RAN and (algorithm is None or algorithm in TESTED_DRAFTS.get(self.model, ()))
+
     def replication(self) -> support.Decision:
         """What the ranks decide at startup. A lone replica replicates to its own host's memory."""
         if self.why_no_kv_reuse or self.setup is None:
@@ -97,9 +123,11 @@ def judge(command: Command) -> tuple[Outcome, str]:
     if refused := support_matrix.refusals(given, {}, support_matrix.fields_of(SUPPORTED[-1])):
         return "refused", "; ".join(refused)
     rows = [row for row in SERVED if (row.applies or bool)(given(row.field))]
+    if command.has_tested_architecture:  # that test covers the draft algorithm
+        rows = [row for row in rows if row.field != "speculative_algorithm"]
     untested = [support_matrix.option(row.field) for row in rows if not row.ran]
-    if command.model not in RAN:
-        untested.insert(0, "its architecture")
+    if not command.has_tested_architecture:
+        untested.insert(0, "its architecture with this draft algorithm" if command.model in RAN else "its architecture")
     if untested:
         return "may start, never ran", ", ".join(untested)
     tests = [RAN[command.model], *(row.ran for row in rows)]
@@ -119,7 +147,7 @@ class GpuCounts(msgspec.Struct, frozen=True):
     one_replica: int
     #: Those of ``one_replica`` that cannot restart on fewer GPUs of any size.
     outage: int
-    #: Those of ``replicated`` whose kind of KV pool ran end to end in a test. The others rest on the self-check.
+    #: Those of ``replicated`` whose kind of KV pool ran end to end without stand-ins. Others rest on the self-check.
     end_to_end: int
 
 
@@ -165,13 +193,15 @@ def report(model: str = "") -> str:
         outlook = "" if outcome == "refused" else f". Expected on {HOST_GPUS} GPUs: {_gpu_outlook(command)}"
         lines.append(f"{command.model} ({command.mode}): {outcome}: {why}{outlook}")
     found, on_gpus = counts(model), gpu_counts(model)
+    architectures = sum(command.has_tested_architecture for command in commands(model))
     lines.append(
         f"{len(lines)} commands: {', '.join(f'{found[outcome]} {outcome}' for outcome in OUTCOMES)}. "
+        f"For {architectures}, the architecture ran through a kill on a CPU, with stand-ins for the CUDA kernels. "
         f"Expected on {HOST_GPUS} GPUs: {on_gpus.replicated} with KV cache replication, "
         f"{on_gpus.one_replica} with one replica, "
         f"{on_gpus.outage} for which a lost GPU is an outage by the estimated size of the weights. "
         f"Of those with replication, {on_gpus.end_to_end} have a kind of KV "
-        "pool that ran end to end with a tiny model; the others rest on the self-check"
+        "pool that ran end to end without stand-ins; the others rest on the self-check"
     )
     return "\n".join(lines) + "\n"
 

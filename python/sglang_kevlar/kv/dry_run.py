@@ -22,8 +22,8 @@ def replication_outlook(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     if decision.ran_end_to_end:
         return f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) ran end to end with a tiny model"
     return (
-        f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) never ran end to end, so it is replicated "
-        "only if the self-check at startup proves the result"
+        f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) ran only with stand-in kernels, so it is "
+        "replicated only if the self-check at startup proves the result"
     )
 
 

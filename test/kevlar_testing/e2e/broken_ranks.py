@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from kevlar_testing import warm
-from kevlar_testing.e2e import garbage, hybrid_drafts, planted_faults, planted_models, step_calls
+from kevlar_testing import stand_ins, warm
+from kevlar_testing.e2e import garbage, hybrid_drafts, ordered_faults, planted_faults, planted_models, step_calls
 from sglang_cpu import pacing
 from sglang_kevlar.core import prefill_time
 from sglang_kevlar.kv.replication import (
@@ -315,6 +315,12 @@ def with_hybrid_drafts() -> None:
         return forward(*args, **options)
 
     forward, ModelRunner.forward = ModelRunner.forward, forward_with_kernels
+
+
+def with_stand_ins() -> None:
+    """Not broken until the test orders a fault: see `recommended_kills`."""
+    stand_ins.install(os.environ["KEVLAR_TEST_STAND_INS"].split())
+    ordered_faults.install()
 
 
 def paced_copies() -> None:

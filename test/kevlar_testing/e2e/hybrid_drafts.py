@@ -36,22 +36,22 @@ def install() -> None:
     from sglang.srt.layers.attention import hybrid_linear_attn_backend
     from sglang.srt.layers.attention.linear.gdn_backend import GDNKernelDispatcher
 
-    GDNKernelDispatcher.verify_conv_update = property(lambda _: _convolve)  # hides each dispatcher's own
-    GDNKernelDispatcher.target_verify = staticmethod(_verify)
+    GDNKernelDispatcher.verify_conv_update = property(lambda _: convolve)  # hides each dispatcher's own
+    GDNKernelDispatcher.target_verify = staticmethod(verify)
     hybrid_linear_attn_backend.scatter_mamba_states_after_mtp_verify = _commit
 
 
-def _convolve(x: torch.Tensor, states: torch.Tensor, weight: Any, bias: Any, activation: Any, **rest: Any) -> Any:
+def convolve(x: torch.Tensor, states: torch.Tensor, weight: Any, bias: Any, activation: Any, **rest: Any) -> Any:
     """``x``: (requests, channels, drafts). The state after each draft goes to the scratch memory."""
     state, outputs = states[rest["conv_state_indices"].long()], []
     for step in range(x.shape[2]):
         own = torch.arange(len(x))
         outputs.append(recurrent.convolve_tokens(x[..., step], state, weight, bias, activation, None, own))
-        rest["intermediate_conv_window"][rest["intermediate_state_indices"].long(), step] = state
+        rest["intermediate_conv_window"][rest["intermediate_state_indices"][: len(x)].long(), step] = state
     return torch.stack(outputs, 1).transpose(1, 2)
 
 
-def _verify(A_log: Any, dt_bias: Any, q: Any, k: Any, v: Any, a: Any, b: Any, **rest: Any) -> torch.Tensor:
+def verify(A_log: Any, dt_bias: Any, q: Any, k: Any, v: Any, a: Any, b: Any, **rest: Any) -> torch.Tensor:
     steps = rest["cache_steps"]
     requests = q.shape[1] // steps
     decay, beta = linear_attention.gates(A_log, a, b, dt_bias)

@@ -34,6 +34,13 @@ def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
     assert f"for {found.outage} a lost GPU is an outage" in text
 
 
+@pytest.mark.parametrize("page", ["README.md", "docs/reference/limits.md"])
+def test_pages_count_the_tested_architectures_and_name_the_stand_ins(page):
+    count = sum(command.has_tested_architecture for command in recommended.commands())
+    claim = f"For {count}, the architecture ran through a kill on a CPU, with stand-ins for the CUDA kernels"
+    assert claim in " ".join((ROOT / page).read_text().split()) and claim in recommended.report()
+
+
 def test_the_table_of_the_limits_page_is_current():
     found, text = recommended.gpu_counts(), (ROOT / "docs/reference/limits.md").read_text()
     accepted = [command for command in recommended.commands() if recommended.judge(command)[0] != "refused"]
@@ -95,5 +102,8 @@ def test_a_recommended_command_is_judged_by_its_model_and_its_flags(monkeypatch)
     monkeypatch.setitem(recommended.RAN, "m", "test/e2e/test_architectures.py")
     assert judged() == ("ran here with a tiny model", "test/e2e/test_architectures.py")
     assert judged(dcp_size=8) == ("may start, never ran", "--dcp-size")
+    assert judged(speculative_algorithm="EAGLE")[1] == "its architecture with this draft algorithm"
+    monkeypatch.setitem(recommended.TESTED_DRAFTS, "m", ("DSPARK",))
+    assert judged(speculative_algorithm="DSPARK")[0] == "ran here with a tiny model"
     outcome, why = judged(dcp_size=8, grpc_port=5000)
     assert outcome == "refused" and why.startswith("--grpc-port 5000: ")

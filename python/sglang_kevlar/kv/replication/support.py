@@ -13,7 +13,7 @@ from typing import Any
 PLAIN_POOLS = frozenset({"MHATokenToKVPool", "MLATokenToKVPool"})
 #: the pools through which a test resumes a model
 END_TO_END_POOLS = PLAIN_POOLS | {"HybridLinearKVPool", "SWAKVPool"}
-#: The others have only made a round trip without a model, because their attention needs a GPU.
+#: The others have run only with stand-ins for their CUDA kernels, which may keep state that the stand-ins do not.
 POOLS = END_TO_END_POOLS | {
     "DSATokenToKVPool",
     "DeepSeekV4TokenToKVPool",
