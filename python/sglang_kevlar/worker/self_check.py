@@ -62,11 +62,16 @@ class NextStepReq:
     """The first rank has finished the requests of the current step."""
 
 
+def encode(scheduler: Scheduler, text: str) -> list[int]:
+    """Without a tokenizer, each byte is a token."""
+    tokens = text.encode() if scheduler.tokenizer is None else scheduler.tokenizer.encode(text)
+    return [token % scheduler.model_config.vocab_size for token in tokens]
+
+
 def prompt_for(scheduler: Scheduler, tokens: int = MIN_PROMPT_TOKENS) -> array[int]:
     """At least so many tokens, in whole pages."""
-    text = _TEXT.encode() if scheduler.tokenizer is None else scheduler.tokenizer.encode(_TEXT)
     length = math.ceil(tokens / scheduler.page_size) * scheduler.page_size
-    return array("q", (text[at % len(text)] % scheduler.model_config.vocab_size for at in range(length)))
+    return array("q", itertools.islice(itertools.cycle(encode(scheduler, _TEXT)), length))
 
 
 def new_rid() -> str:

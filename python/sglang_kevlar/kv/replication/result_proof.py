@@ -1,14 +1,12 @@
 """Proves that a model predicts after a promotion what it predicts after an ordinary prefix hit.
 
-Equal bytes do not show that: a model may keep state that no description of its pool names. All differences are in nats.
+Equal bytes do not show that: a model may keep state that no description of its pool names.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-from array import array
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -16,25 +14,20 @@ import torch
 
 from sglang_kevlar.kv.replication.description import Part
 from sglang_kevlar.kv.replication.loopback_trial import Context, LoopbackTrial, Steps
+from sglang_kevlar.kv.replication.planted_facts import SPAN_MULTIPLE, tails_of
+from sglang_kevlar.kv.replication.proof_scores import (
+    CONTROL_MULTIPLE,
+    REPEATED_HITS,
+    Scores,
+    Tolerance,
+    tolerance_of,
+    widest,
+)
 from sglang_kevlar.worker.collectives import gather_from_ranks
 from sglang_kevlar.worker.self_check import MIN_PROMPT_TOKENS, WrongResultError, abort_message
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req
-
-#: Each request of a hit quotes so many tokens from another place in the context. A short quote is sensitive to the
-#: last state. A long one makes a trained model attend to that place, which an indexer must therefore select.
-QUOTED_TOKENS = (0, 4, 8, 12)
-#: how many ordinary hits, each in other slots, show how much rounding changes logprobs
-REPEATED_HITS = 3
-#: the tolerance is this multiple of their largest difference
-ROUNDING_MULTIPLE = 4.0
-#: The lowest tolerances, since hits may repeat exactly by chance.
-FLOAT32_TOLERANCE, HALF_TOLERANCE = 1e-5, 0.01
-#: a control must differ by this multiple of the tolerance
-CONTROL_MULTIPLE = 3.0
-#: Lower logprobs count as this value. Models mask some tokens with -inf or huge negative logits.
-MIN_LOGPROB = -50.0
 
 
 def selected_tokens(config: Any) -> int:
@@ -54,19 +47,8 @@ def selected_tokens(config: Any) -> int:
     )
 
 
-def difference(one: np.ndarray, other: np.ndarray) -> float:
-    """The mean difference of two hits' logprobs, in the request where it is largest. NaN gives infinity."""
-    gaps = np.abs(np.maximum(one, MIN_LOGPROB) - np.maximum(other, MIN_LOGPROB))
-    return math.inf if np.isnan(gaps).any() else float(gaps.mean(axis=1).max())
-
-
-def tolerance_of(repeated: Sequence[np.ndarray], lowest: float) -> float:
-    return max(lowest, ROUNDING_MULTIPLE * max(itertools.starmap(difference, itertools.combinations(repeated, 2))))
-
-
 class Hit(NamedTuple):
-    #: (requests, tokens); NaN for a request that has failed
-    logprobs: np.ndarray
+    scores: Scores
     #: whether on all ranks each request found exactly the context cached
     is_hit: bool
     #: whether on all ranks each request has logprobs
@@ -78,7 +60,7 @@ class ResultProof:
         """A collective call."""
         self._trial, config, checkpoints = trial, trial.scheduler.model_config, trial.promoter.checkpoints
         description = trial.promoter.description
-        self._lowest_tolerance = FLOAT32_TOLERANCE if config.dtype == torch.float32 else HALF_TOLERANCE
+        self._is_float32 = config.dtype == torch.float32
         window = 0 if checkpoints is None else checkpoints.window_tokens
         # Pipeline stages may have different parts.
         spans, names = zip(
@@ -86,7 +68,7 @@ class ResultProof:
         )
         #: the window or the indexer's top-k, which the context must exceed
         self._span_tokens = max(*spans, selected_tokens(config.hf_text_config))
-        self.wanted_tokens = max(MIN_PROMPT_TOKENS, 2 * self._span_tokens)
+        self.wanted_tokens = max(MIN_PROMPT_TOKENS, SPAN_MULTIPLE * self._span_tokens)
         distinct = [*dict.fromkeys(itertools.chain(*names))]
         #: the names of the parts that a control leaves out
         self._controls = distinct if len(distinct) > 1 or not description.ran_end_to_end else []
@@ -94,24 +76,18 @@ class ResultProof:
     def hit(self, context: Context) -> Steps[Hit]:
         """The next logprobs after a cached context."""
         trial = self._trial
-        # Each tail begins with a token of its own, so that no request finds more than the context cached.
         firsts = (token for token in trial.vocabulary if token not in trial.following(context))
-        requests = []
-        for number, (first, count) in enumerate(zip(firsts, QUOTED_TOKENS, strict=False)):
-            start = context.length * (len(QUOTED_TOKENS) - 1 - number) // len(QUOTED_TOKENS)
-            request = trial.request_after(context, array("q", [first]) + context.tokens[start : start + count])
-            request.return_logprob, request.token_ids_logprob = True, trial.vocabulary
-            requests.append(request)
-        reqs = yield requests[: trial.scheduler.max_queued_requests]
-        logprobs = np.array([self._logprobs_of(req) for req in reqs])
+        tails = tails_of(context.facts, firsts)[: trial.scheduler.max_queued_requests]
+        answers = [fact.answer for fact in context.facts[: len(tails) - 1]]
+        scored = [*answers, *sorted(set(context.tokens[: context.length]))]
+        requests = [trial.request_after(context, tail) for tail in tails]
+        for request in requests:
+            request.return_logprob, request.token_ids_logprob = True, scored
+        reqs = yield requests
+        logprobs = np.array([_logprobs_of(req, len(scored)) for req in reqs])
         is_hit = all(req.cached_tokens_device == context.length for req in reqs)
         hits, finite = zip(*gather_from_ranks((is_hit, not np.isnan(logprobs).any())), strict=True)
-        return Hit(logprobs, all(hits), all(finite))
-
-    def _logprobs_of(self, req: Req) -> list[float]:
-        if abort_message(req) is not None or not req.logprob.output_token_ids_logprobs_val:
-            return [math.nan] * len(self._trial.vocabulary)
-        return [*map(float, req.logprob.output_token_ids_logprobs_val[0])]
+        return Hit(Scores(logprobs[:, len(answers) :], logprobs[1:, : len(answers)].diagonal()), all(hits), all(finite))
 
     def stale_values(self, other: Context) -> list[tuple[Part, list[torch.Tensor]]]:
         """For the controls: what ``other``, which is cached, leaves in the slots of a part that is not promoted."""
@@ -128,34 +104,43 @@ class ResultProof:
         promoted = yield from self.hit(context)
         if not promoted.is_hit:
             raise WrongResultError("a request did not find its promoted context")
-        found = max(gather_from_ranks(difference(ordinary.logprobs, promoted.logprobs)))
-        tolerance = self._lowest_tolerance
-        if found > tolerance or self._controls:
-            tolerance = yield from self._tolerance(context)
-        rounding = f"rounding explains {tolerance:.2g}"
-        if found > tolerance:
-            off_by = f"logprobs after a promotion are off by {found:.2g} nats"
-            raise WrongResultError(f"the model keeps state that is not replicated: {off_by}; {rounding}")
+        tolerance = self._tolerance(ordinary, [])
+        if self._controls or max(_multiples(tolerance, ordinary, promoted)) > 1:
+            tolerance = self._tolerance(ordinary, (yield from self._repeated_hits(context)))
+        if (found := max(_multiples(tolerance, ordinary, promoted))) > 1:
+            off_by = f"logprobs after a promotion are off by {found:.2g} times what rounding explains"
+            raise WrongResultError(f"the model keeps state that is not replicated: {off_by}")
         for name in self._controls:
-            control = yield from self._control(context, ordinary, [each for each in stale if each[0].name == name])
-            if control <= CONTROL_MULTIPLE * tolerance:
-                return f"without the {name}, logprobs differ by only {control:.2g} nats; {rounding}"
+            control = yield from self._control(context, [each for each in stale if each[0].name == name])
+            if (found := min(_multiples(tolerance, ordinary, control)) if control.is_hit else 0) <= CONTROL_MULTIPLE:
+                return f"without the {name}, logprobs are off by only {found:.2g} times what rounding explains"
         if context.length <= self._span_tokens:
             return f"no context of more than {self._span_tokens} tokens fits into the KV pool and --shadow-memory"
         return ""
 
-    def _tolerance(self, context: Context) -> Steps[float]:
+    def _tolerance(self, ordinary: Hit, repeated: list[Scores]) -> Tolerance:
+        return widest(gather_from_ranks(tolerance_of(ordinary.scores, repeated, self._is_float32)))
+
+    def _repeated_hits(self, context: Context) -> Steps[list[Scores]]:
         hits = []
         for _ in range(REPEATED_HITS):
             hits.append((yield from self.hit((yield from self._trial.prefill_again(context)))))
-        usable = [hit.logprobs for hit in hits if hit.is_hit and hit.has_logprobs]
-        own = tolerance_of(usable, self._lowest_tolerance) if len(usable) > 1 else self._lowest_tolerance
-        return max(gather_from_ranks(own))
+        return [hit.scores for hit in hits if hit.is_hit and hit.has_logprobs]
 
-    def _control(self, context: Context, ordinary: Hit, stale: list[tuple[Part, list[torch.Tensor]]]) -> Steps[float]:
-        """The difference after a promotion that has left the ``stale`` values in the pool."""
+    def _control(self, context: Context, stale: list[tuple[Part, list[torch.Tensor]]]) -> Steps[Hit]:
+        """The hit after a promotion that has left the ``stale`` values in the pool."""
         yield from self._trial.promote(context)
         for part, values in stale:
             self._trial.write(context, part, values)
-        hit = yield from self.hit(context)
-        return min(gather_from_ranks(difference(ordinary.logprobs, hit.logprobs) if hit.is_hit else 0.0))
+        return (yield from self.hit(context))
+
+
+def _multiples(tolerance: Tolerance, ordinary: Hit, other: Hit) -> list[float]:
+    """A collective call. By how many tolerances ``other`` is off on each rank."""
+    return gather_from_ranks(tolerance.multiple(ordinary.scores, other.scores))
+
+
+def _logprobs_of(req: Req, count: int) -> list[float]:
+    if abort_message(req) is not None or not req.logprob.output_token_ids_logprobs_val:
+        return [math.nan] * count
+    return [*map(float, req.logprob.output_token_ids_logprobs_val[0])]

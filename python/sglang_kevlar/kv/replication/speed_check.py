@@ -66,7 +66,7 @@ def _prefill_s(trial: LoopbackTrial, tokens: int) -> Steps[float]:
     for _ in range(TIMED_RUNS):
         yield []
         trial.scheduler.empty_radix_tree()
-        request = trial.new_request(tokens, 1)
+        request, _ = trial.new_request(tokens, 1)
         began = clock.monotonic()
         yield [request]
         seconds = min(seconds, clock.monotonic() - began)
