@@ -112,10 +112,10 @@ def place(demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> Iterator
 
 def delay_s(demand: Demand, load: GroupLoad, prefill_tokens: float, now: float) -> float:
     """The delay that the request would suffer on a group, plus the delay that it would cause there."""
-    speed, others = load.speed, load.all_requests
+    speed, foreign = load.speed, load.lifecycle.foreign_requests
     # The requests of other clients are assumed to be like this one.
     tokens = demand.context_tokens + demand.output_tokens
-    others_tokens = load.tokens + load.lifecycle.foreign_requests * tokens
+    others, others_tokens = load.requests + foreign, load.tokens + foreign * tokens
     prefill_s = prefill_tokens * speed.prefill_token_s
     prefill_ahead_s = load.prefills_end_at - now if load.prefills_end_at > now else 0.0
     # A decode step reads the context of every request in its batch. The others have half of their output left.
@@ -144,14 +144,14 @@ def _by_cost(demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> Itera
     is_new = demand.cause is Cause.ARRIVAL
     if is_new and (_has_thresholds(rules.args) or rules.policy not in _FOLLOW_PREFIXES):
         demand = demand._replace(blocks=())  # the filters have had the last word on prefixes
-    cached = {load: load.lifecycle.prompts.matched(demand.blocks) for load in groups}
+    prompt = list(demand.blocks)  # an array would make a new integer for each look-up
+    cached = {load: load.lifecycle.prompts.matched(prompt) for load in groups}
     longest = max(cached.values())
     branch = demand.blocks[longest - 1] if is_new and 0 < longest < len(demand.blocks) else None
     spreads = branch is not None and (rules.branches.get(branch, 0) + 1) % BRANCHES_PER_COPY == 0
-    costs = {
-        load: delay_s(demand, load, prefill_tokens(demand, load, longest if spreads else blocks), rules.now)
-        for load, blocks in cached.items()
-    }
+    costs, now = {}, rules.now
+    for load, blocks in cached.items():
+        costs[load] = delay_s(demand, load, prefill_tokens(demand, load, longest if spreads else blocks), now)
     ranked = sorted(groups, key=costs.__getitem__)
     least_prefill_s = (demand.context_tokens - demand.tokens_in(longest)) * ranked[0].speed.prefill_token_s
     limit = costs[ranked[0]] + TIE_SHARE * least_prefill_s

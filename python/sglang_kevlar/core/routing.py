@@ -62,7 +62,7 @@ class RequestRouter:
         return any(self._serves(each) and weights in (None, each.weights) for each in lifecycles)
 
     def _serves(self, lifecycle: GroupLifecycle) -> bool:
-        return lifecycle.serves and (lifecycle.known.worker_type == "prefill") == self._is_prefill
+        return lifecycle.state == "serving" and (lifecycle.known.worker_type == "prefill") == self._is_prefill
 
     def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0, adapter_slots: int = 0) -> None:
         assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
