@@ -14,7 +14,7 @@ from kevlar_testing.sim.failover_world import STEPS, simulate
 from kevlar_testing.sim.seeds import simulate_from_run_seed
 from sglang_kevlar.kv.disaggregation.handoff import Handoffs
 
-SEEDS = 20
+SEEDS = 24
 
 
 @pytest.fixture(autouse=True)
