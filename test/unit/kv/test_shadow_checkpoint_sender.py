@@ -180,6 +180,11 @@ def test_a_handoff_misses_the_checkpoint_that_is_due_and_no_later_one(kind: Slot
     assert missing(600) == [0]
 
 
+def test_a_window_has_a_checkpoint_before_the_first_decode_step() -> None:
+    rank = Rank(Slots.WINDOW)
+    assert rank.promoted(rank.find(rank.start(300, 0))) == window_at(288)
+
+
 def test_a_prefill_may_leave_its_checkpoint_within_a_block() -> None:
     rank = Rank(Slots.STATE)
     rank.decode(20, req := rank.start(300, 264))

@@ -73,14 +73,16 @@ class CheckpointSender:
                 progress.due, progress.resends = min(progress.due, self._restart_at(with_kv)), progress.resends + 1
         if with_kv < progress.due:
             return 0
-        if not is_decoding and with_kv >= len(req.origin_input_ids) + len(req.output_ids):
-            return 0  # the prefill is complete, and its last snapshot is in the radix tree after this step
-        position = self._checkpoints.newest(req, with_kv, is_decoding)
+        is_prefilled = is_decoding or with_kv >= len(req.origin_input_ids) + len(req.output_ids)
+        if is_prefilled and not is_decoding and self._checkpoints.has_state:
+            return 0  # the prefill's last snapshot is in the radix tree after this step
+        position = self._checkpoints.newest(req, with_kv, is_prefilled)
         # A checkpoint is named after the block in which it lies, so all tokens of that block must be known.
         is_named = -(-position // self._block) * self._block <= len(req.origin_input_ids) + len(req.output_ids)
         if position < progress.due or not is_named:
             return 0
-        progress.due = position + 1
+        if is_decoding or not is_prefilled:  # else the first decode step tries again, if this one does not begin it
+            progress.due = position + 1
         return position
 
     def due_at(self, request: bytes, min_context: int) -> int:

@@ -109,16 +109,16 @@ class Checkpoints:
 
     # -- the checkpoints of a running request
 
-    def newest(self, req: Req, with_kv: int, is_decoding: bool) -> int:
+    def newest(self, req: Req, with_kv: int, is_prefilled: bool) -> int:
         """The last position at which the request may have a checkpoint; 0 if there is none.
 
         ``with_kv``: how many of its tokens completed forward passes have computed. SGLang's own records also count the
         pass in flight, which computes garbage if another rank has crashed.
         """
         position = in_tree = int(req.kv.cache_protected_len)
-        if is_decoding and self.has_state:
+        if is_prefilled and self.has_state:
             position = req.kv.mamba_last_track_seqlen or in_tree
-        elif is_decoding:
+        elif is_prefilled:
             position = max(in_tree, with_kv - with_kv % self._block)
         return position if position <= with_kv else 0
 
