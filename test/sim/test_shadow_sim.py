@@ -23,7 +23,7 @@ from sglang_kevlar.kv.replication.store import DamagedBlockError, ShadowStore
 
 pytestmark = pytest.mark.gate
 
-SEEDS = 12
+SEEDS = 20
 
 
 @pytest.fixture(autouse=True)
