@@ -52,9 +52,10 @@ class CachedKv:
         row_bytes, slots = config["num_key_value_heads"] * head * dtype.itemsize, info["max_total_num_tokens"] + 1
         # The pieces are taken in the rank's order.
         memory = PoolMemory(paths_of(server).pool(group, 0), in_use=True)
-        pieces = [memory.take(slots * row_bytes, "") for _ in range(2 * config["num_hidden_layers"])]
+        layers = config["num_hidden_layers"]
+        pieces = [torch.frombuffer(memory.take(layers * slots * row_bytes, name), dtype=dtype) for name in "kv"]
         #: the keys of all layers, and then their values
-        self.buffers = [torch.frombuffer(piece, dtype=dtype).view(slots, -1) for piece in pieces]
+        self.buffers = [layer for piece in pieces for layer in piece.view(layers, slots, -1)]
         table = PageHashTable(memory.take, slots, 1)
         namespaces = NamespaceTable(memory.take(NAMESPACES_BYTES, "")).read()
         memory.close()
