@@ -123,7 +123,7 @@ def test_pinned_damaged_block_stays_but_is_not_found_by_other_lookups():
     assert len(store) == 1 and store.take_dropped() == [b"a2", b"a1"]
 
 
-def test_pinned_blocks_survive_a_clear():
+def test_pinned_blocks_survive_a_clear_only_until_they_are_unpinned():
     store = ShadowStore(2, BLOCK)
     keys = names("a", 2)
     put(store, keys)
@@ -132,6 +132,7 @@ def test_pinned_blocks_survive_a_clear():
     assert put(store, [b"x"]) == [b"x"]
     assert np.array_equal(store.memory[there], [content(key) for key in keys])
     store.unpin(keys)
+    assert len(store) == 0, "a flush discards corrupt KV, which no later request may find"
     assert put(store, [b"x"]) == []
     store.clear()
     assert len(store) == 0 and store.clears == 2

@@ -216,8 +216,8 @@ class StoreIndex:
             self._drop(other)
         return dropped
 
-    def clear(self) -> None:
-        """Remove all blocks except the pinned ones and their ancestors."""
+    def clear(self) -> set[bytes]:
+        """Remove all blocks except the pinned ones and their ancestors. Returns the first keys of what is left."""
         self.end_all_live()
         if any(block.pins for block in self._blocks.values()):
             while (key := self._oldest_idle()) is not None:
@@ -226,6 +226,7 @@ class StoreIndex:
             self._free += [block.slot for block in self._blocks.values()]
             for each in (self._blocks, self._idle, self._roots):
                 each.clear()
+        return set().union(*self._roots.values())
 
     def evict(self, live: bool) -> list[bytes]:
         """Drop one block, with ``live`` also one of a running request. Returns its key, or none."""

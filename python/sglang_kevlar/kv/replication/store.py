@@ -121,8 +121,8 @@ class ShadowStore(Store):
         self._lock = threading.Lock()
         #: keys of evicted or damaged blocks, not yet reported to the sources
         self._dropped: list[bytes] = []
-        #: damaged blocks that stay until no later block of their sequence is pinned
-        self._damaged: set[bytes] = set()
+        #: damaged or flushed blocks that stay until no later block of their sequence is pinned
+        self._invalid: set[bytes] = set()
         #: how often the store was cleared
         self.clears = 0
 
@@ -164,7 +164,7 @@ class ShadowStore(Store):
         with self._lock:
             self._index.unpin_all()
             self._index.evicted = 0
-        self.unpin(())  # removes the damaged blocks that the pins have kept
+        self.unpin(())  # removes the invalid blocks that the pins have kept
         self.take_dropped()
 
     def __contains__(self, key: bytes) -> bool:
@@ -269,7 +269,7 @@ class ShadowStore(Store):
 
     def clear(self) -> None:
         with self._lock:
-            self._index.clear()
+            self._invalid = self._index.clear()
             self.clears += 1
 
     def count(self, keys: Sequence[bytes]) -> int:
@@ -291,13 +291,13 @@ class ShadowStore(Store):
 
     def remove_damaged(self, key: bytes) -> None:
         with self._lock:
-            self._damaged.add(key)
+            self._invalid.add(key)
         self.unpin(())
 
     def unpin(self, keys: Sequence[bytes]) -> None:
         with self._lock:
             self._index.unpin(keys)
-            for key in [*self._damaged]:
+            for key in [*self._invalid]:
                 self._dropped += self._index.remove(key) if key in self._index else []
                 if key not in self._index:
-                    self._damaged.remove(key)
+                    self._invalid.remove(key)
