@@ -77,11 +77,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     def differences(self, there: Configuration) -> list[str]:
         """Name each value that keeps both from serving together. ``self`` is "here", the other one "there"."""
         mine, theirs = self.values(), there.values()
-        found = {name: _both(name, mine, theirs) for name in _unequal(mine, theirs)}
+        found = {name: _both(name, mine, theirs) for name in unequal(mine, theirs)}
         if self.flags is None or there.flags is None:
             return list(found.values())
         given_mine, given_theirs = self.flags.given, there.flags.given
-        chosen = [name for name in _unequal(given_mine, given_theirs) if not _is_left_to_groups(name, given_mine)]
+        chosen = [name for name in unequal(given_mine, given_theirs) if not _is_left_to_groups(name, given_mine)]
         found = {
             name: text
             for name, text in found.items()
@@ -97,7 +97,7 @@ def _is_left_to_groups(name: str, given: dict[str, str]) -> bool:
     return name.endswith(_LEFT_TO_GROUPS) and name not in given
 
 
-def _unequal(mine: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
+def unequal(mine: Mapping[str, object], theirs: Mapping[str, object]) -> list[str]:
     return [name for name in {**mine, **theirs} if name not in mine or name not in theirs or mine[name] != theirs[name]]
 
 

@@ -315,12 +315,12 @@ def test_duplicate_hello_does_not_disturb_the_session(world):
 def test_a_source_with_another_layout_is_refused(world, field):
     store = world.store()
     value = getattr(LAYOUT, field)
-    wrong = value + 1 if isinstance(value, int) else [*value, 1] if isinstance(value, list) else value + "x"
+    wrong = {field: "secret"} if isinstance(value, dict) else value + {int: 1, list: [1], str: "x"}[type(value)]
     peer = world.peer(store)
     layout = msgspec.structs.replace(LAYOUT, **{field: wrong})
     answer = peer.ask(msgspec.structs.replace(peer.hello, layout=layout))
     assert isinstance(answer, RefuseMessage) and answer.session == peer.session
-    assert field in answer.reason
+    assert field in answer.reason and "secret" not in answer.reason
     peer.say(peer.parcel(sequence(1, 1), 0))
     eventually(lambda: store.counters.rejected_frames == 2)
     assert len(store.store) == 0

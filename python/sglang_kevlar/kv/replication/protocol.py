@@ -17,7 +17,9 @@ from __future__ import annotations
 
 import msgspec
 
-SHADOW_VERSION = 11
+from sglang_kevlar.config.configuration import unequal
+
+SHADOW_VERSION = 12
 #: the capacity of a store that has not named any, in blocks
 UNLIMITED = 1 << 60
 
@@ -38,6 +40,15 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     rows: list[int]
     #: bytes of each segment of a checkpoint; empty for a model without sliding windows and recurrent states
     checkpoint: list[int] = []
+    #: what else decides how the bytes are read, by name: types of buffers, kernel packages, environment variables
+    identity: dict[str, str] = {}
+
+    def differences(self, other: Layout) -> list[str]:
+        """Names what keeps a rank with this layout from using the KV of a rank with the ``other`` one."""
+        ours, theirs = msgspec.structs.asdict(self), msgspec.structs.asdict(other)
+        # The values of `identity` are not shown, because a variable may be a secret.
+        named = [f"{name} differs" for name in unequal(ours.pop("identity"), theirs.pop("identity"))]
+        return [f"{name} is {theirs[name]}, here {ours[name]}" for name in unequal(ours, theirs)] + named
 
     @property
     def token_bytes(self) -> int:

@@ -206,14 +206,12 @@ class ShadowServer:
 
     def _check(self, hello: HelloMessage) -> None:
         """Raises TransportError with the reason if this source is stale or its KV is incompatible."""
-        ours, theirs = msgspec.structs.asdict(self._layout), msgspec.structs.asdict(hello.layout)
-        different = [f"{name} is {theirs[name]}, here {ours[name]}" for name in ours if ours[name] != theirs[name]]
         if hello.layout.version != SHADOW_VERSION:
             raise TransportError(f"the source uses protocol version {hello.layout.version}, not {SHADOW_VERSION}")
         for other in [session.hello for session in self._sessions.values()]:
             if _source(other) == _source(hello) and other.epoch > hello.epoch:
                 raise TransportError(f"the newer epoch {other.epoch} of this group is connected")
-        if different:
+        if different := self._layout.differences(hello.layout):
             raise TransportError("; ".join(different))
 
     def _close(self, sender: _Peer) -> None:

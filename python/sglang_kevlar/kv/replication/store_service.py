@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -13,6 +14,8 @@ from sglang_kevlar.kv.replication.protocol import Layout, ShadowCounters
 from sglang_kevlar.kv.replication.server import Port, ShadowServer
 from sglang_kevlar.kv.replication.sockets import Network, TcpPort, listen
 from sglang_kevlar.kv.replication.store import ShadowStore
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -53,7 +56,9 @@ class StoreService:
         self._counters = ShadowCounters()
 
     def can_serve(self, spec: StoreSpec) -> bool:
-        return (spec.kept_layout, spec.key) == (self._spec.kept_layout, self._spec.key)
+        if different := spec.kept_layout.differences(self._spec.kept_layout):
+            logger.warning("The KV that the previous rank has left in the store is discarded: %s", "; ".join(different))
+        return not different and spec.key == self._spec.key
 
     def attach(self, spec: StoreSpec) -> StoreMemory:
         """Make the `server` for a rank. The previous server must have stopped."""
