@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import threading
 import time
 from unittest import mock
 
@@ -84,6 +85,26 @@ def test_flush_empties_the_store_and_later_blocks_are_stored(world):
     source.send(old)
     assert store.has(old) == 6
     assert source.counters.resyncs == store.counters.rejected_frames == 0
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_flush_frees_the_senders_keys_on_another_thread(world, is_restarted):
+    """The target's own flush may restart the link first, while finished sequences still refer to the old link."""
+    freed_by, batch = [], sender_module.FREED_KEYS
+
+    class Key(bytes):
+        def __del__(self):
+            freed_by.append(threading.get_ident())
+
+    store, source = world.store(), world.source()
+    link = source.to(store).linked().send(sequence(1, 6)).sender.link
+    link.known.update({Key(b"%d" % number) for number in range(3 * batch)})
+    if is_restarted:
+        store.store.clear()
+    else:
+        source.sender.flushed()
+    eventually(lambda: len(freed_by) == 3 * batch)
+    assert not link.known and freed_by.count(threading.get_ident()) <= batch
 
 
 def test_the_targets_own_flush_restarts_only_a_source_that_relies_on_a_block(world):

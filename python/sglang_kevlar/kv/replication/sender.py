@@ -62,6 +62,8 @@ RESYNC_BACKOFF_S = 1.0
 #: delay before retrying a target that refused or was unreachable, or for which no window could be allocated
 RECONNECT_DELAY_S = 30.0
 MAX_ENDS_PER_MESSAGE = 256
+#: So many keys are freed at once, with this pause after each batch. Millions would keep the GIL from the scheduler.
+FREED_KEYS, FREE_PAUSE_S = 4096, 0.005
 _REPLY_DECODER = msgspec.msgpack.Decoder(FromStore)
 
 
@@ -92,6 +94,18 @@ class FaultInjector(Protocol):
     def flip(self, data: np.ndarray) -> None: ...
 
     def frames(self, parts: Sequence[bytes | memoryview]) -> list[list[bytes]]: ...
+
+
+def _forget_keys(link: ShadowLink) -> None:
+    def free() -> None:
+        while len(keys) > FREED_KEYS:
+            for _ in range(FREED_KEYS):
+                keys.pop()
+            time.sleep(FREE_PAUSE_S)
+
+    keys, link.known = link.known, set()
+    if len(keys) > FREED_KEYS:
+        threading.Thread(target=free, name="kevlar-shadow-free", daemon=True).start()
 
 
 class ShadowSender:
@@ -215,7 +229,7 @@ class ShadowSender:
     def flushed(self) -> None:
         """Tell the target to drop this rank's KV, because the local cache was flushed."""
         if (link := self.link) is not None:
-            link.known.clear()
+            _forget_keys(link)
             self._queue.append((link, ForgetMessage))
             self._notify()
 
@@ -321,7 +335,9 @@ class ShadowSender:
         self._close_socket()
 
     def _close_socket(self) -> None:
-        self.link = None
+        link, self.link = self.link, None
+        if link is not None:
+            _forget_keys(link)
         self._counters.to, self._counters.linked, self._counters.lag_tokens = None, False, 0
         if self._socket is not None:
             self._socket.close()
