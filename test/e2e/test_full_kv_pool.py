@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 
 import httpx
 import pytest
@@ -21,7 +22,6 @@ from kevlar_testing.e2e.token_requests import (
     wait_linked,
 )
 from kevlar_testing.release_lines import needs_checkpoints
-from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
 
@@ -37,6 +37,14 @@ def retracting_groups(server: Server) -> list[int]:
     return [int(group) for group in re.findall(r"group (\d)[^]\n]*\] KV cache pool is full\. Retract", log)]
 
 
+def wait_for_a_retraction(server: Server) -> None:
+    """The running requests finish 50 steps later, so `eventually` would poll too rarely."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while "KV cache pool is full" not in server.log.read_text(errors="replace"):
+        assert time.monotonic() < deadline, "no request was retracted"
+        time.sleep(0.005)
+
+
 @pytest.mark.parametrize("keep_kv", ["off", pytest.param("on", marks=pytest.mark.slow)])
 def test_running_and_retracted_streams_resume_exactly_on_a_replica_that_fills_up_too(models, tmp_path, keep_kv) -> None:
     def order(path: str) -> None:
@@ -49,7 +57,7 @@ def test_running_and_retracted_streams_resume_exactly_on_a_replica_that_fills_up
         wait_linked(server)
         order("1/drain")
         streams = Streams(server, CASES)
-        eventually(lambda: retracting_groups(server), TIMEOUT_S)
+        wait_for_a_retraction(server)
         server.kill(0)
         order("0/drain")  # its restart takes a moment only, and the survivor is to get all requests
         order("1/undrain")
@@ -64,7 +72,7 @@ def test_a_lone_replica_gets_the_kv_of_its_full_pool_back_and_that_of_retracted_
     with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
         wait_linked(server)
         streams = Streams(server, CASES)
-        eventually(lambda: "KV cache pool is full" in server.log.read_text(errors="replace"), TIMEOUT_S)
+        wait_for_a_retraction(server)
         kill(server)
         recomputed = [answer.recomputed for answer in streams.answers()]
         assert sum(map(bool, recomputed)) > 3 and max(recomputed) <= max_recomputed(server), recomputed

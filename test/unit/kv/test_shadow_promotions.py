@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from array import array
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -13,10 +14,12 @@ import pytest
 import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
+from kevlar_testing.real_promotion import radix_tree
 from sglang_kevlar.kv.common import insertion
 from sglang_kevlar.kv.common.keys import KeyChain, root_key
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
 from sglang_kevlar.kv.replication import lookup, promotion_queue
+from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.inheritance import Inheritance
 from sglang_kevlar.kv.replication.lookup import AHEAD_MIN_TOKENS, Lookups, PromoteReq, PromoteRoundReq
@@ -351,6 +354,11 @@ def test_an_abort_and_a_control_request_come_after_the_requests_that_they_concer
     assert world.take(FlushCacheReqInput(rid="flush")) == [[], "a", "c", "flush"] and not world.rank.promotions
 
 
+def waiting_request(rid: str, prompt: list[int]) -> Any:
+    fields = {"output_ids": [1], "extra_key": None, "cache_salt": None}
+    return SimpleNamespace(rid=rid, origin_input_ids=prompt, seqlen=len(prompt) + 1, **fields)
+
+
 class Queued(World):
     """Resumed requests with the contexts `LONG` and `SHORT` wait in the scheduler's queue. A round has two blocks."""
 
@@ -361,8 +369,7 @@ class Queued(World):
         self.rank.promotions = PromotionQueue(self.rank.lookups, BLOCK_BYTES, lambda: True)
         self.put(LONG)
         self.put(SHORT)
-        fields = {"output_ids": [1], "extra_key": None, "cache_salt": None}
-        self.queued = [SimpleNamespace(origin_input_ids=each, seqlen=len(each) + 1, **fields) for each in (LONG, SHORT)]
+        self.queued = [waiting_request(str(each[0]), each) for each in (LONG, SHORT)]
 
     def rounds(self, free_tokens: int, *messages: Any) -> list[list[int]]:
         """For each round of a step, the token count at which each of its orders ends."""
@@ -390,6 +397,54 @@ def test_an_arriving_request_does_not_evict_the_kv_that_its_step_has_promoted(wo
     world.rank.promotions.begin_step(len(LONG), [])
     first, second = tokenized("a", [*LONG, 1]), tokenized("b", PROMPT)
     assert world.step(first, second) == ["PromoteReq", type(first).__name__, "PromoteRoundReq"]
+
+
+class FullPool(World):
+    """SGLang's radix tree over a pool that holds two of the contexts "a", "b" and "c". The store has all three."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.contexts = {name: [ord(name)] * 2 * BLOCK for name in "abc"}
+        tree = radix_tree(5 * BLOCK, 1)
+        self.lookups = Lookups(self.store, BLOCK, BLOCK_BYTES, tree, lambda: False, self.counters)
+        rows = Mock(bytes_of=int, host_blocks=lambda count, _: torch.empty(count, BLOCK_BYTES, dtype=torch.uint8))
+        blocks = CommonBlocks(self.store, BLOCK_BYTES, False, 0, 1, lambda numbers: numbers)
+        self.promoter = Promoter(blocks, rows, BLOCK, None, tree, tree.token_to_kv_pool_allocator, False, self.counters)
+        self.orders = {}
+        for name, context in self.contexts.items():
+            self.put(context)
+            self.orders[name] = self.lookups.find(tokenized(name, [*context, 1]), "old")
+
+    def queue(self, names: str) -> None:
+        self.promoter.waiting = lambda: [waiting_request(name, self.contexts[name]) for name in names]
+
+    def promote_in_a_round(self, *orders: PromoteReq) -> None:
+        self.promoter.next_round(orders)
+        self.promoter.next_round([])
+
+    def cached_contexts(self) -> str:
+        found = self.contexts.items()
+        return "".join(name for name, each in found if self.lookups.cached_blocks(array("q", each), (None, None)) == 2)
+
+
+def test_an_order_does_not_evict_the_kv_of_an_earlier_order_of_its_round():
+    world = FullPool()
+    world.promote_in_a_round(*world.orders.values())
+    assert world.cached_contexts() == "ab" and world.promoter.free_tokens() == 5 * BLOCK, "no lock is left"
+
+
+@pytest.mark.parametrize("is_inline", [True, False])
+@pytest.mark.parametrize(
+    ("queue", "queued", "cached"),
+    [("ab", None, "ab"), ("ac", "c", "ac"), ("acb", "c", "ac"), ("bca", "c", "bc"), ("", None, "bc")],
+)
+def test_a_promotion_evicts_no_kv_of_the_resumed_requests_that_start_first(is_inline, queue, queued, cached):
+    world = FullPool()
+    world.promote_in_a_round(world.orders["a"], world.orders["b"])
+    world.queue(queue)
+    promote = world.promoter.apply if is_inline else world.promote_in_a_round
+    promote(replace(world.orders["c"], queued=queued))
+    assert world.cached_contexts() == cached and world.promoter.free_tokens() == 5 * BLOCK
 
 
 def test_a_context_that_is_cheaper_to_prefill_is_not_promoted(world: World) -> None:

@@ -50,6 +50,8 @@ class PromoteReq:
     #: Positions within these blocks, the last first. The ranks insert the first checkpoint that they all have, and the
     #: rows up to it.
     checkpoints: tuple[int, ...] = ()
+    #: the id of the request that needs the blocks, if that request is in the scheduler's queue
+    queued: str | None = None
 
     @property
     def key(self) -> RadixKey:

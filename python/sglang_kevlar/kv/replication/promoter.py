@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack
 from dataclasses import replace
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
+from sglang.srt.mem_cache.base_prefix_cache import MatchPrefixParams
+from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.common.insertion import insert_copies
 from sglang_kevlar.kv.common.keys import checkpoint_keys
+from sglang_kevlar.kv.common.request_context import tokens_of
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks, Reserved
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.payoff import Payoff
@@ -23,6 +28,8 @@ from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.worker.collectives import min_over_ranks
 
 if TYPE_CHECKING:
+    from sglang.srt.managers.schedule_batch import Req
+
     from sglang_kevlar.kv.replication.checkpoints import Checkpoints
     from sglang_kevlar.kv.replication.description import Description
 
@@ -104,6 +111,8 @@ class Promoter:
         self._standby = standby
         self._counters = counters
         self.payoff = Payoff(0 if checkpoints is None else checkpoints.blocks * block)
+        #: returns the resumed requests that wait in the scheduler's queue, in its order
+        self.waiting: Callable[[], Iterable[Req]] = tuple
         self._piece_blocks = max(1, WRITE_BYTES // rows.bytes_of(block))
         self._threads = ThreadPoolExecutor(STAGING_THREADS, "kevlar-promote")
         #: the round that the threads are staging, and when it began
@@ -134,12 +143,13 @@ class Promoter:
     def apply(self, promote: PromoteReq) -> None:
         if promote.checkpoints and promote.audited is None:
             if (staging := self._stage(promote)) is not None:
-                self._finish(staging)
+                self._finish_in_order([staging])
             return
-        with self._blocks.held(promote.keys) as held:
+        with self._blocks.held(promote.keys) as held, ExitStack() as locks:
             if held and promote.audited is not None:
                 self.auditor.expect(promote, held, self._blocks)
             elif held:
+                self._lock_earlier_requests([promote], locks)
                 starts = range(0, len(held), self._piece_blocks)
                 pieces = (self._blocks.read(held[start : start + self._piece_blocks]) for start in starts)
                 self._insert(promote, len(held), pieces)
@@ -152,7 +162,7 @@ class Promoter:
         """Begin to stage ``orders``, and meanwhile insert the last round."""
         last, began_at, self._round_began_at = self._round, self._round_began_at, clock.monotonic()
         self._round = [*filter(None, map(self._stage, orders))]
-        blocks = sum(map(self._finish, last))
+        blocks = self._finish_in_order(last) if last else 0
         if blocks >= self._piece_blocks * STAGING_THREADS:  # a smaller round is mostly overhead
             now, staged_at = clock.monotonic(), max(piece.result().done_at for each in last for piece in each.pieces)
             self.payoff.on_promotion(blocks * self._block, max(staged_at - began_at, now - self._round_began_at), now)
@@ -187,6 +197,29 @@ class Promoter:
 
         firsts = range(0, len(reserved.slots), each)
         return _Copy(source, reserved, [self._threads.submit(copy, first) for first in firsts])
+
+    def _finish_in_order(self, stagings: Sequence[_Staging]) -> int:
+        """Like `_finish`. If the pool cannot take all orders, the earlier ones keep their KV."""
+        blocks = 0
+        with ExitStack() as locks:
+            self._lock_earlier_requests([staging.order for staging in stagings], locks)
+            for staging in stagings:
+                blocks += self._finish(staging)
+                if staging is not stagings[-1]:
+                    self._lock(staging.order.key, locks)
+        return blocks
+
+    def _lock_earlier_requests(self, orders: Sequence[PromoteReq], locks: ExitStack) -> None:
+        """A promotion must not evict KV of a resumed request that starts first. SGLang locks it only at its start."""
+        tokens = sum(len(order.keys) for order in orders) * self._block
+        if self.checkpoints is None and tokens <= self._allocator.available_size():
+            return  # nothing is evicted
+        for req in takewhile(lambda req: req.rid != orders[0].queued, self.waiting()):
+            self._lock(RadixKey(tokens_of(req, 0, req.seqlen), req.extra_key, cache_salt=req.cache_salt), locks)
+
+    def _lock(self, key: RadixKey, locks: ExitStack) -> None:
+        node = self._tree.match_prefix(MatchPrefixParams(key=key)).last_device_node
+        locks.callback(self._tree.dec_lock_ref, node, self._tree.inc_lock_ref(node).to_dec_params())
 
     def _finish(self, staging: _Staging) -> int:
         """A collective call. Inserts what all ranks have staged, and returns the number of those blocks."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq, PromoteRoundReq
@@ -53,7 +53,7 @@ class PromotionQueue:
         """``free_tokens``: of the pool, with evictable ones. ``queued``: the resumed requests that may start next."""
         self._may_start = free_tokens > self._free_tokens or len(queued) != len(self._queued)
         self._free_tokens, self._queued = free_tokens, queued
-        # More would evict the KV of this step's earlier requests, which lock it only when they start.
+        # More could not be inserted, because the KV of this step's earlier requests stays.
         self._inline_left = min(self._inline_left, free_tokens // self._lookups.block_tokens)
 
     def add(self, request: Any, order: PromoteReq | None) -> list[Any]:
@@ -93,7 +93,7 @@ class PromotionQueue:
                 break
             free_tokens -= req.seqlen  # also what is cached, which must not be evicted for the next request
             while len(parts) < MAX_STEP_ROUNDS and (part := self._take(held, coming, self._round_blocks)):
-                parts.append(part)
+                parts.append(replace(part, queued=req.rid))
                 coming.update(_certain_keys(part))
         return [*(PromoteRoundReq([part]) for part in parts), PromoteRoundReq([])] if parts else []
 
