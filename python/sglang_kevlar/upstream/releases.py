@@ -14,7 +14,7 @@ SUPPORTED = ("0.5.21", "0.5.23", "1.0.1")
 PATCHES = {
     "0.5.21": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
     "0.5.23": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
-    "1.0.1": ("0001-ollama-last-text.patch",),
+    "1.0.1": ("0001-ollama-last-text.patch", "0002-dfly-start.patch"),
 }
 
 

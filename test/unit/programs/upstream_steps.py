@@ -1,6 +1,7 @@
 """Runs the named steps in order. Each step does its own imports, because their order is what the tests check."""
 
 import asyncio
+import inspect
 import json
 import os
 import sys
@@ -81,6 +82,14 @@ def print_metrics_file_replaced() -> None:
     from sglang_kevlar.upstream.metrics_files import PreallocatedMetricsFile
 
     print(values.MmapedDict is PreallocatedMetricsFile)
+
+
+def print_dfly_pool_parameters() -> None:
+    from sglang.srt.speculative.base_spec_worker import BaseSpecWorker
+    from sglang.srt.speculative.dfly_worker_v2 import DFlyWorkerV2
+
+    workers = (BaseSpecWorker, DFlyWorkerV2)
+    print(json.dumps([list(inspect.signature(worker.alloc_memory_pool).parameters) for worker in workers]))
 
 
 def print_ollama_events() -> None:

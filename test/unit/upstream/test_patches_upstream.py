@@ -53,6 +53,12 @@ def test_a_parser_that_never_stops_producing_output_is_an_error() -> None:
     )
 
 
+@only_on("v1_0", "earlier releases have no DFLY")
+def test_the_dfly_worker_accepts_the_pools_that_other_draft_workers_get() -> None:
+    expected, accepted = json.loads(run("install_patches", "install_shim", "print_dfly_pool_parameters"))
+    assert accepted == expected
+
+
 def test_a_patch_whose_module_was_already_imported_is_named_in_the_error() -> None:
     said = run("install_shim", "import_ollama", "load_plugins", "print_mismatch")
     assert said.startswith("refused:") and "0001-ollama-last-text.patch (sglang.srt.entrypoints.ollama.serving)" in said
