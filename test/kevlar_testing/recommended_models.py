@@ -107,7 +107,12 @@ CONFIGS = {
         text_config=_every_fourth_is_full(62, "sliding_attention"),
         quantization_config={"quant_method": "modelopt", "quant_algo": "NVFP4"},
     ),
-    "Hy4": _config("HYV4ForCausalLM", "hy_v4", num_hidden_layers=78, **_FP8),
+    "Hy4": _config(
+        "HYV4FlashForConditionalGeneration",
+        "hy_v4_flash",
+        text_config={"rope_parameters": {"mrope_section": [12, 10, 10], "mrope_interleaved": True}, **_FP8},
+        vision_config={},
+    ),
     "Nemotron-3.5-Super-VL": _config(
         "NemotronH_Omni_Reasoning_V3",
         "nemotron_h_omni",

@@ -39,6 +39,8 @@ class Deployment:
         flags = ["--speculative-algorithm", self.algorithm]
         if self.algorithm in ("EAGLE", "NEXTN"):
             return [*flags, *_CHAIN.split()]
+        if self.algorithm == "DFLY":  # the draft is part of the checkpoint
+            return [*flags, "--speculative-dfly-block-size", "4"]
         if "dspark_block_size" in self.model.config:  # the draft is part of the checkpoint
             return flags
         draft = tiny.draft_for(self.model, self.algorithm)
@@ -65,8 +67,8 @@ DEPLOYMENTS = {
     "muse-spark-dflash": Deployment(
         ("Muse-Spark-Open",), tiny.MUSE_SPARK, "DFLASH", "--enable-hierarchical-cache --hicache-ratio 2"
     ),
-    # Not the recommended Hy4, whose command has DFLY. Only HYV4FlashForConditionalGeneration has such a draft.
-    "hy4-text": Deployment((), tiny.HY4),
+    "hy4": Deployment((), tiny.HY4),
+    "hy4-dfly": Deployment((), tiny.HY4, "DFLY"),
     "minimax": Deployment(("MiniMax-M3.1-Flash",), tiny.MINIMAX),
     "minimax-nvfp4-dspark": Deployment(("MiniMax-M3.1-Flash",), tiny.MINIMAX_NVFP4, "DSPARK"),
     "flint": Deployment(("Flint-40B",), tiny.FLINT),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -169,7 +169,43 @@ GLM = TinyModel(
     ("dsa",),
     _DSA_BF16,
 )
-HY4 = TinyModel(_config("HYV4ForCausalLM", "hy_v4", _DSA, num_hidden_layers=3), ("dsa", "hyper_connections"), _DSA_BF16)
+HY4 = TinyModel(
+    _config(
+        "HYV4FlashForConditionalGeneration",
+        "hy_v4_flash",
+        image_start_token_id=_VISION_START,
+        image_end_token_id=_VISION_END,
+        image_token_id=_IMAGE,
+        video_token_id=_VIDEO,
+        video_start_token_id=_FIRST_EXTRA,
+        video_end_token_id=_FIRST_EXTRA + 1,
+        image_newline_token_id=_FIRST_EXTRA + 2,
+        vision_config=dict(hidden_size=64, intermediate_size=128, num_attention_heads=2, num_hidden_layers=1),
+        text_config=dict(
+            _DSA,
+            layer_types=["sliding_attention", "deepseek_sparse_attention"],
+            sliding_window=64,
+            rope_parameters=dict(_ROPE, mrope_section=[12, 10, 10], mrope_interleaved=True),
+            compressed_indexer_group_topk=32,
+            compressed_indexer_num_attention_heads=4,
+            routed_expert_hidden_size=64,
+            engram_layer_ids=[2],
+            engram_n_embed_per_ngram=32,
+            engram_n_head_per_ngram=2,
+            engram_pad_id=0,
+            engram_layer_head_vocab_sizes={"2": [[101, 103], [107, 109]]},
+            dfly_num_hidden_layers=1,
+            dfly_mask_token_id=7,
+            dfly_target_kv_layers=[1],
+            dfly_target_index_layer=1,
+        ),
+    ),
+    ("dsa", "hy4"),
+    _DSA_BF16,
+    picture=IMAGE,
+    extra_tokens=("<|video_start|>", "<|video_end|>", "<|image_newline|>"),
+    settings={"preprocessor_config.json": dict(min_pixels=4096)},
+)
 GIGACHAT = TinyModel(
     _config("GigaChat4ForCausalLM", "gigachat4", _DSA, _GATED_DELTA, full_attention_layers=[1]),
     ("dsa", "hyper_connections", "small_gaps"),
@@ -314,24 +350,40 @@ _KIMI = _config(
     latent_moe_use_norm=True,
     attn_res_block_size=1,
 )
-KIMI_K3 = TinyModel(
-    _config("KimiK3ForConditionalGeneration", "kimi_k3", text_config=_KIMI, media_placeholder_token_id=_IMAGE),
-    ("kda", "kimi"),
-    f"{_STATES} --language-model-only --page-size 64",
+_KIMI_STATES = f"{_STATES} --enable-linear-replayssm-spec"
+_KIMI_VISION = dict(
+    media_placeholder_token_id=_FIRST_EXTRA,
+    vision_config=dict(
+        vt_num_hidden_layers=1,
+        vt_num_attention_heads=2,
+        vt_hidden_size=64,
+        vt_intermediate_size=128,
+        qkv_hidden_size=64,
+    ),
 )
-KIMI_K31 = TinyModel(
-    _config(
+_KIMI_MEDIA = ("<|media_pad|>", "<|media_begin|>", "<|media_content|>", "<|media_end|>")
+KIMI_K3 = TinyModel(
+    _config("KimiK3ForConditionalGeneration", "kimi_k3", _KIMI_VISION, text_config=_KIMI),
+    ("kda", "kimi", "remote_code"),
+    f"{_KIMI_STATES} --page-size 64",
+    picture=_KIMI_MEDIA[0],
+    extra_tokens=_KIMI_MEDIA,
+    settings=_QWEN_PROCESSOR,
+)
+KIMI_K31 = replace(
+    KIMI_K3,
+    config=_config(
         "KimiK31ForConditionalGeneration",
         "kimi_k31",
-        media_placeholder_token_id=_IMAGE,
+        _KIMI_VISION,
         text_config=dict(
             _KIMI,
             kv_lora_rank=512,
             dsa_config=dict(dsa_layers=[2], index_topk=128, index_num_heads=4, index_head_dim=128),
         ),
     ),
-    ("dsa", "kda", "kimi"),
-    f"{_DSA_FP8} {_STATES} --language-model-only",
+    stand_ins=("dsa", *KIMI_K3.stand_ins),
+    flags=f"{_DSA_FP8} {_KIMI_STATES}",
 )
 
 _LING = _config(
@@ -354,9 +406,9 @@ _LING = _config(
 LING = TinyModel(_LING, ("kda",), _STATES)
 LING_VL = TinyModel(
     _config("BailingMoeV3VLForConditionalGeneration", "bailing_moe_v3_vl", _QWEN_VISION, text_config=_LING),
-    ("kda", "small_gaps"),
-    # Pictures, of which the warm-up has one, need the processor in the real checkpoint's own code.
-    f"{_STATES} --skip-server-warmup",
+    ("kda", "small_gaps", "remote_code"),
+    _STATES,
+    picture=IMAGE,
     settings=_QWEN_PROCESSOR,
 )
 
@@ -482,8 +534,8 @@ def _minimax(is_sparse: list[int], has_no_index_values: list[int]) -> Config:
             num_hidden_layers=1,
             num_attention_heads=2,
             num_channels=3,
-            image_size=64,
-            patch_size=16,
+            image_size=56,
+            patch_size=14,
             hidden_act="gelu",
             layer_norm_eps=1e-5,
             img_token_compression_config={},
@@ -495,9 +547,15 @@ def _minimax(is_sparse: list[int], has_no_index_values: list[int]) -> Config:
     )
 
 
-_MINIMAX_FLAGS = "--language-model-only --page-size 128"
-MINIMAX = TinyModel(_minimax([0, 1, 1], [0, 0, 1]), ("minimax",), _MINIMAX_FLAGS)
-MINIMAX_NVFP4 = TinyModel(_minimax([1, 1, 1], [1, 1, 1]), ("minimax_nvfp4",), _MINIMAX_FLAGS)
+MINIMAX = TinyModel(
+    _minimax([0, 1, 1], [0, 0, 1]),
+    ("minimax",),
+    "--page-size 128",
+    picture="]<]image[>[",
+    extra_tokens=("]<]image[>[", "]<]video[>[", "]<]start of image[>[", "]<]end of image[>["),
+    settings={"preprocessor_config.json": {}},
+)
+MINIMAX_NVFP4 = replace(MINIMAX, config=_minimax([1, 1, 1], [1, 1, 1]), stand_ins=("minimax_nvfp4",))
 MUSE_SPARK = TinyModel(
     _config(
         "MuseSparkForConditionalGeneration",

@@ -1,4 +1,4 @@
-"""Speculative decoding with DFLASH and DSPARK, and the verification of a chain of drafts with recurrent states.
+"""Speculative decoding with DFLASH, DSPARK and DFLY, and the verification of drafts with recurrent states.
 
 SGLang's own code still decides which drafts are accepted, which state is committed, and which is snapshotted.
 """
@@ -41,12 +41,13 @@ def install() -> None:
 
 def _allow_block_drafts() -> None:
     """SGLang's workers have torch paths."""
-    assign(speculation, ALGORITHMS=(*speculation.ALGORITHMS, "DFLASH", "DSPARK"))
+    assign(speculation, ALGORITHMS=(*speculation.ALGORITHMS, "DFLASH", "DSPARK", "DFLY"))
     TorchCpuPlatform.supports_speculative_draft_attention_backend = lambda _, algorithm, backend: backend == _BACKEND
     TorchCpuPlatform.get_default_speculative_draft_attention_backend = returning(_BACKEND)
     choices = [*draft_worker_common.DRAFT_ATTENTION_BACKEND_CHOICES, _BACKEND]
     assign(draft_worker_common, DRAFT_ATTENTION_BACKEND_CHOICES=choices)
     rewrite(speculative_hook._handle_dspark, {'("cuda", "npu", "xpu")': '("cpu",)'})
+    rewrite(speculative_hook._handle_dfly, {'startswith("cuda")': 'startswith("cpu")'})
     DFlashVerifyInput.tree_topk = 1  # tells torch_native that a block of drafts is a chain
     # Triton's interpreter can run these fused kernels, but the torch paths are faster.
     rewrite(dflash.DFlashAttention.forward, {"self.use_table_qk_norm_rope": "False"})

@@ -14,7 +14,13 @@ from sglang_cpu import linear_attention
 
 def install() -> None:
     assign(TritonKDAKernel, supports_packed_decode=False, supports_fused_chain_verify=False)
-    replace(TritonKDAKernel, extend=_extend, decode=_decode, target_verify=_verify)
+    own_verify = TritonKDAKernel.target_verify
+
+    def verify(kernel, **options):
+        """With ``--enable-linear-replayssm-spec``, SGLang's kernels record and replay the drafts in the interpreter."""
+        return (own_verify if options.get("cache_ring") else _verify)(kernel, **options)
+
+    replace(TritonKDAKernel, extend=_extend, decode=_decode, target_verify=verify)
 
 
 class _Tokens:
@@ -62,7 +68,6 @@ def _decode(kernel, q, k, v, a, b, **options):
 
 def _verify(_kernel, *, q, k, v, a, b, ssm_states, intermediate_states_buffer, intermediate_state_indices, **options):
     """A request's state stays as it is. SGLang later commits the state after the last accepted draft."""
-    assert not options.get("cache_ring"), "--enable-linear-replayssm-spec has no stand-in"
     tokens = _Tokens(q, k, v, a, b, **options)
     for request, (slot, own) in enumerate(tokens.requests):
         state = ssm_states[slot].to(torch.float32, copy=True)
