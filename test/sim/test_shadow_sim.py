@@ -101,7 +101,7 @@ def test_an_acknowledgement_before_storing_is_noticed(monkeypatch):
         return []
 
     monkeypatch.setattr(ShadowStore, "put", put)
-    caught(NOT_WHOLE)
+    caught(NOT_WHOLE, first=2)
 
 
 def test_an_unverified_checksum_is_noticed(monkeypatch):
@@ -124,17 +124,17 @@ def test_accepting_kv_without_checksum_or_digest_is_noticed_in_the_cache(monkeyp
 
 def test_a_reconnect_that_hides_lost_frames_from_the_sender_is_noticed(monkeypatch):
     """Frames continue under another identity, and their sender assumes that they were accepted."""
-    real = ShadowServer._in_session
+    real = ShadowServer._in_order
 
-    def in_session(self: ShadowServer, peer: Any, message: Any, *along: Any) -> None:
-        moved = next((old for old, s in self._sessions.items() if s.hello.session == message.session), None)
-        if moved is not None and moved != peer:
-            session = self._sessions[peer] = self._sessions.pop(moved)
-            session.next_sequence = message.sequence
+    def in_order(self: ShadowServer, peer: Any, message: Any, *along: Any) -> None:
+        for first, session in list(self._sessions.items()):
+            if session.hello.session == message.session and not session.may_use(peer):
+                self._sessions[peer] = self._sessions.pop(first)
+                session.next_sequence, session.last_sequences = message.sequence, {}
         real(self, peer, message, *along)
 
-    monkeypatch.setattr(ShadowServer, "_in_session", in_session)
-    caught(NOT_WHOLE, first=173)
+    monkeypatch.setattr(ShadowServer, "_in_order", in_order)
+    caught(NOT_WHOLE, first=0, often={"connection broken": 15.0})
 
 
 def test_a_sequence_number_that_is_not_incremented_is_noticed(monkeypatch):
@@ -152,7 +152,7 @@ def test_a_store_that_ignores_a_sequence_gap_is_noticed(monkeypatch):
         real(self, peer, message, *along)
 
     monkeypatch.setattr(ShadowServer, "_in_session", in_session)
-    caught(NOT_WHOLE, first=9)
+    caught(NOT_WHOLE, first=8)
 
 
 def test_a_sender_that_ignores_a_lost_acknowledgement_is_noticed(monkeypatch):

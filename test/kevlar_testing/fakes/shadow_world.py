@@ -199,7 +199,8 @@ class Store:
         if network is not None:
             tcp_port = network.bind("127.0.0.1")
             self.endpoint = tcp_port.endpoint
-            ports.append(Port(network.listen(tcp_port, 1 << 20), [transport]))
+            socket = network.listen(tcp_port, 1 << 20)
+            ports.append(Port(socket, [transport], network.listen_on_extra_ports(socket, tcp_port)))
         self.store = ShadowStore(capacity, LAYOUT.block_bytes)
         self.server = ShadowServer(ports, LAYOUT, self.store, self.counters)
         self._started = False

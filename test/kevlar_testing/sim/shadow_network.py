@@ -14,7 +14,7 @@ import zmq
 from kevlar_testing.forged import BYTES, with_the_same_crc
 from kevlar_testing.sim.faults import Faults
 from kevlar_testing.sim.shadow_pool import LAYOUT
-from sglang_kevlar.kv.replication.sockets import TcpPort, is_network
+from sglang_kevlar.kv.replication.sockets import CONNECTIONS, TcpPort, is_network
 from sglang_kevlar.kv.transport import Incoming, Outgoing, TransportError
 
 #: messages that a socket queues for a stalled reader
@@ -41,14 +41,14 @@ class Network:
         #: one-way partitions, as pairs (from, to) of groups
         self.cut: set[tuple[int, int]] = set()
         self._way: list[tuple[float, int, Callable[[], None]]] = []
-        #: for each direction, when its last delayed message arrives
-        self._last: dict[tuple[int, int], float] = {}
+        #: for each direction and connection, when its last delayed message arrives
+        self._last: dict[tuple[int, ...], float] = {}
         self._order = itertools.count()
         self.names = itertools.count()
 
-    def post(self, way: tuple[int, int], parts: list[bytes], arrive: Callable[[list[bytes]], None], kind: str) -> None:
-        """``kind``: part of the faults' names."""
-        if way in self.cut:
+    def post(self, way: tuple[int, ...], parts: list[bytes], arrive: Callable[[list[bytes]], None], kind: str) -> None:
+        """``way``: from which group to which, and on which connection. ``kind``: part of the faults' names."""
+        if way[:2] in self.cut:
             return
         faults, late = self.faults, 0.0
         if faults.should_inject(f"{kind} lost", 0.015):
@@ -74,7 +74,7 @@ class Network:
     def later(self, late: float, arrive: Callable[[], None]) -> None:
         heapq.heappush(self._way, (self.clock.now + late, next(self._order), arrive))
 
-    def in_order(self, way: tuple[int, int], late: float, arrive: Callable[[], None]) -> None:
+    def in_order(self, way: tuple[int, ...], late: float, arrive: Callable[[], None]) -> None:
         """A delay also holds up later messages in the same direction."""
         at = max(self.clock.now + late, self._last.get(way, 0.0))
         if at > self.clock.now:
@@ -130,7 +130,7 @@ class StoreSocket(_Socket):
         """As in ZMQ, a message that cannot be sent is dropped silently."""
         name = frames[0]
         peer = self.peers.get(name)
-        if peer is None or peer.closed or peer.name != name:
+        if peer is None or peer.closed or name not in peer.names:
             return
         if len(peer.inbox) >= HIGH_WATER:
             self.network.faults.counts["answer dropped at high water"] += 1
@@ -139,11 +139,13 @@ class StoreSocket(_Socket):
 
 
 class SourceSocket(_Socket):
-    """DEALER: a source's end. Over TCP its connection may break; it then reconnects under a new identity."""
+    """DEALER: a source's end. Over TCP a connection may break; it then reconnects under a new identity."""
 
     def __init__(self, network: Network, group: int, endpoint: str) -> None:
         self.network, self.group, self.endpoint = network, group, endpoint
-        self.name = self._new_name()
+        #: the identity of each connection; they take turns
+        self.names = [self._new_name()]
+        self._turn = 0
         #: the KV bytes that accompanied the last message
         self._along: list[bytes] = []
         self.inbox: deque[bytes] = deque()
@@ -154,6 +156,12 @@ class SourceSocket(_Socket):
     def _new_name(self) -> bytes:
         return f"socket{next(self.network.names)}".encode()
 
+    def setsockopt(self, option: int, value: int) -> None:
+        assert option == zmq.AFFINITY
+
+    def connect(self, endpoint: str) -> None:
+        self.names.append(self._new_name())
+
     def _send_message(self, message: list[bytes]) -> None:
         store = self.network.stores.get(self.endpoint)
         if self.unread >= HIGH_WATER:
@@ -162,26 +170,27 @@ class SourceSocket(_Socket):
         if store is None:
             return
 
-        faults, name = self.network.faults, self.name
+        faults, turn = self.network.faults, self._turn
+        name, self._turn = self.names[turn], (turn + 1) % len(self.names)
         if is_network(self.endpoint):
             if faults.should_inject("connection broken", 0.006):
                 # The connection breaks during this message. All messages in flight in either direction are lost too.
-                self.name = self._new_name()
+                self.names[turn] = self._new_name()
                 return
             if len(message) > 1 and self._along and faults.should_inject("bytes of an older parcel", 0.006):
                 message[1:] = self._along
             self._along = message[1:] or self._along
 
         def arrive(parts: list[bytes]) -> None:
-            if self.name == name:
+            if name in self.names:
                 store.peers[name] = self
                 self.unread += 1
                 store.inbox.append([name, *parts])
 
-        self.network.post((self.group, store.group), message, arrive, "frame")
+        self.network.post((self.group, store.group, turn), message, arrive, "frame")
 
     def arrive(self, name: bytes, parts: list[bytes]) -> None:
-        if not self.closed and self.name == name:
+        if not self.closed and name in self.names:
             self.inbox += parts
 
     def recv(self, flags: int) -> bytes:
@@ -204,6 +213,9 @@ class Ends:
 
     def listen(self, port: TcpPort, largest: int) -> StoreSocket:
         return self._listen(port.endpoint)
+
+    def listen_on_extra_ports(self, socket: StoreSocket, port: TcpPort) -> list[int]:
+        return list(range(1, CONNECTIONS))
 
     def dial(self, endpoint: str, unread: int) -> SourceSocket:
         return self._dial(endpoint)

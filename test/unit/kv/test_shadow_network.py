@@ -4,26 +4,39 @@ from __future__ import annotations
 
 import contextlib
 import random
+import re
 import socket
 import threading
 import time
 import zlib
+from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 import zmq
+from zmq.utils.monitor import recv_monitor_message
 
 from kevlar_testing.fakes.shadow_transports import World, make_world
-from kevlar_testing.fakes.shadow_world import LAYOUT, content, sequence
+from kevlar_testing.fakes.shadow_world import LAYOUT, ORIGIN, content, sequence
 from kevlar_testing.forged import with_the_same_crc
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv import transport as transports
 from sglang_kevlar.kv.replication import sender as sender_module
+from sglang_kevlar.kv.replication import server as server_module
 from sglang_kevlar.kv.replication import sockets as sockets_module
-from sglang_kevlar.kv.replication.protocol import AcceptMessage, AckMessage, EndedMessage, RefuseMessage, ResyncMessage
-from sglang_kevlar.kv.replication.sockets import Network
+from sglang_kevlar.kv.replication.protocol import (
+    AcceptMessage,
+    AckMessage,
+    EndedMessage,
+    RefuseMessage,
+    ResyncMessage,
+    Run,
+)
+from sglang_kevlar.kv.replication.sockets import CONNECTIONS, Network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport.shared_memory import SharedMemory
 
@@ -173,6 +186,120 @@ def test_garbage_on_the_port_does_not_disturb_replication(world, networks):
     source.send(sequence(1, 20))
     assert store.has(sequence(1, 20)) == 20
     assert source.counters.resyncs == store.counters.rejected_frames == 0
+
+
+# -- the connections of one link
+
+
+def connections_by_io_thread(ports: list[int]) -> list[int]:
+    """How many ends of connections to ``ports`` each I/O thread of this process serves. Each has an epoll instance."""
+    connections = [each for each in psutil.Process().net_connections("tcp") if each.status == psutil.CONN_ESTABLISHED]
+    ends = {each.fd for each in connections if each.laddr.port in ports or each.raddr.port in ports}
+    counts = []
+    for descriptor in Path("/proc/self/fdinfo").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            counts.append(len(ends & set(map(int, re.findall(r"^tfd: +(\d+)", descriptor.read_text(), re.MULTILINE)))))
+    return [count for count in counts if count]
+
+
+@only_tcp
+def test_each_connection_of_a_link_has_its_own_thread_on_both_sides_and_an_equal_share(world, networks, monkeypatch):
+    monkeypatch.setattr(sender_module, "ACK_TIMEOUT_S", 60.0)
+    store, arrived = world.store(network=networks.one()), {}
+    in_order = store.server._in_order
+
+    def record(connection, message, payload) -> None:
+        arrived[message.sequence] = connection
+        in_order(connection, message, payload)
+
+    monkeypatch.setattr(store.server, "_in_order", record)
+    source = world.source(network=networks.one()).to(store).linked().send(sequence(1, 60))
+    assert store.has(sequence(1, 60)) == 60 and source.counters.resyncs == 0
+    assert list(Counter(arrived[number] for number in range(10 * CONNECTIONS)).values()) == [10] * CONNECTIONS
+    ports = [int(store.endpoint.rpartition(":")[2]), *store.server._ports[1].extra_ports]
+    assert connections_by_io_thread(ports) == [1] * 2 * CONNECTIONS
+
+
+@only_tcp
+def test_extra_ports_need_the_cluster_key_too(world, networks):
+    store = world.store(network=networks.one())
+    # This peer knows the cluster's public key, and so completes the handshake until its own key is checked.
+    stranger_key = new_key()
+    for port in store.server._ports[1].extra_ports:
+        with zmq.Context.instance().socket(zmq.DEALER) as stranger:
+            keys.secure_client(stranger, stranger_key)
+            stranger.curve_serverkey, stranger.linger = networks.key.public, 0
+            with stranger.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_HANDSHAKE_FAILED_AUTH) as events:
+                stranger.connect(f"tcp://127.0.0.1:{port}")
+                assert recv_monitor_message(events)["event"] == zmq.EVENT_HANDSHAKE_FAILED_AUTH
+                stranger.disable_monitor()
+
+
+def test_only_kv_that_travels_with_its_messages_gets_further_connections(world, networks):
+    store = world.store(network=networks.one())
+    remote, local = world.peer(store, network=networks.one()), world.peer(store, group=1)
+    assert len(remote.ask(remote.hello).extra_ports) == (CONNECTIONS - 1) * (world.transport_name == "tcp")
+    assert not local.ask(local.hello).extra_ports
+
+
+class Connections:
+    """The connections of a session, over which the test sends one message at a time."""
+
+    def __init__(self, world: World, networks: Networks) -> None:
+        self.store = world.store(network=networks.one())
+        network = networks.one()
+        self.peers = [world.peer(self.store, network=network) for _ in range(CONNECTIONS + 1)]
+        self.first = self.peers[0]
+        assert isinstance(self.first.ask(self.first.hello), AcceptMessage)
+        [self.session] = self.store.server._sessions.values()
+        self.keys = sequence(1, 8)
+
+    def send(self, connection: int, number: int) -> None:
+        """Send the block ``number`` as the message ``number``."""
+        runs = [Run(1, self.keys[number - 1] if number else None, ORIGIN)]
+        parcel = self.first.parcel(self.keys[number : number + 1], number, runs=runs)
+        self.peers[connection].raw(msgspec.msgpack.encode(parcel), content(self.keys[number]).tobytes())
+
+    def send_early(self, connection: int, number: int) -> None:
+        self.send(connection, number)
+        eventually(lambda: number in self.session.early)
+
+
+@only_tcp
+def test_messages_that_overtake_others_are_stored_in_their_order(world, networks):
+    link = Connections(world, networks)
+    for connection, number in (2, 2), (1, 1), (1, 4):
+        link.send_early(connection, number)
+    assert link.store.has(link.keys) == 0
+    for number, acknowledged in (0, 2), (3, 4):
+        link.send(0, number)
+        assert link.first.hears(60).sequence == acknowledged
+        assert link.store.has(link.keys) == acknowledged + 1
+    assert not link.session.early and link.store.counters.rejected_frames == 0
+
+
+@only_tcp
+@pytest.mark.parametrize(
+    ("connection", "number", "limit"), [(0, 3, 9), (1, 2, 9), (1, 4, 2)], ids=["lost", "repeated", "too many"]
+)
+def test_session_restarts_when_an_early_message_cannot_wait(world, networks, monkeypatch, connection, number, limit):
+    monkeypatch.setattr(server_module, "MAX_EARLY_MESSAGES", limit)
+    link = Connections(world, networks)
+    link.send_early(1, 1)
+    link.send_early(2, 2)
+    link.send(connection, number)
+    assert link.first.hears(60).reason == f"received frame {number}, expected 0"
+    assert link.store.has(link.keys) == 0
+
+
+@only_tcp
+def test_a_connection_that_replaces_a_broken_one_is_told_to_restart(world, networks):
+    link = Connections(world, networks)
+    link.send_early(1, 1)
+    link.send_early(2, 2)
+    link.send(CONNECTIONS, 0)
+    assert isinstance(link.peers[CONNECTIONS].hears(60), ResyncMessage)
+    assert link.store.has(link.keys) == 0
 
 
 class FaultyProxy:

@@ -9,6 +9,9 @@ sends `ParcelMessage`, `EndedMessage`, `ForgetMessage` and `KeepAliveMessage`, w
 store replies with `AckMessage`, or with `ResyncMessage` if a message was lost or damaged, or the store was cleared.
 Every message names its session, so messages of an older session are dropped.
 
+The store may name extra ports when it accepts. The source then connects to those too, and sends on its connections in
+turn. The store restores the order of the messages, and acknowledges on the first connection.
+
 If all tensor-parallel ranks have the same KV (MLA), only the first rank of each pipeline stage sends and stores it, and
 the other ranks read that store.
 """
@@ -19,7 +22,7 @@ import msgspec
 
 from sglang_kevlar.config.configuration import unequal
 
-SHADOW_VERSION = 12
+SHADOW_VERSION = 13
 #: the capacity of a store that has not named any, in blocks
 UNLIMITED = 1 << 60
 
@@ -166,6 +169,8 @@ class AcceptMessage(msgspec.Struct, frozen=True, kw_only=True, tag="accept"):
     window: str
     #: this source's share of the store, in blocks
     capacity: int = UNLIMITED
+    #: on the store's host, for the further connections of the session
+    extra_ports: list[int] = []
 
 
 class RefuseMessage(msgspec.Struct, frozen=True, kw_only=True, tag="refuse"):
@@ -193,7 +198,8 @@ class ResyncMessage(msgspec.Struct, frozen=True, kw_only=True, tag="resync"):
     reason: str
 
 
-ToStore = HelloMessage | ParcelMessage | EndedMessage | ForgetMessage | KeepAliveMessage
+Numbered = ParcelMessage | EndedMessage | ForgetMessage | KeepAliveMessage
+ToStore = HelloMessage | Numbered
 FromStore = AcceptMessage | RefuseMessage | AckMessage | ResyncMessage
 
 

@@ -38,8 +38,9 @@ from sglang_kevlar.kv.replication.protocol import (
     ResyncMessage,
     ShadowCounters,
     StoreAddress,
+    ToStore,
 )
-from sglang_kevlar.kv.replication.sockets import SEND_QUEUE_MESSAGES, send_frames
+from sglang_kevlar.kv.replication.sockets import SEND_QUEUE_MESSAGES, dial_extra_ports, send_frames
 from sglang_kevlar.kv.transport import Outgoing, Transport, TransportError, checksums, digest
 
 logger = logging.getLogger(__name__)
@@ -358,11 +359,7 @@ class ShadowSender:
         self._close_socket()
         self._connect(target)
 
-    def _send(
-        self,
-        message: HelloMessage | ParcelMessage | EndedMessage | ForgetMessage | KeepAliveMessage,
-        payload: np.ndarray | None = None,
-    ) -> None:
+    def _send(self, message: ToStore, payload: np.ndarray | None = None) -> None:
         """Raises zmq.Again if the send queue is full, which means that the target is not reading."""
         assert self._socket is not None
         frames: list[bytes | memoryview] = [msgspec.msgpack.encode(message)]
@@ -392,6 +389,7 @@ class ShadowSender:
                     self._counters.resyncs += 1
                     self._close_socket()
                     continue
+                dial_extra_ports(self._socket, target.endpoint, message.extra_ports)
                 self._sent_sequence = self._acknowledgements = self._acked_sequence = 0
                 self._last_sent_at = clock.monotonic()
                 self.link = ShadowLink(self.window_bytes, message.held, message.capacity)

@@ -28,8 +28,8 @@ from sglang_kevlar.kv.replication.protocol import (
     ForgetMessage,
     FromStore,
     HelloMessage,
-    KeepAliveMessage,
     Layout,
+    Numbered,
     ParcelMessage,
     RefuseMessage,
     ResyncMessage,
@@ -52,6 +52,11 @@ MAX_SESSIONS = 64
 POLL_INTERVAL_MS = 500
 #: a session is closed if its source is silent for this long
 SESSION_TIMEOUT_S = 60.0
+#: Messages of a session that wait for one on a slower connection. The source's window bounds their KV.
+MAX_EARLY_MESSAGES = 1000
+
+#: index of the port, and ZMQ routing id on that port
+_Peer = tuple[int, bytes]
 
 
 @dataclass
@@ -62,6 +67,11 @@ class _Session:
     #: The store's clear count when the source began to rely on a block. None while it relies on none, as after a flush.
     clears: int | None
     last_message_at: float
+    connections: int
+    #: for each connection that has been used: the number of its last message
+    last_sequences: dict[_Peer, int]
+    #: by number: messages that have overtaken an earlier one, with their payloads
+    early: dict[int, tuple[Numbered, memoryview | None]] = field(default_factory=dict)
     next_sequence: int = 0
     acknowledge: bool = False
     acknowledgements: int = 0
@@ -74,6 +84,16 @@ class _Session:
         """The prefix for this session's request ids, because two sources may use the same id."""
         return f"{self.hello.session} ".encode()
 
+    def may_use(self, connection: _Peer) -> bool:
+        """A connection beyond the session's number replaces one that broke, and whose messages may be lost."""
+        return connection in self.last_sequences or len(self.last_sequences) < self.connections
+
+    def may_wait(self, sequence: int) -> bool:
+        """Whether message ``sequence`` is early. The next one is lost once all connections have gone past it."""
+        passed = sum(last > self.next_sequence for last in self.last_sequences.values())
+        is_new = sequence > self.next_sequence and sequence not in self.early
+        return is_new and passed < self.connections and len(self.early) < MAX_EARLY_MESSAGES
+
 
 @dataclass(frozen=True)
 class Port:
@@ -81,10 +101,8 @@ class Port:
 
     socket: zmq.Socket[bytes]
     transports: Collection[Transport]
-
-
-#: index of the port, and ZMQ routing id on that port
-_Peer = tuple[int, bytes]
+    #: further TCP ports of the socket, for sources whose KV travels with their messages
+    extra_ports: Sequence[int] = ()
 
 
 class ShadowServer:
@@ -97,6 +115,7 @@ class ShadowServer:
         self._store = store
         self._counters = counters
         self._decoder = msgspec.msgpack.Decoder(ToStore)
+        #: by the connection that has opened each
         self._sessions: dict[_Peer, _Session] = {}
         self._timers_run_at = 0.0
         self._stopping = False
@@ -153,10 +172,25 @@ class ShadowServer:
         if isinstance(message, HelloMessage):
             self._open(sender, message)
         else:
-            try:
-                self._in_session(sender, message, frames[1].buffer if len(frames) > 1 else None)
-            except TransportError as reason:
-                self._resync(sender, str(reason))
+            self._in_order(sender, message, frames[1].buffer if len(frames) > 1 else None)
+
+    def _in_order(self, connection: _Peer, message: Numbered, payload: memoryview | None) -> None:
+        """Handle a message and the early ones that follow it, or keep it until its turn."""
+        sender, early = connection, {}
+        for first, session in self._sessions.items():
+            if session.hello.session == message.session and first[0] == connection[0] and session.may_use(connection):
+                sender, early = first, session.early
+                session.last_sequences[connection] = message.sequence
+                if session.may_wait(message.sequence):
+                    early[message.sequence] = message, payload
+                    return
+        try:
+            self._in_session(sender, message, payload)
+            while message.sequence + 1 in early:
+                message, payload = early.pop(message.sequence + 1)
+                self._in_session(sender, message, payload)
+        except TransportError as reason:
+            self._resync(sender, str(reason))
 
     def _message(self, frames: list[zmq.Frame]) -> ToStore:
         """Decode a message. Raises ValueError if it does not follow the protocol."""
@@ -189,8 +223,13 @@ class ShadowServer:
             self._close(next(iter(self._sessions)))
         # The count is read first: if the store is cleared in between, the session resyncs.
         clears, held = self._store.clears, self._store.newest(MAX_REPORTED_KEYS)
-        self._sessions[sender] = _Session(hello, opened, transport, clears if held else None, clock.monotonic())
-        accept = AcceptMessage(session=hello.session, held=held, window=opened.descriptor, capacity=self._share())
+        extra_ports = list(self._ports[sender[0]].extra_ports) if transport.name == "tcp" else []
+        self._sessions[sender] = _Session(
+            hello, opened, transport, clears if held else None, clock.monotonic(), 1 + len(extra_ports), {sender: -1}
+        )
+        accept = AcceptMessage(
+            session=hello.session, held=held, window=opened.descriptor, capacity=self._share(), extra_ports=extra_ports
+        )
         self._send(sender, accept)
 
     def _share(self) -> int:
@@ -219,12 +258,7 @@ class ShadowServer:
         self._store.end_all(session.name)
         session.window.close()
 
-    def _in_session(
-        self,
-        sender: _Peer,
-        message: ParcelMessage | EndedMessage | ForgetMessage | KeepAliveMessage,
-        payload: memoryview | None,
-    ) -> None:
+    def _in_session(self, sender: _Peer, message: Numbered, payload: memoryview | None) -> None:
         """Handle a message of a session. Raises TransportError with the reason if the session must restart."""
         session = self._sessions.get(sender)
         if session is None or session.hello.session != message.session:

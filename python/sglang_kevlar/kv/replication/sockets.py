@@ -1,7 +1,8 @@
 """ZMQ sockets for KV replication between ranks.
 
 Ranks of one launch use Unix sockets that only the launch's user can access. Ranks on different hosts use TCP, and both
-ends must have the cluster key.
+ends must have the cluster key. ZMQ encrypts a connection in one thread, so a link that carries KV has several
+connections. Each goes to a port of its own, which ties the connection to one thread at the store too.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from sglang_kevlar.config.keys import ClusterKey, admit_only, limit_frames, secu
 from sglang_kevlar.kv.transport import TransportError
 
 MAX_FRAME_BYTES = 16 << 20
+#: With the sender's or the store's own thread, a link then uses at most four cores on each side.
+CONNECTIONS = 3
 #: default limit of messages queued for a store that is not reading (ZMQ's high-water mark)
 SEND_QUEUE_MESSAGES = 1000
 #: Plain integers. The multipart methods of pyzmq compute with enums, while the scheduler's thread waits for the GIL.
@@ -44,7 +47,7 @@ class Network:
     def __init__(self, key: ClusterKey | None) -> None:
         self._key = key
         # A separate context, so that the authentication handler does not apply to SGLang's sockets.
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=CONNECTIONS)
         self._admission = admit_only(self._context, key)
 
     def bind(self, host: str) -> TcpPort:
@@ -65,8 +68,19 @@ class Network:
         secure_server(socket, self._key)
         socket.setsockopt(zmq.IPV6, "[" in port.endpoint)
         socket.setsockopt(zmq.USE_FD, port.descriptor)
+        _use_thread(socket, 0)
         socket.bind(port.endpoint)
         return socket
+
+    def listen_on_extra_ports(self, socket: zmq.Socket[bytes], port: TcpPort) -> list[int]:
+        """Bind the socket of `listen` to a free port for each further connection of a link. Returns these ports."""
+        socket.setsockopt(zmq.USE_FD, -1)
+        ports = []
+        for thread in range(1, CONNECTIONS):
+            _use_thread(socket, thread)
+            socket.bind(_with_port(port.endpoint, "*"))
+            ports.append(int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]))
+        return ports
 
     def dial(self, endpoint: str, unread: int = SEND_QUEUE_MESSAGES) -> zmq.Socket[bytes]:
         """Connect to a rank's store, which need not be listening yet. Raises TransportError.
@@ -82,6 +96,7 @@ class Network:
             self._check(host)
             socket.setsockopt(zmq.IPV6, ":" in host)
             secure_client(socket, self._key)
+            _use_thread(socket, 0)
         socket.connect(endpoint)
         return socket
 
@@ -94,6 +109,13 @@ class Network:
     def _check(self, host: str) -> None:
         if self._key is None and not is_loopback(host):
             raise TransportError(f"without a cluster key there is no shadow to or from {host}")
+
+
+def dial_extra_ports(socket: zmq.Socket[bytes], endpoint: str, ports: Sequence[int]) -> None:
+    """Connect the socket of `Network.dial` to further ports of its store. It then uses its connections in turn."""
+    for thread, port in zip(range(1, CONNECTIONS), ports, strict=False):
+        _use_thread(socket, thread)
+        socket.connect(_with_port(endpoint, port))
 
 
 def send_frames(socket: zmq.Socket[bytes], frames: Sequence[bytes | memoryview]) -> None:
@@ -113,6 +135,15 @@ def receive_frames(socket: zmq.Socket[bytes]) -> list[zmq.Frame]:
 
 def is_network(endpoint: str) -> bool:
     return endpoint.startswith("tcp://")
+
+
+def _use_thread(socket: zmq.Socket[bytes], thread: int) -> None:
+    """Choose the I/O thread of the next bind or connect. By itself, ZMQ may give one thread all connections."""
+    socket.setsockopt(zmq.AFFINITY, 1 << thread)
+
+
+def _with_port(endpoint: str, port: int | str) -> str:
+    return f"{endpoint.rpartition(':')[0]}:{port}"
 
 
 def _router(context: zmq.Context[zmq.Socket[bytes]], largest: int, key: ClusterKey | None) -> zmq.Socket[bytes]:

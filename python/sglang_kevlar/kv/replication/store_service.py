@@ -67,7 +67,9 @@ class StoreService:
         ports = [Port(listen(spec.endpoint), [links.near])]
         if spec.tcp_port is not None:
             largest = max(spec.layout.block_bytes, links.tcp.push_bytes)
-            ports.append(Port(self._network.listen(spec.tcp_port, largest), {links.far, links.tcp}))
+            socket = self._network.listen(spec.tcp_port, largest)
+            extra_ports = self._network.listen_on_extra_ports(socket, spec.tcp_port)
+            ports.append(Port(socket, {links.far, links.tcp}, extra_ports))
         self._counters = ShadowCounters(store_tokens=len(self.store) * spec.layout.block_tokens)
         self.server = ShadowServer(ports, spec.layout, self.store, self._counters)
         return StoreMemory(f"/proc/{os.getpid()}/fd/{self.store.descriptor}", len(self.store.memory))
