@@ -72,8 +72,11 @@ def _(replication: Replication) -> None:
 
 @check_invariants.register
 def _(index: StoreIndex) -> None:
-    assert len(index._free) + len(index._blocks) == index.allocated
-    slots = [block.slot for block in index._blocks.values()] + index._free + list(index._unallocated)
+    assert all(each.blocks for each in index._cleared)
+    free = index._free + [block.slot for each in index._cleared for block in each.blocks.values()]
+    assert len(free) + len(index._blocks) == index.allocated
+    assert index._pinned == {key for key, block in index._blocks.items() if block.pins}
+    slots = [block.slot for block in index._blocks.values()] + free + list(index._unallocated)
     assert sorted(slots) == list(range(index.capacity))
     children = Counter(block.parent for block in index._blocks.values())
     assert children.keys() - {None} <= index._blocks.keys()

@@ -214,6 +214,20 @@ TestIndex = IndexMachine.TestCase
 TestIndex.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)
 
 
+def test_a_clear_frees_no_block_at_once_and_each_entry_with_a_slot():
+    index = StoreIndex(1000)
+    for number in range(1000):
+        index.add(b"%d" % number, None, 0, TOKENS, ORIGIN, live=False)
+    former = index._blocks, index._idle, index._roots
+    index.pin([b"7"])
+    assert index.clear() == {b"7"} and [*index.keys()] == [b"7"]
+    assert [*map(len, former)] == [999, 1000, 1000]
+    assert index.add(b"new", None, 0, TOKENS, ORIGIN, live=False)[0] is not None and not index.evicted
+    assert len(index.release_slots(498)) == 498 and [*map(len, former)] == [500, 501, 501]
+    check_invariants(index)
+    assert len(index.release_slots(1000)) == 500 and index.allocated == 2 and not index._cleared
+
+
 def test_index_stays_bounded_under_churn():
     index = StoreIndex(8)
     keys = [b"%d" % number for number in range(8)]

@@ -12,6 +12,7 @@ import heapq
 import itertools
 from array import array
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -39,6 +40,21 @@ class Block(msgspec.Struct, gc=False):
         return self.children == 0 and self.live == 0 and self.pins == 0
 
 
+class _Cleared(NamedTuple):
+    """The former contents of an index. Freeing millions of blocks at once would take longer than a rank waits."""
+
+    blocks: dict[bytes, Block]
+    idle: list[tuple[int, bytes]]
+    roots: dict[bytes, set[bytes]]
+
+    def take_slot(self) -> int:
+        """Free one block, and its share of the other entries."""
+        del self.idle[len(self.idle) - len(self.idle) // len(self.blocks) :]
+        if self.roots:
+            self.roots.popitem()
+        return self.blocks.popitem()[1].slot
+
+
 class StoreIndex:
     """Blocks by key, in ``capacity`` slots."""
 
@@ -58,6 +74,9 @@ class StoreIndex:
         self._leaves: dict[bytes, bytes] = {}
         #: the keys of the blocks without a parent, by their stems
         self._roots: dict[bytes, set[bytes]] = {}
+        self._pinned: set[bytes] = set()
+        #: Each has at least one block. Their slots still take memory, and become free as they are needed.
+        self._cleared: list[_Cleared] = []
         self.evicted = 0
 
     def __len__(self) -> int:
@@ -72,7 +91,7 @@ class StoreIndex:
         return self.capacity - len(self._unallocated)
 
     def keys(self) -> Collection[bytes]:
-        """A view that follows all changes."""
+        """A view that follows all changes until `clear`."""
         return self._blocks.keys()
 
     def get(self, key: bytes) -> Block:
@@ -101,6 +120,8 @@ class StoreIndex:
             if parent_block is None:
                 return None, []
             parent_block.children += 1  # already, so that the parent is not evicted for its own child
+        if self._cleared:
+            self._free_cleared(1)
         evicted = [] if self._free else self._make_free_slot(live)
         if not self._free:
             if parent_block is not None:
@@ -124,8 +145,16 @@ class StoreIndex:
             self._free.append(self._unallocated.pop())
         return evicted
 
+    def _free_cleared(self, count: int) -> None:
+        """Take the slots of cleared blocks until ``count`` slots are free."""
+        while self._cleared and len(self._free) < count:
+            self._free.append(self._cleared[-1].take_slot())
+            if not self._cleared[-1].blocks:
+                self._cleared.pop()
+
     def release_slots(self, count: int) -> list[int]:
         """Up to ``count`` free slots, whose memory the caller gives back."""
+        self._free_cleared(count)
         slots = self._free[-count:]
         del self._free[-count:]
         self._unallocated.extend(slots)
@@ -187,6 +216,7 @@ class StoreIndex:
     def pin(self, keys: Sequence[bytes]) -> None:
         for key in keys:
             self._blocks[key].pins += 1
+        self._pinned.update(keys)
 
     def unpin(self, keys: Sequence[bytes]) -> None:
         """Release pinned blocks. That counts as a use of them."""
@@ -194,10 +224,12 @@ class StoreIndex:
             block = self._blocks[key]
             assert block.pins > 0
             block.pins -= 1
+            if not block.pins:
+                self._pinned.remove(key)
         self._use(keys)
 
     def unpin_all(self) -> None:
-        self.unpin([key for key, block in self._blocks.items() if block.pins for _ in range(block.pins)])
+        self.unpin([key for key in self._pinned for _ in range(self._blocks[key].pins)])
 
     def remove(self, key: bytes) -> list[bytes]:
         """Remove a damaged block and its descendants, unless one is pinned. Returns the removed keys."""
@@ -219,13 +251,21 @@ class StoreIndex:
     def clear(self) -> set[bytes]:
         """Remove all blocks except the pinned ones and their ancestors. Returns the first keys of what is left."""
         self.end_all_live()
-        if any(block.pins for block in self._blocks.values()):
-            while (key := self._oldest_idle()) is not None:
-                self._drop(key)
-        else:  # block by block, a large store would take longer than a rank waits for a call
-            self._free += [block.slot for block in self._blocks.values()]
-            for each in (self._blocks, self._idle, self._roots):
-                each.clear()
+        cleared = _Cleared(self._blocks, self._idle, self._roots)
+        kept: dict[bytes, Block] = {}
+        for key in self._pinned:
+            above: bytes | None = key
+            while above in cleared.blocks:
+                kept[above] = block = cleared.blocks.pop(above)
+                above, block.children = block.parent, 0
+        self._blocks, self._idle, self._roots = dict(sorted(kept.items(), key=lambda each: each[1].depth)), [], {}
+        for key, block in kept.items():
+            if block.parent is None:
+                self._roots.setdefault(key[:STEM_BYTES], set()).add(key)
+            else:
+                kept[block.parent].children += 1
+        if cleared.blocks:
+            self._cleared.append(cleared)
         return set().union(*self._roots.values())
 
     def evict(self, live: bool) -> list[bytes]:

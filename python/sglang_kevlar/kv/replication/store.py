@@ -25,8 +25,8 @@ from sglang_kevlar.kv.transport import TransportError, checksum, checksums, dige
 
 #: KV that is written with one hold of the lock, for which a lookup may have to wait; at least one block
 WRITE_BYTES = 2 << 20
-#: likewise for the memory that is given back, in bytes and in blocks
-RELEASE_BYTES, RELEASE_BLOCKS = 64 << 20, 1024
+#: likewise for the memory that is given back, in bytes and in blocks; after a flush every call waits for one such batch
+RELEASE_BYTES, RELEASE_BLOCKS = 8 << 20, 512
 
 
 class DamagedBlockError(TransportError):
