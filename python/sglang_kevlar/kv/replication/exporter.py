@@ -229,8 +229,6 @@ class Exporter:
     ) -> None:
         if clock.monotonic() < self._not_before:
             return
-        # While rows lag behind a prefill, its checkpoints would delay them further, and replace those that they reach.
-        is_useful = is_decoding or not self._has_backlog
         are_all_due = self._is_link_new or not is_decoding
         for req, with_kv in self._with_kv(batch, is_decoding):
             sequence = req.__dict__.get("kevlar_sequence")
@@ -240,6 +238,8 @@ class Exporter:
                 continue
             position = checkpoints.take_due(req, sequence.request, link, with_kv, is_decoding)
             blocks = -(-position // self._block)
+            # While rows lag behind a prefill, checkpoints of chunks delay them, and replace those that they reach.
+            is_useful = with_kv >= len(req.origin_input_ids) or not self._has_backlog
             if is_useful and position >= self.min_context and self._cover(sequence, req, blocks, link) == blocks:
                 checkpoints.begin(req, sequence, position)
             if not checkpoints.advance(req, sequence.request):
