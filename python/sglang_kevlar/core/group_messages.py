@@ -35,6 +35,8 @@ HAD_CRASHED = "had_crashed"
 START_S = "start_s"
 #: by feature: how many tokens of KV it can keep through a crash
 KV_REUSE_TOKENS = "kv_reuse_tokens"
+#: by name: what must be equal if two groups are to use each other's KV (`config.kv_identity`)
+KV_IDENTITY = "kv_identity"
 #: the address at which ranks of other hosts reach the rank's shadow store
 SHADOW_ENDPOINT = "shadow_endpoint"
 #: where the first rank of a prefill group serves KV by SGLang's transfer; empty in a decode group

@@ -28,6 +28,7 @@ from sglang.srt.managers.mm_utils import tensor_hash
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo, PoolTransfer
 from sglang.srt.runtime_context import get_memory, get_parallel
 
+from sglang_kevlar.config.kv_identity import kv_identity
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.collectives import min_over_ranks
@@ -210,11 +211,11 @@ class HiCacheStorageConnector(KVConnector):
             self._is_named = True
 
     def _digest_of_weights(self) -> int:
-        """This rank's digest, which is equal for equal weights with an equal configuration."""
+        """This rank's digest, which is equal for equal weights with an equal configuration and `kv_identity`."""
         try:
             digest = blake2b(_configuration(self._scheduler.model_config.hf_config.to_dict()).encode())
             digest.update(str(self._scheduler.token_to_kv_pool_allocator.get_kvcache().dtype).encode())
-            digest.update(self._adapters.encode())
+            digest.update(f"{self._adapters} {kv_identity()}".encode())
             for role, runner in self._scheduler.weight_updater._select_runners():
                 for name, tensor in runner.model.state_dict().items():
                     digest.update(f"{role} {name} {tensor.dtype} {[*tensor.shape]} {tensor_hash(tensor)}\n".encode())

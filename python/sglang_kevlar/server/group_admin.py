@@ -51,6 +51,7 @@ class GroupAdmin:
             "unprotected": None,
             "relay_resume": None,
             "hand_overs": None,
+            "kv_differences": {},
             "integrity": None,
             "devices": [],
             "layouts": [],

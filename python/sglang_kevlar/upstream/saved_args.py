@@ -35,6 +35,9 @@ _WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 
 #: The values of variables before the first `load`. A fork server may have loaded the arguments of another layout.
 _replaced: dict[str, str | None] = {}
+#: The variables of the launch, and those that the arguments of the last `load` set. Unlike ``os.environ``, this lacks
+#: what libraries set later, which depends on how a process has started.
+environment: dict[str, str] = {}
 
 
 class ProcessChanges(msgspec.Struct, frozen=True):
@@ -50,13 +53,13 @@ def _changes_file(path: str) -> Path:
     return Path(f"{path}.env")
 
 
-def changes_since(environment: Mapping[str, str], search_path: Sequence[str]) -> ProcessChanges:
-    """What has changed in this process since ``environment`` and ``search_path`` were copied from it."""
+def changes_since(before: Mapping[str, str], search_path: Sequence[str]) -> ProcessChanges:
+    """What has changed in this process since its variables were ``before``, and ``sys.path`` was ``search_path``."""
     now = dict(os.environ)
     changed = {
         name: now.get(name)
-        for name in sorted(now.keys() | environment.keys())
-        if now.get(name) != environment.get(name) and name not in _NOT_INHERITED
+        for name in sorted(now.keys() | before.keys())
+        if now.get(name) != before.get(name) and name not in _NOT_INHERITED
     }
     return ProcessChanges(changed, [entry for entry in sys.path if entry not in search_path])
 
@@ -84,12 +87,15 @@ def load(path: str) -> ServerArgs:
     This also sets environment variables and ``sys.path``, so call it before SGLang is imported.
     """
     changes = msgspec.json.decode(_changes_file(path).read_bytes(), type=ProcessChanges)
+    if not environment:
+        environment.update(os.environ)
     for name, value in (_replaced | changes.environment).items():
-        _replaced.setdefault(name, os.environ.get(name))
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value
+        _replaced.setdefault(name, environment.get(name))
+        for variables in (os.environ, environment):
+            if value is None:
+                variables.pop(name, None)
+            else:
+                variables[name] = value
     sys.path += [entry for entry in changes.search_path if entry not in sys.path]
     with open(path, "rb") as file:
         server_args: ServerArgs = pickle.load(file)

@@ -14,9 +14,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from sglang_kevlar.config.kv_identity import kv_identity
 from sglang_kevlar.core.group_messages import (
     IS_PREFILL,
     KV_ADDRESS,
+    KV_IDENTITY,
     REDUCED_LAYOUT,
     WEIGHTS_AT,
     WEIGHTS_FROM,
@@ -63,7 +65,8 @@ class _ReadyPipe:
         is_prefill = self._incarnation.group < plan.kevlar.prefill_groups
         if plan.devices is not None and plan.is_reduced:
             init_info = {**init_info, REDUCED_LAYOUT: [*plan.layout, plan.layout.ranks / plan.devices.layout.ranks]}
-        self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, IS_PREFILL: is_prefill})
+        identity = kv_identity() | {"the resolved flags": plan.configuration and plan.configuration.tensor_format}
+        self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, IS_PREFILL: is_prefill, KV_IDENTITY: identity})
 
 
 class Rank:

@@ -31,6 +31,7 @@ from sglang.srt.mem_cache.hicache_storage import (  # noqa: E402
 from sglang_kevlar.kv import hicache_storage  # noqa: E402
 from sglang_kevlar.kv.hicache_storage import HiCacheStorageConnector, NamedStorage  # noqa: E402
 from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
+from sglang_kevlar.upstream import saved_args  # noqa: E402
 from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
@@ -119,6 +120,14 @@ def test_equal_weights_have_one_name_however_they_were_loaded() -> None:
     rank.connector.before_forward(None)
     rank.process_input_requests([CheckWeightsReqInput(action="checksum")])
     assert rank.name == first
+
+
+def test_a_rank_that_reads_kv_otherwise_has_another_name(monkeypatch) -> None:
+    name = Rank(1).update(2)
+    monkeypatch.setitem(saved_args.environment, "SGLANG_HICACHE_FILE_BACKEND_MAX_SIZE", "1G")
+    assert Rank(1).update(2) == name
+    monkeypatch.setitem(saved_args.environment, "SGLANG_DISABLE_DSA_INDEXER_FUSION", "1")
+    assert Rank(1).update(2) != name
 
 
 def test_cached_kv_of_old_weights_is_not_stored_under_the_new_name() -> None:

@@ -11,9 +11,10 @@ import pytest
 
 from kevlar_testing.fakes.frontend_fakes import plan  # before sglang
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.group_messages import KV_IDENTITY
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv.replication.partners import partners
-from sglang_kevlar.kv.replication.plans import ShadowPlans
+from sglang_kevlar.kv.replication.plans import ReplicationHooks, ShadowPlans
 from sglang_kevlar.kv.replication.protocol import ShadowTarget
 
 ACTIVE = 3
@@ -140,6 +141,30 @@ def test_group_gets_a_plan_once_this_frontend_becomes_its_planner() -> None:
     assert [(who.group, plan.target.name) for who, plan in news] == [(0, "x")], "its store may be a target all the same"
     ours = Channel(1, 1, shared.place)
     assert [who.group for who, _ in changed_plans(plans, [here, ours])] == [1]
+
+
+def test_groups_are_partners_only_with_an_equal_identity_and_differences_are_named(caplog) -> None:
+    groups = SimpleNamespace(channels={}, flushing=False, send=lambda *_: None)
+    hooks = ReplicationHooks(groups, plan(KevlarArgs(worker_groups=4)), Paths("/run"))
+    old, new = {"the version of torch": "1"}, {"the version of torch": "1", "SGLANG_X": "digest"}
+
+    def connect(group: int, identity: dict[str, str]) -> None:
+        groups.channels[group] = joined = channel(group, 1)
+        joined.lifecycle.is_up_to_date, joined.lifecycle.is_cordoned = True, False
+        hooks.on_group_connected(joined, SimpleNamespace(init_info={KV_IDENTITY: identity}))
+        hooks.on_groups_changed()
+
+    for group, identity in enumerate([old, old, new]):
+        connect(group, identity)
+    assert [hooks.shadow_holder(group) for group in range(3)] == [1, 0, None]
+    connect(3, new)
+    assert [hooks.shadow_holder(group) for group in range(4)] == [1, 0, 3, 2]
+    assert hooks.differences() == {"SGLANG_X": [[0, 1], [2, 3]]}
+    (message,) = caplog.messages
+    assert "group 2" in message and "SGLANG_X" in message and "digest" not in message
+    hooks.on_group_lost(0, 1)
+    hooks.on_group_lost(1, 1)
+    assert hooks.differences() == {}
 
 
 def test_weights_name_differs_between_software_versions() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import Enum
+from itertools import groupby
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -58,6 +59,16 @@ class Description:
     @property
     def buffers(self) -> list[torch.Tensor]:
         return [buffer for part in self.parts for buffer in part.buffers]
+
+    @property
+    def dtypes(self) -> dict[str, str]:
+        """The types of all buffers in their order, by the name of their part, for `Layout.identity`."""
+        found: dict[str, str] = {}
+        for part in self.parts:
+            name = f"the dtype of the {part.name}"
+            runs = [(dtype, len(list(run))) for dtype, run in groupby(buffer.dtype for buffer in part.buffers)]
+            found[name] = f"{found.get(name, '')}{part.dtype} in {runs};"
+        return found
 
     @property
     def is_shared(self) -> bool:

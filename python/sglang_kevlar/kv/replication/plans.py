@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.group_messages import KV_IDENTITY
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.replication.partners import partners
 from sglang_kevlar.kv.replication.protocol import ShadowTarget
+
+logger = logging.getLogger(__name__)
 
 
 class ShadowPlans:
@@ -28,6 +33,8 @@ class ShadowPlans:
         self._sent: dict[tuple[int, int], ShadowPlanReq] = {}
         #: each group's replication target in the latest plan
         self.targets: dict[int, int] = {}
+        #: of each connected group that has reported one: its `KV_IDENTITY`
+        self.identities: dict[int, Mapping[str, str]] = {}
         #: whether the groups are being flushed
         self.flushing = False
         #: Random, because a new frontend does not know of earlier flushes.
@@ -41,13 +48,15 @@ class ShadowPlans:
         if self.flushing:
             self._last_flush = secrets.token_hex(8)
         up = {channel.group: channel for channel in channels}
-        # KV is only valid with the same weights, SGLang-Kevlar version and layout, so groups that differ in any of
-        # these cannot be partners. All go into the field `version`, which `partners` compares.
+        # KV is only valid with the same weights, SGLang-Kevlar version, layout and identity, so groups that differ
+        # in any of these cannot be partners. All go into the field `version`, which `partners` compares.
         names = {
             group: f"{channel.lifecycle.weights} {channel.place.version}".rstrip() for group, channel in up.items()
         }
         places = {
-            group: replace(channel.place, version=f"{names[group]} {channel.lifecycle.reduced_layout}")
+            group: replace(
+                channel.place, version=f"{names[group]} {channel.lifecycle.reduced_layout} {self.identities.get(group)}"
+            )
             for group, channel in up.items()
             if channel.lifecycle.features_off.isdisjoint(("kv-replication", "kv-promotion"))
         }
@@ -91,6 +100,34 @@ class ReplicationHooks(RequestHooks):
 
     def shadow_holder(self, group: int) -> int | None:
         return self._plans.targets.get(group)
+
+    def differences(self) -> dict[str, list[list[int]]]:
+        """For each part of the identity in which groups differ: the groups, divided by their values."""
+        identities, found = self._plans.identities, {}
+        for name in sorted({name for identity in identities.values() for name in identity}):
+            by_value: dict[str | None, list[int]] = {}
+            for group in sorted(identities):
+                by_value.setdefault(identities[group].get(name), []).append(group)
+            if len(by_value) > 1:
+                found[name] = list(by_value.values())
+        return found
+
+    def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        identities = self._plans.identities
+        if not isinstance(identity := ready.init_info.get(KV_IDENTITY), dict):
+            return  # an external worker, or an earlier version
+        is_new = identity not in identities.values()
+        identities[channel.group] = identity
+        if is_new and (differences := self.differences()):
+            logger.warning(
+                "Worker group %s exchanges no KV with the other groups, which differ in %s. A request that migrates "
+                "between them is recomputed.",
+                channel.place.name,
+                ", ".join(differences),
+            )
+
+    def on_group_lost(self, group: int, epoch: int) -> None:
+        self._plans.identities.pop(group, None)
 
     def on_groups_changed(self) -> None:
         channels = [channel for channel in self._groups.channels.values() if channel.lifecycle.is_up_to_date]
