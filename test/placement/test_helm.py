@@ -196,18 +196,19 @@ def test_pods_can_write_to_the_cache_claim(setting: str, fs_group: int | None) -
         assert pod_spec(found[name])["securityContext"].get("fsGroup") == fs_group
 
 
-def test_compiled_kernels_go_to_the_cache_claim_unless_the_values_name_a_folder() -> None:
+def test_kernels_are_compiled_on_the_pods_disk_unless_the_values_name_a_folder() -> None:
     def caches(*given: str) -> dict[str, str | None]:
         values = REQUIRED | {"groups": {"extraEnv": [{"name": name, "value": "/own"} for name in given]}}
         variables = environment(objects(AS_SERVER, "model.cacheClaim=cache", values=values)["Deployment/chat-group"])
         return {name: value for name, value in variables.items() if name.endswith("CACHE_DIR")}
 
-    assert caches() == {
-        "SGLANG_CACHE_DIR": "/cache/kernels/nodes/$(NODE_NAME)",
-        "SGLANG_DG_CACHE_DIR": "/cache/kernels/deep_gemm",
-        "SGLANG_JIT_CACHE_DIR": "/cache/kernels/jit",
-        "TRITON_CACHE_DIR": "/cache/kernels/triton",
-    }
+    assert caches() == {"SGLANG_CACHE_DIR": "/compiled-kernels", "SGLANG_JIT_CACHE_DIR": "/compiled-kernels/jit"}
+    group = objects(AS_SERVER, "model.cacheClaim=cache")["Deployment/chat-group"]
+    assert {"name": "compiled-kernels", "emptyDir": {}} in pod_spec(group)["volumes"]
+    assert {"name": "compiled-kernels", "mountPath": "/compiled-kernels"} in container(group)["volumeMounts"]
+    _, _, script, _, *arguments = container(group)["command"]
+    assert script == (CHART / "files/kernel-cache.sh").read_text() and "$$" not in script  # Kubernetes would make it $
+    assert arguments[:3] == ["/cache/kernels", "/cache/kernels/snapshots/chat", "python"]
     assert caches("TRITON_CACHE_DIR")["TRITON_CACHE_DIR"] == "/own"
     assert caches("SGLANG_CACHE_DIR") == {"SGLANG_CACHE_DIR": "/own"}
 

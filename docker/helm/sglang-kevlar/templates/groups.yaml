@@ -49,6 +49,14 @@ spec:
 {{- $gpus := ternary (mul $model.tpSize $model.ppSize) $pod.gpus (eq (toString $pod.gpus) "auto") | int }}
 {{- $givenEnv := dict }}
 {{- range $pod.extraEnv }}{{ $_ := set $givenEnv .name true }}{{ end }}
+{{- $keepsKernels := and $model.cacheClaim (not $givenEnv.SGLANG_CACHE_DIR) }}
+{{- $volumes := pick $pod "extraVolumes" "extraVolumeMounts" }}
+{{- if $keepsKernels }}
+  {{- $volume := dict "name" "compiled-kernels" "emptyDir" dict }}
+  {{- $mount := dict "name" $volume.name "mountPath" "/compiled-kernels" }}
+  {{- $_ := set $volumes "extraVolumes" (append ($pod.extraVolumes | default list) $volume) }}
+  {{- $_ := set $volumes "extraVolumeMounts" (append ($pod.extraVolumeMounts | default list) $mount) }}
+{{- end }}
 
 {{- $requests := dict "cpu" (max 8 (mul 4 $gpus) | toString) "memory" (max 64 (mul 32 $gpus) | printf "%dGi") }}
 {{- $isOnHub := regexMatch "^\\w[\\w.-]*(/[\\w.-]+)?$" ($model.path | default "") }}
@@ -75,7 +83,12 @@ spec:
       containers:
         - name: group
           {{- include "kevlar.container" (list . $pod dict) | nindent 10 }}
+          {{- if $keepsKernels }}
+          {{- $script := list "sh" "-c" (.Files.Get "files/kernel-cache.sh") "kernel-cache" "/cache/kernels" }}
+          command: {{ list (printf "/cache/kernels/snapshots/%s" $app) "python" "-m" "sglang_kevlar.launch_worker_group" | concat $script | toJson }}
+          {{- else }}
           command: [python, -m, sglang_kevlar.launch_worker_group]
+          {{- end }}
           args:
             - --join={{ $app }}-frontend:31000
             - --name=$(POD_NAME)
@@ -102,14 +115,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: SGLANG_KEVLAR_CLUSTER_KEY
               valueFrom: {secretKeyRef: {name: {{ include "kevlar.secretName" . }}, key: key}}
-            {{- if and $model.cacheClaim (not $givenEnv.SGLANG_CACHE_DIR) }}
-            {{- /* SGLang's folder also holds results that are valid on one host only, such as its test of P2P access. */}}
-            - {name: SGLANG_CACHE_DIR, value: /cache/kernels/nodes/$(NODE_NAME)}
-            {{- /* These caches name a kernel by a hash of its source and target, so all nodes share them. */}}
-            {{- range $name, $folder := dict "SGLANG_DG_CACHE_DIR" "deep_gemm" "SGLANG_JIT_CACHE_DIR" "jit" "TRITON_CACHE_DIR" "triton" }}
-            {{- if not (hasKey $givenEnv $name) }}
-            - {name: {{ $name }}, value: /cache/kernels/{{ $folder }}}
-            {{- end }}
+            {{- if $keepsKernels }}
+            - {name: SGLANG_CACHE_DIR, value: /compiled-kernels}
+            {{- if not $givenEnv.SGLANG_JIT_CACHE_DIR }}
+            - {name: SGLANG_JIT_CACHE_DIR, value: /compiled-kernels/jit}
             {{- end }}
             {{- end }}
             {{- include "kevlar.env" (list . $pod) }}
@@ -130,5 +139,5 @@ spec:
           # `runtimeClassName: nvidia` for the pod.
           resources:
             {{- toYaml $resources | nindent 12 }}
-          {{- include "kevlar.volumes" (list . $pod $pod.shmSize) }}
+          {{- include "kevlar.volumes" (list . $volumes $pod.shmSize) }}
 {{- end }}
