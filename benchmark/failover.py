@@ -29,7 +29,8 @@ from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 from sglang_kevlar.chaos.client import client_session, request_body
 from sglang_kevlar.verify.launch import START_TIMEOUT
-from sglang_kevlar.verify.load.streams import Load, Stream, random_prompt
+from sglang_kevlar.verify.load.streams import Stream, random_prompt
+from stream_timing import Load, first_token_seconds, first_token_seconds_of_batch
 
 #: The process and the signal of each fault.
 FAULTS = {
@@ -111,7 +112,7 @@ class Bench:
                     self._hit(result)
             await probes.finished()
         result["probes"] = [
-            {"sent": probe.sent - result["killed"], "ttft": probe.first_token_seconds() if probe.done else None}
+            {"sent": probe.sent - result["killed"], "ttft": first_token_seconds(probe) if probe.done else None}
             for probe in probes.streams
         ]
         await self._end(result)
@@ -192,7 +193,7 @@ class Bench:
                 for _ in range(REPLAYS):
                     prompts = [self._prompt(stream["recomputed"]) for stream in redirected]
                     replay = await Stream(request_body(prompts, 1)).run(self._session, self._server.url)
-                    replays.append(replay.first_token_seconds_of_batch())
+                    replays.append(first_token_seconds_of_batch(replay))
             for index, stream in enumerate(redirected):
                 stream["recompute"] = statistics.median(replay[index] for replay in replays)
 

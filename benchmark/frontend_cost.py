@@ -28,6 +28,7 @@ from options import parse_with_quick
 from servers import Server, cpu_seconds, exit_on_sigterm, make_model, vocabulary
 from sglang_kevlar.chaos.client import client_session, request_body
 from sglang_kevlar.verify.load.streams import Stream, random_prompt
+from stream_timing import first_token_seconds, seconds_per_token
 
 CONCURRENCIES = (1, 8)
 ROLES = ("frontend", "detokenizer", "scheduler")
@@ -50,8 +51,8 @@ async def burst(
     await asyncio.sleep(0.02)
     tokens = len(prompts) * NEW_TOKENS
     return {
-        "ttft": [stream.first_token_seconds() for stream in streams],
-        "tpot": [stream.seconds_per_token() for stream in streams],
+        "ttft": [first_token_seconds(stream) for stream in streams],
+        "tpot": [seconds_per_token(stream) for stream in streams],
         "cpu": {role: (cpu_seconds(pids[role]) - before[role]) / tokens for role in ROLES},
     }
 

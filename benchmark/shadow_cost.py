@@ -30,7 +30,8 @@ import servers
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 from sglang_kevlar.chaos.client import client_session, request_body
-from sglang_kevlar.verify.load.streams import Load, random_prompt
+from sglang_kevlar.verify.load.streams import random_prompt
+from stream_timing import Load
 
 LOADS = (1, 32, 256)
 #: what a launch costs the scheduler's thread on a GPU

@@ -28,7 +28,8 @@ import report
 from options import parse_with_quick
 from servers import ROOT, Server, exit_on_sigterm
 from sglang_kevlar.chaos.client import client_session
-from sglang_kevlar.verify.load.streams import Load, Stream
+from sglang_kevlar.verify.load.streams import Stream
+from stream_timing import Load
 
 NEW_TOKENS = 200
 #: The kill comes when a stream has this many tokens.

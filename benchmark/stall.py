@@ -28,7 +28,8 @@ import report
 from options import parse_with_quick
 from servers import Server, exit_on_sigterm, make_model, vocabulary
 from sglang_kevlar.chaos.client import client_session, request_body
-from sglang_kevlar.verify.load.streams import Load, Stream, random_prompt
+from sglang_kevlar.verify.load.streams import Stream, random_prompt
+from stream_timing import Load
 
 CONTEXTS = (512, 2048, 8192, 16384)
 #: The tokens that a stream has before the kill, and has to receive after it.

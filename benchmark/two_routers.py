@@ -30,6 +30,7 @@ from servers import Server, exit_on_sigterm, make_model
 from sglang_kevlar.chaos.client import client_session
 from sglang_kevlar.verify.launch import Launch, Restarted
 from sglang_kevlar.verify.load.streams import Stream
+from stream_timing import first_token_seconds
 
 SERVERS = 4
 #: Concurrent conversations per router, and documents per router.
@@ -127,7 +128,7 @@ def document(router: str, number: int, tokens: int) -> str:
 def table(results: dict[str, RouterResults]) -> str:
     rows = []
     for name, of_router in results.items():
-        first = [stream.first_token_seconds() for stream in of_router.streams if stream.done and not stream.error]
+        first = [first_token_seconds(stream) for stream in of_router.streams if stream.done and not stream.error]
         times = f"{1e3 * statistics.median(first):.0f}" if first else "-"
         rows.append([name, len(of_router.streams), len(of_router.errors), f"{of_router.cached():.1%}", times])
     return report.markdown(["router", "requests", "failed", "prefix cache hit rate", "TTFT, ms, p50"], rows)

@@ -34,7 +34,7 @@ from sglang_kevlar.chaos.client import client_session, request_body
 from sglang_kevlar.install_engine import host, pins
 from sglang_kevlar.runtime.supervisor.free_port import free_port
 from sglang_kevlar.verify.launch import Launch
-from sglang_kevlar.verify.load.streams import Load
+from sglang_kevlar.verify.load.streams import Stream
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILT_IN = ROOT / "python/sglang_kevlar/demo/model"
@@ -86,19 +86,19 @@ class Running(Launch):
 
 async def responses(url: str, kill: Running | None = None) -> list[tuple[list[int], float]]:
     """Each greedy response's tokens, and its longest stall in seconds. ``kill`` is killed in mid-stream."""
-    async with client_session(read_timeout=RESPONSE_TIMEOUT_S) as session, Load(session, url) as load:
-        for number in range(REQUESTS):
-            load.start(request_body(f"{number}. Once upon a time", TOKENS))
+    streams = [Stream(request_body(f"{number}. Once upon a time", TOKENS)) for number in range(REQUESTS)]
+    async with client_session(read_timeout=RESPONSE_TIMEOUT_S) as session:
+        running = asyncio.gather(*(each.run(session, url) for each in streams))
         if kill is not None:
-            while any(len(each.token_times()) < TOKENS // 4 and not each.error for each in load.streams):
+            while any(len(each.token_times()) < TOKENS // 4 and not each.error for each in streams):
                 await asyncio.sleep(0.01)
             os.killpg(kill.process.pid, signal.SIGKILL)
-        await load.finished(START_TIMEOUT_S)
-    if errors := [each.error for each in load.streams if each.error]:
+        await asyncio.wait_for(running, START_TIMEOUT_S)
+    if errors := [each.error for each in streams if each.error]:
         raise TrialError(f"a response ended with an error: {errors[0]}")
     return [
         (each.event(-1)["output_ids"], max(b - a for a, b in itertools.pairwise(each.token_times())))
-        for each in load.streams
+        for each in streams
     ]
 
 

@@ -10,6 +10,7 @@ import numpy as np
 
 from sglang_kevlar.verify.load.driver import Kill
 from sglang_kevlar.verify.load.retrying_client import RequestRecord
+from stream_timing import longest_wait
 
 #: The window of the rolling curves.
 WINDOW_S = 5.0
@@ -73,15 +74,16 @@ def collect(
             run.tpot.append((last.times[-1] - last.times[0]) / (len(record.tokens) - 1))
         run.changed += record.tokens != reference[record.number]
     if kill is not None:
-        hit = [
-            record
-            for record in records
-            if record.is_in_flight_at(kill.at) and (record.redirects > 0 or len(record.attempts) > 1)
-        ]
-        run.stalled = [record.longest_wait(kill.at) for record in hit]
+        run.stalled = [longest_wait(record, kill.at) for record in records if _was_interrupted(record, kill.at)]
     run.failures = dict(failures)
     run.tokens.sort()
     return run
+
+
+def _was_interrupted(record: RequestRecord, killed_at: float) -> bool:
+    was_in_flight = record.arrived <= killed_at and (record.finished is None or record.finished > killed_at)
+    meta_info = record.attempts[-1].meta_info if record.tokens else {}
+    return was_in_flight and (meta_info.get("kevlar", {}).get("redirects", 0) > 0 or len(record.attempts) > 1)
 
 
 def mean_p99(values: Sequence[float | None]) -> tuple[float, float]:

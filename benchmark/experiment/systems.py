@@ -52,7 +52,7 @@ class Routed(System):
         return False
 
     def kill(self) -> None:
-        self._killed = max(self.workers, key=RestartedSglang.running_requests)
+        self._killed = max(self.workers, key=_running_requests)
         self._killed.kill()
 
     def has_recovered(self) -> bool:
@@ -63,6 +63,11 @@ class Routed(System):
             self._router.__exit__()
         for worker in self.workers:
             worker.close()
+
+
+def _running_requests(worker: RestartedSglang) -> int:
+    with urlopen(f"{worker.url}/v1/loads", timeout=10) as response:
+        return sum(load["num_running_reqs"] for load in json.load(response)["loads"])
 
 
 class SglangRouter(Routed):

@@ -38,6 +38,7 @@ from sglang_kevlar.verify.launch import START_TIMEOUT
 from sglang_kevlar.verify.load.retrying_client import RequestRecord, RequestSpec, send_with_retries
 from sglang_kevlar.verify.load.streams import Stream, random_prompt
 from stock_pair import StockPair
+from stream_timing import longest_wait
 
 #: Input tokens of a chat, output tokens of a chat, and output tokens of a long prompt (which has --long input tokens).
 CHAT, CHAT_OUTPUT, LONG_OUTPUT = 64, 150, 100
@@ -187,7 +188,7 @@ def cost(expected: dict[str, Any], run: dict[str, Any], patience: float) -> dict
             else:
                 differ += one.tokens != before.tokens
                 if one.finished > run["killed"]:
-                    waits.append(one.longest_wait(max(one.arrived, run["killed"])))
+                    waits.append(longest_wait(one, max(one.arrived, run["killed"])))
     return {"failures": failures, "waits": waits, "differ": differ}
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import datetime
 import itertools
-import json
 import os
 import signal
 import time
@@ -186,10 +185,6 @@ class RestartedSglang(System):
     def wait_ready(self) -> None:
         # Wait for the first start alone: a server that exits before the kill has a wrong flag or too little memory.
         self._first_server.wait_ready(self._timeout_s)
-
-    def running_requests(self) -> int:
-        loads = json.loads(self._worker.server.get("/v1/loads"))["loads"]
-        return sum(load["num_running_reqs"] for load in loads)
 
     def kill(self, for_good: bool = False) -> None:
         self._killed, self._hung_at = self._worker.server, None

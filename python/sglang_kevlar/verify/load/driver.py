@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from sglang_kevlar.chaos.client import client_session, request_body
 from sglang_kevlar.verify.load.retrying_client import IDLE_TIMEOUT_S, RequestRecord, RequestSpec, send_with_retries
-from sglang_kevlar.verify.load.streams import Load, Stream
+from sglang_kevlar.verify.load.streams import Stream
 from sglang_kevlar.verify.systems import System
 
 POLL_INTERVAL_S = 0.1
@@ -105,11 +105,10 @@ async def run_in_batches(url: str, specs: Sequence[RequestSpec], batch_size: int
     streams: list[Stream] = []
     async with client_session() as session:
         for start in range(0, len(specs), batch_size):
-            async with Load(session, url) as load:
-                for spec in specs[start : start + batch_size]:
-                    load.start(request_body(spec.prompt, spec.new_tokens))
-                await load.finished(timeout_s)
-            if errors := [stream.error for stream in load.streams if stream.error]:
+            batch = [Stream(request_body(spec.prompt, spec.new_tokens)) for spec in specs[start : start + batch_size]]
+            async with asyncio.timeout(timeout_s):
+                await asyncio.gather(*(stream.run(session, url) for stream in batch))
+            if errors := [stream.error for stream in batch if stream.error]:
                 raise RuntimeError(f"a request failed before the measurement began: {errors[0]}")
-            streams += load.streams
+            streams += batch
     return streams

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -48,18 +47,6 @@ class RequestRecord:
     def tokens(self) -> list[int]:
         return self.attempts[-1].event(-1).get("output_ids", []) if self.attempts and self.attempts[-1].times else []
 
-    @property
-    def redirects(self) -> int:
-        meta = self.attempts[-1].event(-1).get("meta_info", {}) if self.tokens else {}
-        return meta.get("kevlar", {}).get("redirects", 0)
-
-    def longest_wait(self, after: float) -> float | None:
-        """The longest wait for a new token from ``after`` on. None if the response never completed."""
-        if self.finished is None:
-            return None
-        times = [after, *(when for when in self.new_token_times() if when > after)]
-        return max((end - begin for begin, end in itertools.pairwise(times)), default=0.0)
-
     def token_times(self) -> list[float]:
         """The arrival of every token, including the tokens that a retry sent again."""
         return [when for stream in self.attempts for when in stream.token_times()]
@@ -70,9 +57,6 @@ class RequestRecord:
         for stream in self.attempts:
             times += stream.token_times()[len(times) :]
         return times
-
-    def is_in_flight_at(self, at: float) -> bool:
-        return self.arrived <= at and (self.finished is None or self.finished > at)
 
 
 async def send_with_retries(

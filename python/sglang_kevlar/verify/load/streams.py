@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import random
 import re
@@ -85,21 +84,6 @@ class Stream:
                 times += [when] * (int(count[1]) - len(times))
         return times
 
-    def first_token_seconds(self) -> float:
-        """The TTFT."""
-        return self.times[0] - self.sent
-
-    def seconds_per_token(self) -> float:
-        """The mean ITL."""
-        return (self.times[-1] - self.times[0]) / (len(self.times) - 1)
-
-    def first_token_seconds_of_batch(self) -> dict[int, float]:
-        """The TTFT of every prompt of a batch, by its index."""
-        first: dict[int, float] = {}
-        for position, at in enumerate(self.times):
-            first.setdefault(self.event(position).get("index", 0), at - self.sent)
-        return first
-
 
 class CompactStream(Stream):
     """Keeps only the token count of earlier events, so `event` works for the last event alone.
@@ -113,48 +97,3 @@ class CompactStream(Stream):
         for index in range(max(0, len(self._raw) - len(events) - 2), len(self._raw) - 2):
             count = _COMPLETION_TOKENS.search(self._raw[index])
             self._raw[index] = count[0] if count else b""
-
-
-class Load:
-    """Streams that run in the background. Leaving the context disconnects the unfinished streams."""
-
-    def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
-        self._session = session
-        self._url = url
-        self.streams: list[Stream] = []
-        self._tasks: list[asyncio.Task[Stream]] = []
-
-    def start(self, body: dict[str, Any]) -> Stream:
-        stream = Stream(body)
-        self.streams.append(stream)
-        self._tasks.append(asyncio.create_task(stream.run(self._session, self._url)))
-        return stream
-
-    async def wait_for_tokens(self, tokens: int, timeout: float = 60.0) -> None:
-        """Wait until every stream has ``tokens``. Raises TimeoutError, or RuntimeError if a stream fails first."""
-        async with asyncio.timeout(timeout):
-            while any(len(stream.times) < tokens for stream in self.streams):
-                if ended := [stream.error for stream in self.streams if stream.error]:
-                    raise RuntimeError(f"a stream ended early: {ended[0]}")
-                await asyncio.sleep(0.01)
-
-    async def wait_for_progress(self, timeout: float = 120.0) -> None:
-        """Wait until every stream has received further tokens, or has ended. Raises TimeoutError."""
-        wanted = [len(stream.times) + 2 for stream in self.streams]
-        async with asyncio.timeout(timeout):
-            for stream, task, tokens in zip(self.streams, self._tasks, wanted, strict=True):
-                while len(stream.times) < tokens and not task.done():
-                    await asyncio.sleep(0.01)
-
-    async def finished(self, timeout: float = 120.0) -> None:
-        """Wait until every stream has ended."""
-        async with asyncio.timeout(timeout):
-            await asyncio.gather(*self._tasks)
-
-    async def __aenter__(self) -> Load:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
