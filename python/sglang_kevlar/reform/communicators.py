@@ -12,6 +12,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -73,14 +74,12 @@ def unbound(rank: int, ranks: int) -> Iterator[None]:
             _BACKEND, lambda _store, rank, size, _timeout: _Silent(rank, size), devices=["cpu", "cuda"]
         )
     dist.init_process_group(_BACKEND, store=dist.HashStore(), rank=rank, world_size=ranks)
-    coordinator, measure = parallel_state.GroupCoordinator, bootstrap.measure_pre_model_load_memory
-    parallel_state.GroupCoordinator = _UnboundCoordinator
-    # This measures the free memory of all ranks, which have not joined yet. Each epoch measures it again.
-    bootstrap.measure_pre_model_load_memory = lambda **_: 0.0
-    try:
+    with (
+        patch.object(parallel_state, "GroupCoordinator", _UnboundCoordinator),
+        # This measures the free memory of all ranks, which have not joined yet. Each epoch measures it again.
+        patch.object(bootstrap, "measure_pre_model_load_memory", lambda **_: 0.0),
+    ):
         yield
-    finally:
-        parallel_state.GroupCoordinator, bootstrap.measure_pre_model_load_memory = coordinator, measure
 
 
 def groups() -> dict[str, Group]:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import msgspec
 import torch
@@ -76,11 +77,8 @@ class RankAdapters:
                     adapters._keep_tensors(lora_ref, tensors, config_dict, added_tokens_config)
                 return result
 
-        model_runner.LoRAManager = CopyingLoRAManager
-        try:
+        with patch.object(model_runner, "LoRAManager", CopyingLoRAManager):
             yield
-        finally:
-            model_runner.LoRAManager = original
 
     def start(self, scheduler: KevlarScheduler) -> None:
         self._scheduler = scheduler

@@ -12,11 +12,11 @@ import glob
 import logging
 import re
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from sglang.srt.configs.load_config import LoadFormat
 from sglang.srt.model_executor import model_runner
@@ -230,7 +230,8 @@ class StartWeights:
         """The model as SGLang constructs it, with uninitialized weights."""
         none = {"model_loader_extra_config": None, "ignore_patterns": None}
         config = replace(options["load_config"], load_format=LoadFormat.DUMMY, **none)
-        with _no_random_weights():
+        # The dummy loader's random initialization takes longer on a CPU than the copy.
+        with patch.object(upstream, "initialize_dummy_weights", lambda model: None):
             return self._load(**{**options, "load_config": config})
 
     def _fill(self, memory: WeightMemory, remote_offers: dict[str, int], deadline: float) -> int:
@@ -284,14 +285,3 @@ def _why_not(**options: Any) -> str | None:
         "weights are loaded while graphs are captured": get_model().is_startup_weight_load_overlap,
     }
     return next((reason for reason, holds in reasons.items() if holds), None)
-
-
-@contextmanager
-def _no_random_weights() -> Iterator[None]:
-    """Skip the dummy loader's random initialization, which on a CPU takes longer than the copy."""
-    fill = upstream.initialize_dummy_weights
-    upstream.initialize_dummy_weights = lambda model: None
-    try:
-        yield
-    finally:
-        upstream.initialize_dummy_weights = fill

@@ -58,7 +58,7 @@ class WeightMemory:
         For ``just_loaded`` see `LoadedWeights`.
         """
         storages: dict[tuple[str, int], int] = {}
-        self._storages: list[torch.UntypedStorage] = []
+        self.storages: list[torch.UntypedStorage] = []
         tensors: list[TensorLayout] = []
         numbers: dict[str, float] = {}
         for role, model in models.items():
@@ -69,8 +69,8 @@ class WeightMemory:
                 _check(name, value)
                 storage = value.untyped_storage()
                 number = storages.setdefault((str(value.device), storage.data_ptr()), len(storages))
-                if number == len(self._storages):
-                    self._storages.append(storage)
+                if number == len(self.storages):
+                    self.storages.append(storage)
                 shape, stride, size = tuple(value.shape), tuple(value.stride()), value.element_size()
                 tensors.append(
                     TensorLayout(
@@ -85,9 +85,9 @@ class WeightMemory:
                 )
         self.layout = WeightLayout(tensors, numbers)
         for region in regions(self.layout):
-            if region.end > self._storages[region.storage].nbytes():
+            if region.end > self.storages[region.storage].nbytes():
                 raise NotCopyableError(f"storage {region.storage} is smaller than its tensors")
-        if any(storage.device.type == "cuda" for storage in self._storages):
+        if any(storage.device.type == "cuda" for storage in self.storages):
             # The streams below would not wait for work on other streams, for example for an update that has just begun.
             torch.cuda.synchronize()
         self._init_staging()
@@ -96,13 +96,9 @@ class WeightMemory:
     def of(cls, layout: WeightLayout, storages: list[torch.UntypedStorage]) -> WeightMemory:
         """Rebuild the object from a known layout and its storages. No weight update may be in progress."""
         memory = cls.__new__(cls)
-        memory.layout, memory._storages = layout, storages
+        memory.layout, memory.storages = layout, storages
         memory._init_staging()
         return memory
-
-    @property
-    def storages(self) -> list[torch.UntypedStorage]:
-        return self._storages
 
     def _init_staging(self) -> None:
         #: Pinned host buffer for copies to and from a GPU. The copies use their own streams, concurrently with forward
@@ -136,7 +132,7 @@ class WeightMemory:
         self._stream(memory.device).synchronize()
 
     def _at(self, piece: Region) -> torch.Tensor:
-        storage = self._storages[piece.storage]
+        storage = self.storages[piece.storage]
         flat = torch.empty(0, dtype=torch.uint8, device=storage.device)
         return flat.set_(storage, piece.start, (piece.end - piece.start,))
 

@@ -14,8 +14,9 @@ import gc
 import logging
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import torch
@@ -155,19 +156,14 @@ class PersistentGpuWeights:
             raise StandbyUnavailableError(f"the serving rank's weights cannot be used: {problem}")
         return loaded
 
-    @contextmanager
-    def _persistent_allocation(self) -> Iterator[None]:
+    def _persistent_allocation(self) -> AbstractContextManager[object]:
         make = upstream._initialize_model
 
         def make_persistent(*args: Any, **kwargs: Any) -> Any:
             with TensorsBy(self._take, "cuda", default="cuda"):
                 return make(*args, **kwargs)
 
-        upstream._initialize_model = make_persistent
-        try:
-            yield
-        finally:
-            upstream._initialize_model = make
+        return patch.object(upstream, "_initialize_model", make_persistent)
 
     def _take(self, shape: Sequence[int], kind: torch.dtype) -> torch.Tensor | None:
         is_large = torch.Size(shape).numel() * kind.itemsize >= _MIN_LARGE_BYTES
