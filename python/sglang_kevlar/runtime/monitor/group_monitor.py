@@ -7,6 +7,7 @@ Everything runs on the event loop that called ``start``. `core.membership` makes
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 from collections.abc import Callable
@@ -112,10 +113,8 @@ class GroupMonitor(GroupSource):
         self._unlink_socket()
 
     def _unlink_socket(self) -> None:
-        try:
+        with contextlib.suppress(FileNotFoundError):
             os.unlink(self._paths.control.removeprefix("ipc://"))
-        except FileNotFoundError:
-            pass
 
     def pids(self, group: int) -> dict[str, int]:
         """The living processes of a group's current epoch."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 from collections.abc import Iterable
@@ -105,10 +106,8 @@ class ProcessWatch:
 
     def kill(self) -> None:
         """Send SIGKILL. Nothing happens if the process is dead."""
-        try:
+        with contextlib.suppress(ProcessLookupError):
             signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
-        except ProcessLookupError:
-            pass
 
     def _fields(self) -> list[bytes] | None:
         """The fields of /proc/PID/stat from the state on; None if the process is gone."""

@@ -198,10 +198,8 @@ class Child:
     def signal(self, number: int) -> None:
         """Send a signal to the process. Nothing happens if it has exited."""
         if self._status is None:
-            try:
+            with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self.pidfd, number)
-            except ProcessLookupError:
-                pass
 
     def stopped(self) -> bool:
         """Whether the process is stopped (/proc state T), as after SIGSTOP."""
@@ -245,10 +243,8 @@ class Child:
         """
         if self._status is None:
             self.signal(signal.SIGKILL)
-            try:
+            with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGTERM)
-            except ProcessLookupError:
-                pass
 
     def ended(self) -> bool:
         return self._status is not None or _is_readable(self.pidfd)
@@ -356,10 +352,8 @@ def record(directory: str, name: str, process: ProcessId) -> None:
 
 
 def forget(directory: str, name: str) -> None:
-    try:
+    with contextlib.suppress(FileNotFoundError):
         os.unlink(f"{directory}/{name}")
-    except FileNotFoundError:
-        pass
 
 
 def recorded(directory: str, prefix: str = "") -> list[ProcessId]:
@@ -414,10 +408,8 @@ def _send(processes: Iterable[ProcessId], number: int, wait: float) -> bool:
     pidfds = []
     for process in processes:
         if process.pid != os.getpid() and (pidfd := open_pidfd(process)) is not None:
-            try:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
                 signal.pidfd_send_signal(pidfd, number)
-            except (ProcessLookupError, PermissionError):
-                pass
             pidfds.append(pidfd)
     try:
         return _wait_all(pidfds, wait)

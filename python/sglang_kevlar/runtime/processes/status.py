@@ -5,6 +5,7 @@ A line is ``{"status": "ready", ...}``, or has the status ``"error"`` or ``"fail
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import select
@@ -20,10 +21,8 @@ class StatusWriter:
 
     def send(self, message: dict[str, object]) -> None:
         """Send a message. Nothing happens if the parent no longer listens."""
-        try:
+        with contextlib.suppress(OSError):
             os.write(self._fd, json.dumps(message).encode() + b"\n")
-        except OSError:
-            pass
 
 
 class StatusReader:

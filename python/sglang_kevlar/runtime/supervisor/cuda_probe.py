@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import torch
 
@@ -65,16 +66,12 @@ def from_a_child() -> Iterator[None]:
         "get_device_name": lambda device: properties(device)["name"],
         "get_device_properties": lambda device: SimpleNamespace(**properties(device)),
     }
-    originals = {name: getattr(torch.cuda, name) for name in (*stubs, _OF_NVML)}
+    functions: dict[str, Any] = {name: stubbed(name, result) for name, result in stubs.items()}
     try:
-        for name, result in stubs.items():
-            setattr(torch.cuda, name, stubbed(name, result))
-        setattr(torch.cuda, _OF_NVML, _refuse_nvml)
-        yield
+        with patch.multiple(torch.cuda, **functions), patch.object(torch.cuda, _OF_NVML, _refuse_nvml):
+            yield
     finally:
         importing = False
-        for name, original in originals.items():
-            setattr(torch.cuda, name, original)
 
 
 def _refuse_nvml(_: object) -> int:

@@ -70,10 +70,8 @@ def _other_threads() -> list[str]:
 def _open_files() -> list[str]:
     names = []
     for descriptor in os.listdir("/proc/self/fd"):
-        try:
+        with contextlib.suppress(FileNotFoundError):  # this was the descriptor with which the directory was listed
             names.append(os.readlink(f"/proc/self/fd/{descriptor}"))
-        except FileNotFoundError:
-            pass  # this was the descriptor with which the directory was listed
     return names
 
 

@@ -13,6 +13,7 @@ thread, because the kernel kills children when the thread that started them exit
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import os
 import signal
@@ -465,10 +466,8 @@ class Supervisor(EpochController[Member]):
     def _send_report(self, report: GroupReportMessage) -> None:
         self._last_report = msgspec.msgpack.encode(report)
         for control in self._controls:
-            try:
+            with contextlib.suppress(zmq.Again):  # there is no frontend now; the next report is complete again
                 control.send(self._last_report, zmq.NOBLOCK)
-            except zmq.Again:
-                pass  # there is no frontend now; the next report is complete again
 
     def _shadow_endpoints(self) -> list[str]:
         """The KV replication endpoint of each rank, in rank order. Empty if no rank has one."""

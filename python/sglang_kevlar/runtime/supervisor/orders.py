@@ -6,6 +6,7 @@ order, which is a line of JSON in a pipe.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from typing import NamedTuple
 
@@ -62,10 +63,8 @@ class OrderWriter:
 
     def send(self, order: Order) -> None:
         """Send an order. Nothing happens if the process is dead."""
-        try:
+        with contextlib.suppress(BrokenPipeError):
             os.write(self._writer, msgspec.json.encode(order) + b"\n")
-        except BrokenPipeError:
-            pass
 
     def close(self) -> None:
         os.close(self._writer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import re
@@ -26,10 +27,8 @@ class MemberStderr:
     def __init__(self) -> None:
         self._reader, self.writer = os.pipe()
         os.set_blocking(self._reader, False)
-        try:
+        with contextlib.suppress(OSError):  # this user may not have such large pipes; the default of 64 KiB has to do
             fcntl.fcntl(self._reader, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-        except OSError:
-            pass  # this user may not have such large pipes; the default of 64 KiB has to do
         self._lines: deque[str] = deque(maxlen=_MAX_LINES)
         self._partial = b""
 
@@ -87,11 +86,9 @@ class PassThrough:
         self._fd = fd
         kind = os.fstat(fd).st_mode
         if stat.S_ISFIFO(kind) or stat.S_ISCHR(kind):
-            try:
+            with contextlib.suppress(OSError):
                 # Reopen it, because O_NONBLOCK on the existing descriptor would affect all programs that share it.
                 self._fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
-            except OSError:
-                pass
         self._pending = bytearray()
         #: how many lines were dropped since the last one that was buffered
         self._lost = 0
