@@ -56,8 +56,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if command is None:
         print(f"sglang-kevlar: error: no command {given[0]!r}; there are {', '.join(_COMMANDS)}", file=sys.stderr)
         return 2
-    status: int = pkgutil.resolve_name(f"sglang_kevlar.{command}")(given[1:])
-    return status
+    return pkgutil.resolve_name(f"sglang_kevlar.{command}")(given[1:])
 
 
 if __name__ == "__main__":

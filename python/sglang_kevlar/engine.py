@@ -10,7 +10,7 @@ from typing import Any
 
 from sglang_kevlar.config import cli
 from sglang_kevlar.config.files import read_json
-from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
+from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.runtime.processes.status import start_launcher
 
 # This must be set before anything imports SGLang, whose plug-in then knows that it runs in one of our processes.
@@ -29,7 +29,6 @@ from sglang_kevlar.server.main import load_upstream  # noqa: E402
 
 logger = logging.getLogger(__name__)
 
-_OURS = frozenset(KevlarArgs.__struct_fields__)
 #: how long the launcher may take to stop the groups
 _STOP_TIMEOUT_S = 15.0
 

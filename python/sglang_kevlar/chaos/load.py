@@ -158,7 +158,7 @@ class Clients:
         self._lost_with_frontend = lost_with_frontend
         self._on_end = on_end
         self._stopping = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[object]] = set()
         #: the first unexpected exception in a client task; `stop` re-raises it
         self._error: BaseException | None = None
         #: with ``rate``: number of requests that were skipped because too many were in flight
@@ -189,7 +189,7 @@ class Clients:
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[object]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             self._error = self._error or task.exception()
@@ -211,10 +211,7 @@ class Clients:
             if len(self._tasks) > self._load.in_flight:  # the task that runs this loop counts, too
                 self.unsent += 1
             else:
-                self._start_task(self._arrival(random.Random(f"{self._seed}/request/{number}")))
-
-    async def _arrival(self, rng: random.Random) -> None:
-        await self._run_request(rng)
+                self._start_task(self._run_request(random.Random(f"{self._seed}/request/{number}")))
 
     async def _run_request(self, rng: random.Random) -> RequestResult:
         # Always sample all numbers in the same order, so that a seed gives the same requests in every run.

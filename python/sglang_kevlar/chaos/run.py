@@ -178,7 +178,7 @@ class Run:
         findings = verdict.judge(scenario.checks, self._tally, evidence)
         outcome = verdict.outcome(findings)
         result = self._result(outcome, time.monotonic() - began, watch, faults, clients.unsent, len(prompts))
-        result["checks"] = verdict.as_json(findings)
+        result["checks"] = msgspec.to_builtins(findings)
         report.record("verdict", verdict=outcome)
         report.finish(result, findings)
         return outcome

@@ -9,7 +9,7 @@ import statistics
 from array import array
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 import psutil
@@ -270,7 +270,3 @@ def outcome(findings: list[Finding]) -> str:
     if any(finding.held is False for finding in findings):
         return "violated"
     return "held" if all(finding.held for finding in findings) else "not judged"
-
-
-def as_json(findings: list[Finding]) -> list[dict[str, Any]]:
-    return [msgspec.structs.asdict(finding) for finding in findings]

@@ -36,7 +36,6 @@ class Group(msgspec.Struct):
     epoch: int
     pids: Pids
     running: int = 0
-    queued: int = 0
     cause: str = ""
     shadow: _Shadow | None = None
     name: str = ""

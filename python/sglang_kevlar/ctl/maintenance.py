@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 from sglang_kevlar.ctl.server import CommandError, Server, UnreachableError
@@ -17,6 +18,7 @@ MIGRATION_TIMEOUT_S = 10.0
 _SERVING = ("ready", "suspect")
 
 
+@dataclass
 class Maintenance:
     """Runs maintenance operations through the admin API, and polls the status until they finish.
 
@@ -27,23 +29,13 @@ class Maintenance:
         force: Proceed even if no other group is serving, and restart without draining.
     """
 
-    def __init__(
-        self,
-        server: Server,
-        log: Callable[[str], None],
-        grace: float,
-        timeout: float,
-        force: bool = False,
-        clock: Callable[[], float] = time.monotonic,
-        sleep: Callable[[float], None] = time.sleep,
-    ) -> None:
-        self._server = server
-        self._log = log
-        self._grace = grace
-        self._timeout = timeout
-        self._force = force
-        self._clock = clock
-        self._sleep = sleep
+    server: Server
+    log: Callable[[str], None]
+    grace: float
+    timeout: float
+    force: bool = False
+    clock: Callable[[], float] = time.monotonic
+    sleep: Callable[[float], None] = time.sleep
 
     def drain(self, number: int) -> None:
         """Drain a group and wait until it is empty. Raises CommandError; after a timeout the group keeps draining."""
@@ -52,11 +44,11 @@ class Maintenance:
 
     def undrain(self, number: int) -> None:
         self._group(number)
-        self._server.maintain(number, "undrain")
+        self.server.maintain(number, "undrain")
 
     def restart_all(self) -> list[dict[str, Any]]:
         """Restart all groups in order. Raises CommandError at the first failure, and skips the remaining groups."""
-        numbers = [int(group["id"]) for group in self._server.status()["groups"]]
+        numbers = [int(group["id"]) for group in self.server.status()["groups"]]
         done: list[dict[str, Any]] = []
         for number in numbers:
             try:
@@ -80,29 +72,29 @@ class Maintenance:
         has_requests = group["state"] != "starting"
         if has_requests:
             self._require_other_serving_group(group)
-        before, started = int(group["epoch"]), self._clock()
+        before, started = int(group["epoch"]), self.clock()
         was_draining = group["state"] == "draining"
         try:
-            if has_requests and not self._force:
+            if has_requests and not self.force:
                 self._drain_and_wait(number)
             # The server may reject this, for example if the group has just crashed. It is then empty too.
-            self._server.maintain(number, "restart")
+            self.server.maintain(number, "restart")
         except BaseException:
-            if not self._force and not was_draining:
+            if not self.force and not was_draining:
                 # Whatever failed, do not leave the group drained.
-                self._server.maintain(number, "undrain")
+                self.server.maintain(number, "undrain")
             raise
-        self._log(f"group {number}: {'reconnecting' if is_external else 'restarting'}")
-        for status in self._poll_status(self._timeout):
+        self.log(f"group {number}: {'reconnecting' if is_external else 'restarting'}")
+        for status in self._poll_status(self.timeout):
             if status is None:
                 continue
             group = next((g for g in status["groups"] if g["id"] == number), {})
             if group.get("state") == "ready" and int(group["epoch"]) > before:
-                elapsed = self._clock() - started
-                self._log(f"group {number}: ready, epoch {group['epoch']}, after {elapsed:.1f} s")
+                elapsed = self.clock() - started
+                self.log(f"group {number}: ready, epoch {group['epoch']}, after {elapsed:.1f} s")
                 return {"group": number, "epoch": group["epoch"], "seconds": round(elapsed, 3), "external": is_external}
         cause = group.get("cause") or group.get("state") or "not in the status"
-        raise CommandError(f"group {number} is not ready after {self._timeout:g} s: {cause}")
+        raise CommandError(f"group {number} is not ready after {self.timeout:g} s: {cause}")
 
     def roll_weights(self, model_path: str, version: str | None, load_format: str | None) -> dict[str, Any]:
         """Start a rolling weight update and wait until all groups have the new weights.
@@ -110,13 +102,13 @@ class Maintenance:
         Raises CommandError. After a timeout, the update continues on the server.
         """
         fields = {"model_path": model_path, "weight_version": version, "load_format": load_format}
-        self._server.roll_weights(**fields, deadline=self._grace)  # older servers accept only this field name
-        reported, waited_since = "", self._clock()
+        self.server.roll_weights(**fields, deadline=self.grace)  # older servers accept only this field name
+        reported, waited_since = "", self.clock()
         # Time out only on a lack of progress: the total duration grows with the number of groups.
-        while self._clock() - waited_since < self._grace + self._timeout:
-            self._sleep(POLL_INTERVAL_S)
+        while self.clock() - waited_since < self.grace + self.timeout:
+            self.sleep(POLL_INTERVAL_S)
             try:
-                status = self._server.status()
+                status = self.server.status()
             except UnreachableError:
                 continue
             update = status.get("weights")
@@ -130,21 +122,20 @@ class Maintenance:
             if update["state"] == "done":
                 for group in status["groups"]:
                     if group["state"] not in _SERVING:
-                        self._log(
+                        self.log(
                             f"group {group['id']} is {group['state']}; it will load the new weights before serving"
                         )
-                done: dict[str, Any] = update
-                return done
+                return update
             step = f"{update['doing']}; {progress(update)}"
             if step != reported:
-                self._log(step)
-                reported, waited_since = step, self._clock()
-        raise CommandError(f"no progress for {self._grace + self._timeout:g} s: {reported}")
+                self.log(step)
+                reported, waited_since = step, self.clock()
+        raise CommandError(f"no progress for {self.grace + self.timeout:g} s: {reported}")
 
     def _drain_and_wait(self, number: int) -> None:
-        self._server.maintain(number, "drain", deadline=self._grace)  # see `roll_weights`
+        self.server.maintain(number, "drain", deadline=self.grace)  # see `roll_weights`
         reported, running = -1, 0
-        for status in self._poll_status(self._grace + MIGRATION_TIMEOUT_S + self._timeout):
+        for status in self._poll_status(self.grace + MIGRATION_TIMEOUT_S + self.timeout):
             if status is None:
                 continue
             group = next((g for g in status["groups"] if g["id"] == number), None)
@@ -154,7 +145,7 @@ class Maintenance:
                 )
             running = 0 if group is None else int(group["running"])
             if running != reported:
-                self._log(f"group {number}: draining, {running} requests running")
+                self.log(f"group {number}: draining, {running} requests running")
                 reported = running
             if not running:
                 return
@@ -164,29 +155,29 @@ class Maintenance:
 
     def _poll_status(self, seconds: float) -> Iterator[dict[str, Any] | None]:
         """Poll the status for ``seconds``. Yields None while the server is unreachable, as in a frontend restart."""
-        end = self._clock() + seconds
+        end = self.clock() + seconds
         while True:
-            last = self._clock() >= end
+            last = self.clock() >= end
             try:
-                yield self._server.status()
+                yield self.server.status()
             except UnreachableError:
                 if last:
                     raise
                 yield None
             if last:
                 return
-            self._sleep(POLL_INTERVAL_S)
+            self.sleep(POLL_INTERVAL_S)
 
     def _require_other_serving_group(self, group: Group) -> None:
-        others = [g for g in self._server.status()["groups"] if g["id"] != group["id"] and g["state"] in _SERVING]
-        if not others and not self._force:
+        others = [g for g in self.server.status()["groups"] if g["id"] != group["id"] and g["state"] in _SERVING]
+        if not others and not self.force:
             raise CommandError(
                 f"no group other than {group['id']} is serving, so all requests would wait until it is back; "
                 "use --force to proceed anyway"
             )
 
     def _group(self, number: int) -> Group:
-        groups = self._server.status()["groups"]
+        groups = self.server.status()["groups"]
         found: Group | None = next((group for group in groups if group["id"] == number), None)
         if found is None:
             known = ", ".join(str(group["id"]) for group in groups) or "none"

@@ -57,14 +57,12 @@ class Server:
     def order_devices(self, *path: str, **query: str) -> dict[str, list[str]]:
         """Raises CommandError."""
         route = "/".join(["/kevlar/devices", *(urllib.parse.quote(part, safe="") for part in path)])
-        reply: dict[str, list[str]] = self._request("POST", f"{route}?{urllib.parse.urlencode(query)}", self._admin_key)
-        return reply
+        return self._request("POST", f"{route}?{urllib.parse.urlencode(query)}", self._admin_key)
 
     def switch_feature(self, feature: str, action: str) -> dict[str, list[int]]:
         """Raises CommandError."""
         route = f"/kevlar/features/{urllib.parse.quote(feature, safe='')}/{action}"
-        reply: dict[str, list[int]] = self._request("POST", route, self._admin_key)
-        return reply
+        return self._request("POST", route, self._admin_key)
 
     def roll_weights(self, **fields: Any) -> None:
         """Raises CommandError."""
@@ -72,10 +70,7 @@ class Server:
 
     def audit(self, timeout: float) -> list[dict[str, Any]]:
         """Raises CommandError."""
-        audits: list[dict[str, Any]] = self._request("POST", "/kevlar/audit", self._admin_key, timeout=timeout)[
-            "audits"
-        ]
-        return audits
+        return self._request("POST", "/kevlar/audit", self._admin_key, timeout=timeout)["audits"]
 
     def _request(
         self, method: str, path: str, key: str | None, body: bytes | None = None, timeout: float | None = None

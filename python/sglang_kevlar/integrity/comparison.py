@@ -7,7 +7,6 @@ recorded answer: each round compares the workers that report the same weights. N
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass
@@ -18,8 +17,6 @@ from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
 from sglang_kevlar.integrity.scores import HALF_FLOOR, HealthyLevel, Scores, difference, outliers
-
-logger = logging.getLogger(__name__)
 
 ROUND_INTERVAL_S = 60.0
 #: how many workers are asked at once
