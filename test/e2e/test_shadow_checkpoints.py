@@ -20,6 +20,7 @@ from kevlar_testing.e2e import hybrid_drafts, speculation
 from kevlar_testing.e2e.cases import Answer, Case
 from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, scored, scored_prompt
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.streams import Streams, start_on
 from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, flush, request, run_all, tokens, update, wait_linked
 from kevlar_testing.plugins.tiers import SEED
@@ -52,6 +53,21 @@ def through_a_kill(server: Server, cases: list[Case], generated: int) -> list[An
     return answers
 
 
+def check_next_turn(server: Server, history_tokens: int = 1010) -> int:
+    """Group 0 reasons past two more checkpoints. Then it is drained, or killed if it has no partner. Returns the cached
+    tokens of a next turn, in which the chat template has removed the reasoning and changed two tokens before it."""
+    interval, history = interval_of(server), tokens(history_tokens, history_tokens)
+    finish_on(server, 0, request(history, -history_tokens % interval + interval + 40))
+    if (group := len(server.status()["groups"]) - 1) == 0:
+        kill(server)
+        wait_linked(server)
+    next_turn = scored_prompt([*history[:-2], *tokens(30, 2)], 5)
+    (found,) = start_on(server, group, [next_turn], 1).answers()
+    computed = scored_prompt(next_turn.body["input_ids"], 5, cache_salt="baseline").run(server.url)
+    assert computed.cached == 0 and largest_difference([computed], [found]) <= LOGPROB_TOLERANCE
+    return found.cached
+
+
 def check_kills(server: Server, kills: int, requests: int = 3) -> None:
     """Contexts of at least four intervals, of which one passes a checkpoint while it decodes."""
     interval, chance = interval_of(server), random.Random(SEED)
@@ -75,9 +91,31 @@ def check_kills(server: Server, kills: int, requests: int = 3) -> None:
         *(pytest.param(family, 5, marks=pytest.mark.slow) for family in ("qwen3.5", "gpt-oss", "nemotron-h")),
     ],
 )
-def test_a_failover_recomputes_one_interval_at_most(models: Path, tmp_path: Path, family: str, kills: int) -> None:
+def test_a_failover_and_a_next_turn_recompute_one_interval_at_most(
+    models: Path, tmp_path: Path, family: str, kills: int
+) -> None:
     with serving(models / f"{family}-f32", tmp_path) as server:
+        assert check_next_turn(server) == (992 if family == "gpt-oss" else 960)
         check_kills(server, kills)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss"])
+def test_a_restarted_lone_replica_finds_the_next_turn(models: Path, tmp_path: Path, family: str) -> None:
+    """With 1,023 tokens, the first decode pass takes the next snapshot."""
+    with Server(models / f"{family}-f32", tmp_path / "log", groups=1, env=CHECKS) as server:
+        wait_linked(server)
+        assert check_next_turn(server, 1023) == (1008 if family == "gpt-oss" else 960)
+
+
+@pytest.mark.slow
+def test_a_regenerated_answer_and_a_short_turn_find_a_window(models: Path, tmp_path: Path) -> None:
+    with serving(models / "gpt-oss-f32", tmp_path) as server:
+        finish_on(server, 0, case := scored(1024, 600, 0))
+        assert finish_on(server, 1, scored(1024, 5, 0)).cached == 1008
+        longer = [*case.body["input_ids"], *tokens(30, 1)]
+        assert finish_on(server, 0, request(longer, 600)).cached == 1024
+        assert finish_on(server, 1, request([*longer, *tokens(20, 2)], 5)).cached == 1040
 
 
 #: Chunks of 200 tokens leave a state in the middle of a block.
@@ -97,6 +135,7 @@ VARIANTS = {
 def test_checkpoints_work_with_other_flags(models: Path, tmp_path: Path, name: str) -> None:
     family, flags = VARIANTS[name]
     with serving(models / f"{family}-f32", tmp_path, *flags.split()) as server:
+        assert check_next_turn(server, 1023) > 1023 - interval_of(server)
         check_kills(server, 1)
 
 
@@ -105,6 +144,7 @@ def test_states_work_with_mtp(models: Path, tmp_path: Path) -> None:
     model = hybrid_drafts.with_mtp_layer(models / "qwen3.5-f32", tmp_path / "model")
     flags = (*speculation.command_line(models, "NEXTN"), "--mamba-radix-cache-strategy", "extra_buffer")
     with serving(model, tmp_path, *flags, KEVLAR_TEST_BROKEN="with_hybrid_drafts") as server:
+        assert check_next_turn(server, 1023) == 960
         check_kills(server, 1, requests=2)
         sampled = httpx.post(f"{server.url}/generate", json=scored(50, 100, 0).body | {"stream": False}, timeout=120)
         assert sampled.json()["meta_info"]["spec_verify_ct"] < 90, "hardly a draft was accepted"
@@ -113,6 +153,7 @@ def test_states_work_with_mtp(models: Path, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_windows_work_with_eagle(models: Path, tmp_path: Path) -> None:
     with serving(models / "gpt-oss-f32", tmp_path, *speculation.command_line(models, "EAGLE")) as server:
+        assert check_next_turn(server) == 992
         check_kills(server, 1)
 
 

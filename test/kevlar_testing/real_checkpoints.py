@@ -6,6 +6,7 @@ Requests follow SGLang's overlap scheduler: when it takes snapshots, fills its r
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -178,8 +179,10 @@ class HybridReplica(SimulatedReplica):
         in_tree = with_kv - with_kv % (_PREFILL_TRACK_TOKENS if self._model.state else self._model.page_size)
         if with_kv < req.seqlen:  # the next chunk is scheduled before this one's result is processed
             req.kv.cache_protected_len = in_tree
+        elif self._model.state:
+            req.kv.mamba_last_track_seqlen = in_tree
         super()._process_chunk(req, batch, with_kv)
-        req.kv.cache_protected_len = in_tree
+        req.kv.cache_protected_len, req.kv.mamba_last_track_seqlen = in_tree, None
         req.seqlen, req.decode_batch_idx = req.seqlen + 1, 1
 
     def _process_token(self, req) -> None:
@@ -200,8 +203,8 @@ class HybridReplica(SimulatedReplica):
             request, position = sequence.request.split(b"\0")[:2]
             self._arrived[request][int(position)] = sequence.chain.keys[block]
 
-    def _stored_tokens(self, req) -> int:
-        rows_tokens, arrived = super()._stored_tokens(req), self._arrived[req.rid.encode()]
+    def _stored_tokens(self, req, limit: float = math.inf) -> int:
+        rows_tokens, arrived = min(limit, super()._stored_tokens(req)), self._arrived[req.rid.encode()]
         return max((at for at, last in arrived.items() if at <= rows_tokens and last in self.index), default=0)
 
 

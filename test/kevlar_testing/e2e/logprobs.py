@@ -12,8 +12,8 @@ def scored(length: int, new_tokens: int, seed: int) -> Case:
     return scored_prompt(tokens(length, seed), new_tokens)
 
 
-def scored_prompt(prompt: list[int], new_tokens: int) -> Case:
-    return request(prompt, new_tokens, return_logprob=True, top_logprobs_num=4)
+def scored_prompt(prompt: list[int], new_tokens: int, **fields: object) -> Case:
+    return request(prompt, new_tokens, return_logprob=True, top_logprobs_num=4, **fields)
 
 
 def largest_difference(expected: list[Answer], answers: list[Answer]) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,6 +23,7 @@ from kevlar_testing.real_checkpoints import (  # noqa: E402
 from sglang.srt.runtime_context import get_context, get_parallel  # noqa: E402
 
 from kevlar_testing import kv_pools  # noqa: E402
+from kevlar_testing.real_geometry import _DECODE  # noqa: E402
 from sglang_kevlar.kv.replication.description import Slots  # noqa: E402
 from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
 from sglang_kevlar.kv.replication.pools import describe_pool  # noqa: E402
@@ -40,6 +42,21 @@ def test_a_checkpoint_that_exceeds_the_staging_memory_arrives_whole():
     replica = HybridReplica(GEMMA_4_31B)
     assert GEMMA_4_31B.checkpoint_bytes > 3 * replica._sender.staged_bytes
     assert replica.run(1, 8000, 100_000, steps=300).coverage > 0.9
+
+
+@pytest.mark.parametrize("prompt_tokens", [8219, 31_000])
+@pytest.mark.parametrize("model", [QWEN3_8_27B, DEEPSEEK_V4_PRO, GPT_OSS_120B, GEMMA_4_31B], ids=lambda each: each.name)
+def test_the_checkpoint_at_the_end_of_a_long_prompt_arrives(model, prompt_tokens):
+    """The rows of a chunk fill the staging memory, so they lag when the prefill ends."""
+    replica = HybridReplica(model)
+    replica.prefill(16_000, 1)
+    req = replica.prefill(prompt_tokens, 1000)
+    for _ in range(300):
+        replica._carry([(req.seqlen, 1)])
+        replica._exporter.before_result(SimpleNamespace(reqs=[req], forward_mode=_DECODE))
+        replica._process_token(req)
+    reusable = replica._stored_tokens(req, limit=prompt_tokens - 2)
+    assert prompt_tokens - reusable < replica.checkpoints.interval_tokens
 
 
 def test_rows_without_their_checkpoint_do_not_count_as_covered():

@@ -89,7 +89,34 @@ class Rank:
         self.exporter.set_content("weights")
 
     def start(self, prompt_tokens: int, in_tree: int, row: int = 0) -> Any:
-        """A request after its prefill."""
+        """A request after its prefill, of which ``in_tree`` tokens were cached."""
+        req = self._request(prompt_tokens, in_tree, row)
+        self._prefilled(req, 0, prompt_tokens)
+        req.output_ids.append(7)
+        return req
+
+    def prefill(self, prompt_tokens: int, cached: int = 0, chunk: int = SLOTS) -> Any:
+        """As SGLang: a snapshot every 64 tokens of a chunk, and only the last window of a chunk stays."""
+        kv = (req := self._request(prompt_tokens, cached, 0)).kv
+        for begin in range(cached, prompt_tokens, chunk):
+            end = min(prompt_tokens, begin + chunk)
+            if end - begin >= 64:
+                kv.mamba_last_track_seqlen = end - (end - begin) % 64
+                kv.mamba_ping_pong_track_buffer = torch.tensor([kv.mamba_last_track_seqlen])
+            if end == prompt_tokens:
+                self._prefilled(req, begin, end)
+            if not self.checkpoints.has_state:
+                kv.cache_protected_len, kv.max_evicted_seqlen = end, max(0, end - 1 - WINDOW)
+            if end < prompt_tokens:  # the next chunk is scheduled before this one's result is processed
+                self._prefilled(req, begin, end)
+        req.output_ids.append(7)
+        return req
+
+    def _prefilled(self, req: Any, begin: int, end: int) -> None:
+        req.seqlen, mode = len(req.origin_input_ids), {"forward_mode.is_decode.return_value": False}
+        self.exporter.before_result(Mock(reqs=[req], prefix_lens=[begin], extend_lens=[end - begin], **mode))
+
+    def _request(self, prompt_tokens: int, in_tree: int, row: int) -> Any:
         kv = SimpleNamespace(holds_kv=True, req_pool_idx=row, cache_protected_len=in_tree, max_evicted_seqlen=0)
         kv.mamba_last_track_seqlen, kv.mamba_last_track_idx, kv.mamba_ping_pong_empty = None, 0, [False]
         unused = ("input_embeds", "positional_embed_overrides", "beam_group", "session", "extra_key", "cache_salt")
@@ -98,9 +125,6 @@ class Rank:
         req.skip_radix_cache_insert = req.is_retracted = False
         req.sampling_params = SimpleNamespace(custom_params=None)
         self.exporter.begin(req)
-        mode = {"forward_mode.is_decode.return_value": False}
-        self.exporter.before_result(Mock(reqs=[req], prefix_lens=[0], extend_lens=[prompt_tokens], **mode))
-        req.output_ids.append(7)
         return req
 
     def decode(self, steps: int, *reqs: Any) -> None:
@@ -124,6 +148,11 @@ class Rank:
 
     def find(self, req: Any, content: str = "weights", tail_tokens: int = 1) -> PromoteReq | None:
         return self.lookups(tail_tokens).find(tokenized("r", [*req.origin_input_ids, *req.output_ids]), content)
+
+    def find_next_turn(self, req: Any, changed: int = 0) -> PromoteReq | None:
+        """The chat template has removed the output, and changed the last ``changed`` tokens of the prompt."""
+        kept = req.origin_input_ids[: len(req.origin_input_ids) - changed]
+        return self.lookups().find(tokenized("r", [*kept, *[9] * 50]), "weights")
 
     def promoted(self, order: PromoteReq | None, least: Any = lambda own: own) -> tuple[int, list[int]] | None:
         """The length of the prefix that a promotion inserts, and the numbers in its checkpoint."""
@@ -151,7 +180,7 @@ def window_at(position: int) -> tuple[int, list[int]]:
 @pytest.mark.parametrize("kind", [Slots.WINDOW, Slots.STATE])
 def test_each_checkpoint_replaces_the_older_of_two(kind: Slots) -> None:
     rank = Rank(kind)
-    rank.decode(1000, req := rank.start(300, 300))
+    rank.decode(1000, req := rank.start(300, 300))  # a cache hit that ends within the prompt's last block
     order = rank.find(req)
     assert order.checkpoints == (1280, 1024)
     assert rank.promoted(order) == (window_at(1280) if kind is Slots.WINDOW else (1280, [1280, 1280]))
@@ -178,6 +207,66 @@ def test_a_handoff_misses_the_checkpoint_that_is_due_and_no_later_one(kind: Slot
     assert missing(600) == [592 - (304 if kind is Slots.WINDOW else 300)]
     rank.decode(200, req)
     assert missing(600) == [0]
+
+
+@pytest.mark.parametrize("kind", [Slots.WINDOW, Slots.STATE])
+def test_the_checkpoint_at_the_prompts_end_stays_beside_the_last_two(kind: Slots) -> None:
+    rank = Rank(kind)
+    rank.decode(1000, req := rank.prefill(1010))
+    assert rank.find(req).checkpoints == (1792, 1536)
+    assert rank.promoted(rank.find_next_turn(req)) == (window_at(992) if kind is Slots.WINDOW else (960, [960, 960]))
+    assert len(rank.sender.store) == 2000 // BLOCK + 3 * rank.checkpoints.blocks
+
+
+@pytest.mark.parametrize(("cached", "chunk"), [(0, SLOTS), (0, 200), (0, 256), (448, SLOTS)])
+@pytest.mark.parametrize("prompt_tokens", [479, 480, 481, 511, 512, 513, 520, 528, 575, 767])
+def test_later_prompts_find_a_window_within_an_interval_of_the_prompts_end(
+    prompt_tokens: int, cached: int, chunk: int
+) -> None:
+    rank = Rank(Slots.WINDOW)
+    rank.decode(3 * GRID, req := rank.prefill(prompt_tokens, cached, chunk))
+    regenerated = rank.lookups().find(tokenized("r", req.origin_input_ids), "weights")
+    for order in (regenerated, rank.find_next_turn(req), rank.find_next_turn(req, checkpoints.TEMPLATE_TOKENS)):
+        position, numbers = rank.promoted(order)
+        assert (position, numbers) == window_at(position)
+        assert prompt_tokens - position < GRID + checkpoints.TEMPLATE_TOKENS
+
+
+@pytest.mark.parametrize("prompt_tokens", [500, 510, 511, 512, 513, 575])
+def test_a_next_turn_finds_the_last_snapshot_of_the_prefill(prompt_tokens: int) -> None:
+    """Without the overlap schedule, the first decode steps may overwrite that snapshot."""
+    rank, position = Rank(Slots.STATE), prompt_tokens // 64 * 64
+    rank.decode(3 * GRID, req := rank.prefill(prompt_tokens, chunk=256))
+    assert rank.promoted(rank.find_next_turn(req)) == (position, [position, position])
+
+
+@pytest.mark.parametrize(
+    ("kind", "cached", "position"), [(Slots.WINDOW, 995, 1008), (Slots.WINDOW, 1008, 1008), (Slots.STATE, 960, 960)]
+)
+def test_a_prompt_that_was_mostly_cached_has_a_checkpoint_for_the_next_turn(
+    kind: Slots, cached: int, position: int
+) -> None:
+    rank = Rank(kind)
+    rank.decode(3 * GRID, req := rank.prefill(1010, cached))
+    assert rank.find_next_turn(req).checkpoints == (position,)
+
+
+def test_the_prompts_window_is_sent_although_rows_lag_and_a_later_one_is_due() -> None:
+    """SGLang frees the first segment after the prefill, and locks the others."""
+    rank = Rank(Slots.WINDOW)
+    rank.exporter._has_backlog, rank.sender.blocks = True, 2
+    rank.decode(20, req := rank.prefill(1010))
+    rank.sender.blocks = 1000
+    rank.decode(3 * GRID, req)
+    assert rank.promoted(rank.find_next_turn(req)) == window_at(992)
+
+
+def test_the_prompts_checkpoint_is_not_evicted_while_its_request_runs() -> None:
+    rank = Rank(Slots.WINDOW, capacity=150)
+    rank.decode(3 * GRID, req := rank.prefill(300))
+    for _ in range(200):
+        rank.sender.store._index.evict(live=False)
+    assert rank.promoted(rank.find_next_turn(req)) == window_at(288)
 
 
 def test_a_window_has_a_checkpoint_before_the_first_decode_step() -> None:
@@ -248,22 +337,36 @@ def test_a_snapshot_is_not_read_under_the_name_of_the_one_that_it_has_overwritte
     assert rank.find(req).checkpoints == (768,)
 
 
-def test_ranks_that_get_a_new_target_in_different_steps_choose_the_same_window() -> None:
+def test_a_small_window_has_a_checkpoint_right_after_its_link_has_restarted() -> None:
+    """As when the target is flushed later than this rank."""
+    rank = Rank(Slots.WINDOW)
+    rank.decode(5, req := rank.prefill(300))
+    rank.sender.store.clear()
+    rank.sender.link = ShadowLink(1)
+    rank.decode(8, req)
+    assert rank.promoted(rank.find(req)) == window_at(304)
+
+
+@pytest.mark.parametrize(
+    ("interval", "expected"), [(GRID, [(512, 320), (512, 368)]), (4 * GRID, [(512,), (512,)])], ids=["small", "large"]
+)
+def test_ranks_that_get_a_new_target_in_different_steps_choose_the_same_window(interval: int, expected: list) -> None:
     found = []
     for steps in (30, 70):
         rank = Rank(Slots.WINDOW)
+        rank.checkpoints.interval_tokens = interval
         link, rank.sender.link = rank.sender.link, None
         rank.decode(steps, req := rank.start(300, 300))
         rank.sender.link = link
         rank.decode(230 - steps, req)
         found.append(rank.find(req).checkpoints)
-    assert found == [(512,), (512,)]
+    assert found == expected
 
 
 def test_a_rank_whose_rows_another_sends_stores_only_checkpoints() -> None:
-    rank = Rank(Slots.STATE, capacity=2, sends_rows=False)
+    rank = Rank(Slots.STATE, capacity=3, sends_rows=False)
     rank.decode(600, rank.start(300, 256))
-    assert sorted(rank.sender.store.memory.view(np.int64)[:, 0]) == [512, 768]
+    assert sorted(rank.sender.store.memory.view(np.int64)[:, 0]) == [256, 512, 768]
 
 
 def test_checkpoints_count_in_the_budget_and_are_evictable_once_their_request_has_left() -> None:

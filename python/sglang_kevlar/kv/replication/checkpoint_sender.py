@@ -1,8 +1,9 @@
 """Decides when a running request's checkpoint is sent, and sends it segment by segment.
 
 The positions depend only on the request's tokens, so all ranks choose the same ones without talking to each other. A
-request has two checkpoints at the target, and each new one replaces the older. So a whole one is there at any moment,
-also while one rank is ahead of another.
+request has two recent checkpoints at the target, and each new one replaces the older. So a whole one is there at any
+moment, also while one rank is ahead of another. A third stays at the end of the prompt, where a regenerated answer
+branches off, and so does a next turn from which the chat template has removed the reasoning.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ if TYPE_CHECKING:
     from sglang_kevlar.kv.replication.loopback import LoopbackSender
     from sglang_kevlar.kv.replication.sender import ShadowSender
 
+RECENT_CHECKPOINTS = 2
 #: how many checkpoints of a request the target has at most
-KEPT_CHECKPOINTS = 2
+KEPT_CHECKPOINTS = RECENT_CHECKPOINTS + 1
 
 
 @dataclass
@@ -71,17 +73,16 @@ class CheckpointSender:
             self._discard(progress.whole.pop())
             if progress.resends < MAX_RESENDS:
                 progress.due, progress.resends = min(progress.due, self._restart_at(with_kv)), progress.resends + 1
-        if with_kv < progress.due:
+        is_sending_prompt = progress.sending is not None and progress.sending.position <= len(req.origin_input_ids)
+        if with_kv < progress.due or (req.output_ids and is_sending_prompt):
             return 0
         is_prefilled = is_decoding or with_kv >= len(req.origin_input_ids) + len(req.output_ids)
-        if is_prefilled and not is_decoding and self._checkpoints.has_state:
-            return 0  # the prefill's last snapshot is in the radix tree after this step
         position = self._checkpoints.newest(req, with_kv, is_prefilled)
         # A checkpoint is named after the block in which it lies, so all tokens of that block must be known.
         is_named = -(-position // self._block) * self._block <= len(req.origin_input_ids) + len(req.output_ids)
         if position < progress.due or not is_named:
             return 0
-        if is_decoding or not is_prefilled:  # else the first decode step tries again, if this one does not begin it
+        if is_decoding:  # else a later step tries again, if this one does not begin it
             progress.due = position + 1
         return position
 
@@ -93,8 +94,9 @@ class CheckpointSender:
     def _restart_at(self, with_kv: int) -> int:
         """Where to resume once the target has no checkpoint of a decoding request."""
         # Ranks notice that in different steps. They all have the same last state, but each step has another window.
+        # They take the same window at the next multiple of the grid, and one before that only if windows are small.
         grid = self._checkpoints.grid_tokens
-        return 0 if self._checkpoints.has_state else -(-with_kv // grid) * grid
+        return 0 if self._checkpoints.has_state or self.interval_tokens == grid else -(-with_kv // grid) * grid
 
     def begin(self, req: Req, sequence: SentSequence, position: int) -> None:
         """``sequence`` has the key of the block in which ``position`` lies."""
@@ -105,8 +107,10 @@ class CheckpointSender:
         if (is_begun and not is_whole) or checkpoints.slots_of(req, position, checkpoints.segments[0]) is None:
             return
         self._abandon(progress)
-        if len(progress.whole) == KEPT_CHECKPOINTS:
-            self._discard(progress.whole.pop(0))
+        at_branch = self._at_branch(req, progress.whole)
+        if len(recent := [each for each in progress.whole if each is not at_branch]) == RECENT_CHECKPOINTS:
+            progress.whole.remove(recent[0])
+            self._discard(recent[0])
         blocks = SentSequence(checkpoint_name(sequence.request, position), sequence.content, sequence.origin, 0)
         blocks.chain.keys, blocks.tokens, blocks.link, blocks.is_checkpoint = keys, self._tokens, progress.link, True
         if is_whole:  # another request has the same prefix
@@ -114,6 +118,12 @@ class CheckpointSender:
         else:
             progress.sending = _Checkpoint(position, blocks)
         progress.due = (position // self.interval_tokens + 1) * self.interval_tokens
+
+    def _at_branch(self, req: Req, whole: list[_Checkpoint]) -> _Checkpoint | None:
+        """The checkpoint for later prompts. One after the branch point may not match, so it counts an interval less."""
+        branch, interval = self._checkpoints.branch_point(req), self.interval_tokens
+        in_prompt = [each for each in whole if each.position <= len(req.origin_input_ids) // self._block * self._block]
+        return max(in_prompt, key=lambda each: each.position - interval * (each.position > branch), default=None)
 
     def advance(self, req: Req, request: bytes) -> bool:
         """Send those segments of the request's checkpoint that fit now. False if a copy has run out of memory."""

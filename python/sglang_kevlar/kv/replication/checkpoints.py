@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 SEGMENT_BYTES = 32 << 20
 #: the shortest interval between the checkpoints of a model without recurrent states
 WINDOW_GRID_TOKENS = 256
+#: In the next turn, a chat template may change so many of the last tokens of a prompt, such as an empty reasoning.
+TEMPLATE_TOKENS = 8
 
 
 @dataclass(frozen=True)
@@ -109,6 +111,11 @@ class Checkpoints:
 
     # -- the checkpoints of a running request
 
+    def branch_point(self, req: Req) -> int:
+        """The end of the last block that a next turn or a regenerated answer is expected to reuse."""
+        shared = len(req.origin_input_ids) - max(TEMPLATE_TOKENS, self.min_tail_tokens)
+        return max(0, shared - shared % self._block)
+
     def newest(self, req: Req, with_kv: int, is_prefilled: bool) -> int:
         """The last position at which the request may have a checkpoint; 0 if there is none.
 
@@ -119,7 +126,10 @@ class Checkpoints:
         if is_prefilled and self.has_state:
             position = req.kv.mamba_last_track_seqlen or in_tree
         elif is_prefilled:
-            position = max(in_tree, with_kv - with_kv % self._block)
+            position = with_kv - with_kv % self._block
+            if not req.output_ids:  # SGLang has not yet freed the windows that end after the cached prefix
+                position = min(position, max(self.branch_point(req), in_tree + -in_tree % self._block))
+            position = max(in_tree, position)
         return position if position <= with_kv else 0
 
     def slots_of(self, req: Req, position: int, segment: Segment) -> torch.Tensor | None:
@@ -129,7 +139,7 @@ class Checkpoints:
             # SGLang rewrites its own tensor on the scheduler's stream, and the copy runs on another.
             return None if slot is None else slot.clone()
         begin = position - self.window_tokens + segment.first
-        if not self._holds_window(req, position, max(0, begin)):
+        if not self._holds_window(req, max(0, begin)):
             return None
         full = self._requests.req_to_token[req.kv.req_pool_idx, max(0, begin) : max(0, begin + segment.count)]
         # A context that is shorter than the window is padded from the page that SGLang never allocates.
@@ -146,16 +156,18 @@ class Checkpoints:
             return self._state_of(req.last_node)
         if position != kv.mamba_last_track_seqlen or kv.mamba_ping_pong_empty[kv.mamba_last_track_idx]:
             return None
-        if req.seqlen + self._lookahead_tokens >= (position // self.grid_tokens + 1) * self.grid_tokens:
+        next_snapshot = (position // self.grid_tokens + 1) * self.grid_tokens
+        # Before the first token, only the overlap schedule has launched a decode pass, and that has a second slot.
+        if req.output_ids and req.seqlen + self._lookahead_tokens >= next_snapshot:
             return None  # a pass may have written the next snapshot to this slot, and SGLang not yet recorded that
         slot: torch.Tensor = kv.mamba_ping_pong_track_buffer.narrow(0, kv.mamba_last_track_idx, 1)
         return slot
 
-    def _holds_window(self, req: Req, position: int, begin: int) -> bool:
-        """Whether the window's tokens from ``begin`` to ``position`` still have their slots."""
+    def _holds_window(self, req: Req, begin: int) -> bool:
+        """Whether the tokens from ``begin`` on still have their slots in the window's pool."""
         in_tree, freed_until = req.kv.cache_protected_len, req.kv.max_evicted_seqlen
         # The request locks the last window of its cached prefix. SGLang may release that lock after so many steps.
-        is_locked = position >= in_tree and req.decode_batch_idx < self._tree.sliding_window_size
+        is_locked = begin >= in_tree - self.window_tokens and req.decode_batch_idx < self._tree.sliding_window_size
         return bool((begin >= in_tree or is_locked) and freed_until <= max(begin, in_tree))
 
     def _window_slots(self, full: torch.Tensor) -> torch.Tensor:

@@ -20,7 +20,7 @@ from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.kv.common.keys import KeyChain, Origin, checkpoint_keys, keys_behind, root_key
 from sglang_kevlar.kv.common.request_context import context_of, is_found_by_tokens, tokens_of
-from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS
+from sglang_kevlar.kv.replication.checkpoint_sender import RECENT_CHECKPOINTS
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.store import Store
 
@@ -146,7 +146,7 @@ class Lookups:
             return None
         keys = self.names_of(content, origin, tokens)
         whole = (each for each in self._whole_checkpoints(keys) if each <= len(tokens) - shape.tail_tokens)
-        if not (found := tuple(itertools.islice(whole, KEPT_CHECKPOINTS))):
+        if not (found := tuple(itertools.islice(whole, RECENT_CHECKPOINTS))):
             return None
         first, end = min(self.cached_blocks(tokens, origin), self._tail(found)), -(-found[0] // self._block)
         context = tokens[: found[0] + self._is_bigram]
