@@ -5,8 +5,8 @@ systemd, Slurm and container engines set such limits. A process is also under th
 
 from __future__ import annotations
 
+import functools
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 _PROCESS = Path("/proc/self")
@@ -55,7 +55,7 @@ def total_memory() -> int:
 
 def _memory_limits(group: Path) -> list[int]:
     names = ("memory.max", "memory.high", "memory.limit_in_bytes")
-    return [number for name in names for number in _numbers(group / name)]
+    return [number for name in names for number in _numbers(group / name) if number < _UNLIMITED]
 
 
 def _cached_files(group: Path) -> int:
@@ -68,22 +68,27 @@ def _cached_files(group: Path) -> int:
     return sum(int(counted.get(f"total_{name}", counted.get(name, 0))) for name in ("active_file", "inactive_file"))
 
 
-def _groups(controller: str) -> Iterator[Path]:
+def _groups(controller: str) -> list[Path]:
     """The directories of the cgroups whose limits apply to this process, in both cgroup v1 and v2."""
     try:
-        memberships = (_PROCESS / "cgroup").read_text(encoding="utf-8").splitlines()
-        mounts = (_PROCESS / "mountinfo").read_text(encoding="utf-8").splitlines()
+        return _find_groups(_PROCESS, (_PROCESS / "cgroup").read_text(encoding="utf-8"), controller)
     except OSError:
-        return
+        return []
+
+
+@functools.lru_cache(maxsize=8)
+def _find_groups(process: Path, memberships: str, controller: str) -> list[Path]:
+    """Cached, because some callers ask several times a second, and a container may have hundreds of mounts."""
+    groups: list[Path] = []
     #: by version: the group of this process
     own: dict[str, str] = {}
-    for line in memberships:
+    for line in memberships.splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:
             own["cgroup2"] = path
         elif controller in controllers.split(","):
             own["cgroup"] = path
-    for line in mounts:
+    for line in (process / "mountinfo").read_text(encoding="utf-8").splitlines():
         place, _, kind = line.partition(" - ")
         version, _, options = kind.split(" ", 2)
         if version not in own or (version == "cgroup" and controller not in options.split(" ")[-1].split(",")):
@@ -92,7 +97,8 @@ def _groups(controller: str) -> Iterator[Path]:
         below = os.path.relpath(own[version], root)
         # A container may see only its own group, under another name than the host gives it.
         group = Path(mounted) if below.startswith("..") else Path(mounted, below)
-        yield from (group, *(parent for parent in group.parents if parent.is_relative_to(mounted)))
+        groups += [group, *(parent for parent in group.parents if parent.is_relative_to(mounted))]
+    return groups
 
 
 def _numbers(file: Path) -> list[int]:
