@@ -116,7 +116,8 @@ def is_probe(request: Any) -> bool:
 
 
 def of_clients(requests: Iterable[Any]) -> list[Any]:
-    return [request for request in requests if not is_probe(request)]
+    """Without `is_probe`'s calls, because a scheduler asks this of its whole batch."""
+    return [each for each in requests if not (each.rid.endswith(PROBE_SUFFIX) or HEALTH_PROBE_PREFIX in each.rid)]
 
 
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:
