@@ -97,7 +97,7 @@ class Cost:
         for thread, ns in run["threads"].items():
             self.us[THREADS, thread] += ns / 1e3
         self.us[LOCK, "other threads"] += run["lock"] / 1e3
-        self.us[STORE, "the store"] += run["children"] / 1e3
+        self.us[STORE, "the store"] += run["store"] / 1e3
 
     def per_step(self, *owners: str) -> float:
         return sum(us for (owner, _), us in self.us.items() if owner in owners) / self.steps
@@ -132,8 +132,7 @@ class ProbedServer(Server):
         flags = ["--sleep-on-idle", "--max-running-requests", str(places), "--max-total-tokens", str(tokens)]
         if not stock:
             # An audit's prefill would end a run of decode steps.
-            flags += ["--audit-share", "0", "--next-epoch", "off", "--keep-kv", "on" if args.lone else "off"]
-            flags += ["--policy", "round_robin"]
+            flags += ["--audit-share", "0", "--next-epoch", "off", "--policy", "round_robin"]
         place = args.model, args.port + 100 * stock, folder / "log"
         super().__init__(*place, *flags, *args.flags, groups=self._schedulers, stock=stock, variables=variables)
 
@@ -212,7 +211,7 @@ def main() -> None:
     parser.add_argument("--no-stock", action="store_true", help="do not start unmodified SGLang")
     parser.add_argument("--port", type=int, default=30530, help="below net.ipv4.ip_local_port_range")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--lone", action="store_true", help="run a single group, with a persistent KV cache")
+    parser.add_argument("--lone", action="store_true", help="run a single group, which replicates to its own store")
     parser.add_argument("--copies", action="store_true", help=argparse.SUPPRESS)  # now the default
     parser.add_argument("flags", nargs="*", help="flags for both servers")
     args = parse_with_quick(parser, pairs=1, loads=[2], steps=40)
@@ -232,7 +231,7 @@ def main() -> None:
             for size in args.loads:
                 runs = {name: server.measure(args, size, chance) for name, server in sides.items()}
                 results.setdefault(size, []).append(runs)
-                if not (args.lone or args.flags or total(runs["ours"]).per_step(REPLICATION)):
+                if not (args.flags or total(runs["ours"]).per_step(REPLICATION)):
                     raise RuntimeError(f"KV cache replication is off\n{sides['ours']._log_end()}")
                 share = total(runs["ours"]).share(OURS, REPLICATION)
                 print(f"batch size {size}, round {pair + 1}: {share:.1%}", file=sys.stderr, flush=True)

@@ -38,12 +38,16 @@ def _thread_times() -> dict[str, int]:
     return times
 
 
-def _children_time() -> int:
-    """The CPU time of this process's children, in ns. The only one is the process of the KV replica store."""
+def _store_time() -> int:
+    """The mean CPU time of the launcher's KV replica stores, in ns. All replicas have the same load."""
     import psutil  # not at the start of every interpreter
 
-    tasks = (task for child in psutil.Process().children() for task in Path(f"/proc/{child.pid}/task").iterdir())
-    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks)
+    for ancestor in psutil.Process().parents():
+        if "sglang_kevlar.launch_server" in ancestor.cmdline():
+            stores = [each.pid for each in ancestor.children() if "store_process" in " ".join(each.cmdline())]
+            tasks = (task for pid in stores for task in Path(f"/proc/{pid}/task").iterdir())
+            return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) // max(1, len(stores))
+    return 0
 
 
 def _lock_time() -> int:
@@ -64,7 +68,7 @@ class Probe:
         self._stacks: Counter[tuple[int, ...]] = Counter()
         self._codes: dict[tuple[int, ...], list[CodeType]] = {}
         self._threads: dict[str, int] = {}
-        self._lock_ns = self._children_ns = 0
+        self._lock_ns = self._store_ns = 0
         #: the thread's CPU time at the end of the last sample; None while no sample may be taken
         self._sampled_at: int | None = None
         self.calls: Counter[str] = Counter()
@@ -84,7 +88,7 @@ class Probe:
         _file("running").touch()
         self._stacks.clear()
         self.calls.clear()
-        self._children_ns, self._lock_ns = _children_time(), _lock_time()
+        self._store_ns, self._lock_ns = _store_time(), _lock_time()
         self._threads, self._sampled_at = _thread_times(), time.thread_time_ns()
         signal.signal(signal.SIGALRM, self._sample)
         signal.setitimer(signal.ITIMER_REAL, INTERVAL_S, INTERVAL_S)
@@ -115,7 +119,7 @@ class Probe:
             "steps": self._steps - SETTLING_STEPS,
             "threads": {name: ns - self._threads.get(name, 0) for name, ns in _thread_times().items()},
             "lock": _lock_time() - self._lock_ns,
-            "children": _children_time() - self._children_ns,
+            "store": _store_time() - self._store_ns,
             "calls": self.calls,
             "stacks": [([*map(names.get, reversed(key))], ns) for key, ns in self._stacks.items()],
         }
