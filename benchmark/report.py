@@ -1,4 +1,4 @@
-"""Reporting: percentiles, bootstrap intervals, the hardware, Markdown tables, and the JSON file of raw results."""
+"""Reporting: percentiles, confidence intervals, the hardware, Markdown tables, and the JSON file of raw results."""
 
 from __future__ import annotations
 
@@ -32,26 +32,15 @@ def markdown(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     return "\n".join("| " + " | ".join(str(cell) for cell in line) + " |" for line in lines)
 
 
-def ratio_of_medians(ours: np.ndarray, theirs: np.ndarray, resamples: int = 4000) -> tuple[float, float, float]:
-    """``(median(ours) / median(theirs), low, high)`` with the 95 % bootstrap interval.
+def ratio_over_starts(values: Sequence[float], baseline: Sequence[float]) -> str:
+    """The geometric mean of the starts' ratios, with its 95 % interval by Student's t, as a table cell."""
+    logs = np.log(np.divide(values, baseline))
+    if len(logs) < 2:
+        return f"{np.exp(logs[0]):.3f}"
+    from scipy import stats  # slow to import
 
-    Both arrays have the shape (pairs, values). The two rows of a pair were measured one after the other and are
-    resampled together, so that drift during the run does not widen the interval.
-    """
-    return _bootstrap(ours, theirs, np.median, resamples)
-
-
-def ratio_of_sums(ours: np.ndarray, theirs: np.ndarray, resamples: int = 4000) -> tuple[float, float, float]:
-    """Like `ratio_of_medians`, but of sums: for costs that add up, such as CPU time."""
-    return _bootstrap(ours, theirs, np.sum, resamples)
-
-
-def _bootstrap(ours: np.ndarray, theirs: np.ndarray, statistic: Any, resamples: int) -> tuple[float, float, float]:
-    generator = np.random.default_rng(0)
-    draws = generator.integers(0, len(ours), (resamples, len(ours)))
-    ratios = [statistic(ours[draw]) / statistic(theirs[draw]) for draw in draws]
-    low, high = np.percentile(ratios, (2.5, 97.5))
-    return float(statistic(ours) / statistic(theirs)), float(low), float(high)
+    mean, margin = logs.mean(), stats.t.ppf(0.975, len(logs) - 1) * stats.sem(logs)
+    return f"{np.exp(mean):.3f} ({np.exp(mean - margin):.3f}-{np.exp(mean + margin):.3f})"
 
 
 def machine() -> dict[str, Any]:

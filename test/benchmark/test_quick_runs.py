@@ -59,8 +59,8 @@ def one_benchmark_at_a_time() -> Iterator[None]:
         yield
 
 
-def missing_requirement(program: str, arguments: Sequence[str]) -> str | None:
-    if (program in ("compare.py", "two_routers.py") or str(ROUTER_PYTHON) in arguments) and not ROUTER_PYTHON.exists():
+def missing_requirement(program: str) -> str | None:
+    if program in ("compare.py", "frontend_cost.py", "two_routers.py") and not ROUTER_PYTHON.exists():
         return f"no sglang-router in {ROUTER_PYTHON.parents[1]}: install it there, or set KEVLAR_ROUTERS"
     if program in ("compare.py", "experiment/run.py") and importlib.util.find_spec("matplotlib") is None:
         return "no matplotlib: pip install matplotlib"
@@ -96,7 +96,7 @@ def run_as_main(program: Path, arguments: Sequence[str], output: Path) -> None:
 
 
 def check_quick_run(program: str, arguments: Sequence[str], output: Path) -> None:
-    if reason := missing_requirement(program, arguments):
+    if reason := missing_requirement(program):
         pytest.skip(reason)
     if '"--port"' in (BENCHMARKS / program).read_text():
         arguments = [*arguments, "--port", str(FIRST_PORT)]
