@@ -412,8 +412,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served("enable_strict_thinking", ran="test/e2e/test_flags.py"),
     Served("skip_tokenizer_init", "Only token IDs are journaled.", ran="test/e2e/test_flags.py"),
-    Served("enable_streaming_session", _SESSION, ERROR, alone=True, ran="test/e2e/test_flags.py"),
-    Served("enable_session_radix_cache", _SESSION, ERROR, alone=True, ran="test/e2e/test_flags.py"),
+    Served("enable_streaming_session", _SESSION, ERROR, ran="test/e2e/test_flags.py"),
+    Served("enable_session_radix_cache", _SESSION, ERROR, ran="test/e2e/test_flags.py"),
     Served(
         "enable_response_store",
         "The store is in the frontend, and is lost if the frontend crashes.",
@@ -442,8 +442,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "checkpoint_engine_wait_weights_before_ready",
         "A group that starts later copies the weights from another group.",
     ),
-    # KV memory could be released while another group is copying from it.
-    Served("enable_memory_saver", _MEMORY_SAVER, alone=True),
+    Served("enable_memory_saver", _MEMORY_SAVER),
     Served("enable_weights_cpu_backup", _MEMORY_SAVER),
     Served("enable_draft_weights_cpu_backup", _MEMORY_SAVER),
     Served("weight_version", "A request is not resumed on a different weight version.", ran="test/e2e/test_flags.py"),

@@ -149,6 +149,7 @@ class GuardedIntake:
         if isinstance(message, ReleaseMemoryOccupationReqInput):
             if not scheduler.is_fully_idle(ignore_waiting=scheduler_api.is_paused(scheduler)):
                 raise NotStartedError("requests are still running")
+            torch.get_device_module().synchronize()  # a copy for KV cache replication may still read the pool
         elif isinstance(message, ResumeMemoryOccupationReqInput):
             released = scheduler.weight_updater.offload_tags
             if missing := set(message.tags or GPU_MEMORY_ALL_TYPES) - released:

@@ -39,6 +39,7 @@ from sglang_kevlar.kv.replication.pools import describe
 from sglang_kevlar.kv.replication.promoter import Promoter
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.rank import _stream_of_passes
+from sglang_kevlar.kv.replication.sender import MAX_STAGED_BYTES
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.worker.self_check import greedy
 
@@ -77,7 +78,7 @@ class CheckpointReplication(LocalReplication):
         size, counters = rows.bytes_of(block), ShadowCounters()
         checkpoints, store = Checkpoints(scheduler, description, stream, size), ShadowStore(1000, size)
         pool = block, scheduler.req_to_token_pool.req_to_token, scheduler.tree_cache
-        self.sender = LateSender(store, SimpleNamespace(block_tokens=block, block_bytes=size))
+        self.sender = LateSender(store, SimpleNamespace(block_tokens=block, block_bytes=size), MAX_STAGED_BYTES)
         sent = CheckpointSender(checkpoints, block, self.sender, GRID_TOKENS)
         exporter = Exporter(rows, *pool, self.sender, 0, counters, checkpoints=sent)
         exporter.content = CONTENT

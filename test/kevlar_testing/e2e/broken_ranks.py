@@ -10,9 +10,12 @@ import math
 import os
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -287,6 +290,43 @@ def large_checkpoints() -> None:
         start(self)
 
     sender.ShadowSender.start = start_small  # type: ignore[method-assign]
+
+
+def with_memory_saver_and_small_staging() -> None:
+    """Not broken: a stand-in for torch_memory_saver, and staging memory for two blocks during the self-check.
+
+    A copy of a released pool crashes, and so does a larger copy.
+    """
+    from sglang.srt.utils import torch_memory_saver_adapter as saver
+
+    released: set[str] = set()
+    saver.import_error = None
+    saver.torch_memory_saver = SimpleNamespace(configure_subprocess=nullcontext)
+    saver._memory_saver = SimpleNamespace(
+        region=lambda **_: nullcontext(),
+        disable=nullcontext,
+        pause=lambda tag: released.add(tag),
+        resume=lambda tag: released.remove(tag),
+        enabled=True,
+    )
+    in_order, read, replicating = PoolRows._in_forward_order, PoolRows.read, rank.RankShadow.replicating_to_itself
+
+    def in_order_if_mapped(self: PoolRows, slots: torch.Tensor) -> Any:
+        assert "kv_cache" not in released
+        return in_order(self, slots)
+
+    def read_few(self: PoolRows, slots: torch.Tensor) -> Any:
+        assert self.description.parts[0].slots is not Slots.FULL or len(slots) <= 2 * 16
+        return read(self, slots)
+
+    @contextmanager
+    def replicating_in_small_copies(self: rank.RankShadow, content: str) -> Iterator[Any]:
+        small = patch.object(self._sender, "staged_bytes", 2 * self._layout.block_bytes)
+        with small, patch.object(PoolRows, "read", read_few), replicating(self, content) as exporter:
+            yield exporter
+
+    PoolRows._in_forward_order = in_order_if_mapped  # type: ignore[method-assign]
+    rank.RankShadow.replicating_to_itself = replicating_in_small_copies  # type: ignore[method-assign]
 
 
 def blank_checkpoints() -> None:

@@ -87,6 +87,7 @@ class SimRank:
             req_to_token_pool=SimpleNamespace(req_to_token=self.rows),
             token_to_kv_pool_allocator=self.pool,
             server_args=SimpleNamespace(model_path=""),
+            weight_updater=SimpleNamespace(offload_tags=set()),
         )
         place: Any = Place(world.plan, world, group, epoch, 0, self.pool, LAYOUT, inherits=True, keeps_own_kv=True)
         self.shadow = RankShadow(scheduler, place)

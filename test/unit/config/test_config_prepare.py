@@ -46,8 +46,15 @@ def done(tmp_path_factory) -> dict[str, Done]:
         "daemons": [*model, "--tp-size", "2", "--weight-cache-mode", "client"],
     }
     kevlar = msgspec.json.encode(KevlarArgs(worker_groups=3)).decode()
-    done = outcomes(top, {name: (["--kevlar", kevlar, "--", *argv], None) for name, argv in cases.items()})
-    return done
+    cases["no radix cache"] = [*model, "--disable-radix-cache"]
+    return outcomes(top, {name: (["--kevlar", kevlar, "--", *argv], None) for name, argv in cases.items()})
+
+
+def test_the_log_names_the_flag_that_switches_replication_off(done):
+    log = done["no radix cache"].stderr
+    assert "KV cache replication is off: KV is not reused with --disable-radix-cache." in log
+    assert "--keep-kv" not in log and "--shadow-memory" not in log
+    assert "replication is off" not in done["good"].stderr
 
 
 def test_preparation_writes_the_server_args_and_the_plan(done):

@@ -22,6 +22,7 @@ class Args(SimpleNamespace):
         defaults = {
             "model_path": "m", "disaggregation_transfer_backend": "mooncake", "disable_radix_cache": False,
             "speculative_algorithm": None, "enable_hierarchical_cache": False, "enable_memory_saver": False,
+            "enable_streaming_session": False, "enable_session_radix_cache": False,
         }  # fmt: skip
         super().__init__(**{**defaults, **fields})
 

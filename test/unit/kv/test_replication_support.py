@@ -37,6 +37,12 @@ def test_a_listed_setup_is_replicated(setup: Setup, ran_end_to_end: bool) -> Non
         (Setup(pools=PLAIN, is_generation=False), "does not generate"),
         (Setup(pools=PLAIN, is_encoder_decoder=True), "encoder"),
         (Setup(pools=PLAIN, is_multimodal=True, environment=VIT_GRAPHS), "SGLANG_VIT_ENABLE_CUDA_GRAPH"),
+        (Setup(pools=PLAIN, environment={"SGLANG_ENABLE_BEAM_TRIE_SELECTION_GRAPH": "1"}), "BEAM_TRIE_SELECTION_GRAPH"),
+        (Setup(pools=PLAIN, flags={"disable_radix_cache": True, "enable_mis": True}), "with --enable-mis"),
+        (
+            Setup(pools=HYBRID, flags={"mamba_radix_cache_strategy": "no_buffer", "disable_overlap_schedule": True}),
+            "with --disable-overlap-schedule",
+        ),
         (Setup(pools=HYBRID, environment=HOST_STATES), "HOST_ONLY"),
         (Setup(pools=PLAIN, classes={"attention backend": ("TboAttnBackend", "NewBackend")}), "backend NewBackend"),
         (Setup(pools=PLAIN, classes={"allocator": ("ChainAllocator",)}), "allocator ChainAllocator"),

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -268,3 +270,23 @@ def test_launches_of_a_copy_of_pages_do_not_grow_with_the_layers():
             rows.write(torch.arange(32), rows.host_blocks(2, 16), 0)
         counts.append(launches.count)
     assert counts[0] == counts[1]
+
+
+@pytest.mark.parametrize("next_in_pool", [0, 1])
+def test_all_parts_copy_to_the_host_on_one_stream_that_is_not_the_forward_stream(monkeypatch, next_in_pool) -> None:
+    forward, other = Mock(cuda_stream=0), Mock(cuda_stream=1)
+    pool = itertools.islice(itertools.cycle([forward, other]), next_in_pool, None)
+    monkeypatch.setattr(torch.cuda, "Stream", lambda device: next(pool))
+    monkeypatch.setattr("sglang_kevlar.kv.replication.copy_kernel.load", lambda: None)
+    description = Description([Part("KV", Slots.FULL, [torch.zeros(2, 2)])], 1, torch.float32)
+    assert [PoolRows(description, forward)._to_host for _ in range(3)] == [other] * 3
+
+
+def test_the_identity_has_the_dtype_of_every_buffer_in_order() -> None:
+    def dtypes(*types: torch.dtype) -> dict[str, str]:
+        state = Part("state", Slots.STATE, [torch.zeros(2, dtype=each) for each in types])
+        return Description([state], 1, torch.float32).dtypes
+
+    half, brain = torch.float16, torch.bfloat16
+    assert list(dtypes(half)) == ["the dtype of the state"]
+    assert dtypes(half, half, brain) == dtypes(half, half, brain) != dtypes(half, brain, brain)

@@ -1,9 +1,11 @@
-"""A rank outlives its epochs, so a shadow that stops or fails to start must leak no file and no thread."""
+"""A shadow that stops or fails to start leaks no file and no thread, and none uses a released pool."""
 
 from __future__ import annotations
 
+from array import array
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -14,9 +16,10 @@ from kevlar_testing.processes import opened
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.kv.replication.rank import Place, RankShadow
+from sglang_kevlar.kv.replication.rank import Place, RankShadow, ReleaseMemoryOccupationReqInput
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.kv.transport.tcp import Tcp
+from sglang_kevlar.worker.self_check import greedy
 
 pytestmark = pytest.mark.gate
 
@@ -42,3 +45,19 @@ def test_a_stopped_sender_leaves_nothing_open(tmp_path: Any) -> None:
     before = opened()
     Source(tmp_path, "launch", Tcp()).sender.stop()
     eventually(lambda: opened() <= before, said=lambda: opened() - before)
+
+
+def test_no_kv_is_looked_up_for_a_pool_that_is_released_or_about_to_be() -> None:
+    shadow: Any = RankShadow.__new__(RankShadow)
+    shadow.content, shadow._flushing, shadow._released = "w", False, set()
+    shadow.lookups, shadow.promotions, shadow.awaited = MagicMock(), MagicMock(), MagicMock()
+    shadow.lookups.find.return_value = None
+
+    def looked_up_weights(*before: Any) -> str:
+        shadow.with_promotions([*before, greedy(array("q", [1, 2]), 1)])
+        return shadow.lookups.find.call_args.args[1]
+
+    assert looked_up_weights() == "w"
+    assert looked_up_weights(ReleaseMemoryOccupationReqInput()) == ""
+    shadow._released.add("kv_cache")
+    assert looked_up_weights() == ""

@@ -74,6 +74,8 @@ def _why_not(plan: LaunchPlan, view: Any) -> str | None:
         f"--speculative-algorithm {view.speculative_algorithm}": not speculation.is_known(view),
         "--enable-hierarchical-cache": view.enable_hierarchical_cache,
         "--enable-memory-saver": view.enable_memory_saver,
+        "--enable-streaming-session": view.enable_streaming_session,
+        "--enable-session-radix-cache": view.enable_session_radix_cache,
         f"the Python package {backend} is missing": backend in _MODULES and find_spec(_MODULES[backend]) is None,
     }
     if reason := next((reason for reason, holds in reasons.items() if holds), None):

@@ -22,12 +22,13 @@ class LoopbackSender:
     min_free_blocks = 1
     waiting_tokens = 0
 
-    def __init__(self, store: Store, layout: Layout) -> None:
-        self._store, self._layout = store, layout
+    def __init__(self, store: Store, layout: Layout, staged_bytes: int) -> None:
+        """``staged_bytes``: the most KV in one copy out of the pool, which takes as much memory on the device."""
+        self._store, self._layout, self._staged_blocks = store, layout, staged_bytes // layout.block_bytes
         self.link = ShadowLink(layout.block_bytes, [])
 
     def free_blocks(self) -> int:
-        return self._store.capacity()
+        return min(self._staged_blocks, self._store.capacity())
 
     def queue(self, spans: Sequence[Span], rows: Rows) -> None:
         done = 0

@@ -6,6 +6,7 @@ import logging
 import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -77,6 +78,13 @@ class _ByBuffer:
             column += width
 
 
+@cache
+def _stream_to_host(forward: Any) -> Any:
+    """One for all parts. torch hands out the streams of a small pool in turn, so a new one may be ``forward``."""
+    stream = torch.cuda.Stream(forward.device)
+    return torch.cuda.Stream(forward.device) if stream.cuda_stream == forward.cuda_stream else stream
+
+
 class PoolRows:
     """Byte-level access to parts of a pool that have the same slots.
 
@@ -102,7 +110,7 @@ class PoolRows:
             CopyKernel(kernel, self.buffers, self.row_slots) if kernel and CopyKernel.fits(self.buffers) else None
         )
         self._stream = stream
-        self._to_host = None if stream is None else torch.cuda.Stream(stream.device)
+        self._to_host = None if stream is None else _stream_to_host(stream)
         self.capacity_tokens = description.capacity_tokens
         #: for each buffer: the type of its values; None if they are packed, or a draft model's, which may be stale
         self._dtypes = [None if part.is_draft else part.dtype for part in description.parts for _ in part.buffers]

@@ -87,13 +87,16 @@ _REFUSED_SWITCHES = (
 #: With these, the radix tree's recurrent states are not plain snapshots in the pool.
 _REFUSED_STATE_SWITCHES = ("enable_int8_mamba_checkpoint", "enable_linear_replayssm", "disable_mamba_decode_tracking")
 _BACKEND_FLAGS = ("attention_backend", "prefill_attention_backend", "decode_attention_backend")
+#: With these, SGLang may switch its radix cache off, or choose another cache.
+_CACHE_FLAGS = ("enable_mis", "enable_deterministic_inference", "radix_cache_backend")
 #: the fields of ``ServerArgs`` that the decision reads
 FLAGS = (
+    *_CACHE_FLAGS,
     *_REFUSED_SWITCHES,
     *_REFUSED_STATE_SWITCHES,
     *_BACKEND_FLAGS,
     *("disable_radix_cache", "kv_cache_dtype", "mamba_radix_cache_strategy", "speculative_algorithm"),
-    *("pp_size", "attn_dp_size", "attn_cp_size", "dcp_size"),
+    *("pp_size", "attn_dp_size", "attn_cp_size", "dcp_size", "disable_overlap_schedule"),
 )
 
 
@@ -137,14 +140,16 @@ def _model_refusals(setup: Setup) -> Iterator[str]:
     for name, reason in _REFUSED_ARCHITECTURES.items():
         if setup.architecture.startswith(name):
             yield f"{setup.architecture} {reason}"
-    if setup.is_multimodal and _is_set(setup, "SGLANG_VIT_ENABLE_CUDA_GRAPH"):
-        yield "SGLANG_VIT_ENABLE_CUDA_GRAPH captures CUDA graphs while serving, which a concurrent copy would break"
+    for name in ["SGLANG_ENABLE_BEAM_TRIE_SELECTION_GRAPH", *["SGLANG_VIT_ENABLE_CUDA_GRAPH"] * setup.is_multimodal]:
+        if _is_set(setup, name):
+            yield f"{name} captures CUDA graphs while serving, which a concurrent copy would break"
 
 
 def _flag_refusals(setup: Setup) -> Iterator[str]:
     flags, algorithm = setup.flags, setup.flags.get("speculative_algorithm")
     if flags.get("disable_radix_cache"):
-        yield "it needs SGLang's unified radix cache"
+        causes = "".join(f" with {_spelling(name)}" for name in _CACHE_FLAGS if flags.get(name))
+        yield f"it needs the unified radix cache, which SGLang does not use for this model{causes}"
     yield from _switches(setup, _REFUSED_SWITCHES)
     for name in ("dcp_size", "attn_cp_size"):
         if (flags.get(name) or 1) > 1:
@@ -173,7 +178,8 @@ def _state_refusals(setup: Setup) -> Iterator[str]:
     if _STATE_POOLS.isdisjoint(setup.pools):
         return
     if setup.flags.get("mamba_radix_cache_strategy") == "no_buffer":
-        yield "recurrent states need --mamba-radix-cache-strategy extra_buffer or extra_buffer_lazy"
+        cause = " with --disable-overlap-schedule" if setup.flags.get("disable_overlap_schedule") else ""
+        yield f"recurrent states need --mamba-radix-cache-strategy extra_buffer or extra_buffer_lazy{cause}"
     yield from _switches(setup, _REFUSED_STATE_SWITCHES)
     if _is_set(setup, "SGLANG_OPT_MAMBA_HOST_ONLY_CHECKPOINT"):
         yield "SGLANG_OPT_MAMBA_HOST_ONLY_CHECKPOINT is not supported"
