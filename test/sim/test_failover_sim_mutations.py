@@ -136,7 +136,7 @@ def test_dispatching_new_requests_before_migrated_ones_is_noticed(monkeypatch):
 
 
 def test_new_requests_that_overtake_a_mass_migration_are_noticed(monkeypatch):
-    monkeypatch.setattr(Dispatcher, "_waiting", lambda self, weights: 0)
+    monkeypatch.setattr(Dispatcher, "_is_next", lambda self, request: True)
     caught("goes before redirected")
 
 

@@ -147,9 +147,7 @@ class Judge:
 
     def on_identified(self, request: InFlight, failure: Failure) -> Conviction:
         """The request's scheduler has reproduced its crash with this request alone (`worker.poison_bisect`)."""
-        attempt = request.entry.attempt
-        assert attempt is not None
-        earlier = [strike.incident for strike in self._streak(request)]
+        attempt, earlier = request.attempt, [strike.incident for strike in self._streak(request)]
         return _convict(request, failure, [*earlier, self.incident(attempt.group, attempt.epoch)])
 
     def on_poison_elsewhere(self, epochs: Iterable[EpochId]) -> None:
@@ -223,9 +221,7 @@ class Judge:
     # ---- strikes -------------------------------------------------------------------------------------------------
 
     def _strike(self, request: InFlight, incident: Incident, stage: Stage, is_counted: bool) -> None:
-        entry = request.entry
-        assert entry.attempt is not None
-        run_s = incident.began_at - entry.attempt.sent_at
+        entry, run_s = request.entry, incident.began_at - request.attempt.sent_at
         if stage is not Stage.ABSENT or run_s >= INTAKE_CRASH_WINDOW_S[0]:
             incident.sources.update((strike.incident.group, strike.incident.epoch) for strike in entry.strikes)
         self._journal.add_strike(entry, Strike(incident, stage, request.delivered_tokens, run_s, is_counted))
@@ -330,10 +326,9 @@ def _verdict_on(loss: GroupLost) -> Verdict:
 
 def _stage_of(request: InFlight, began_at: float, is_crash: bool) -> Stage:
     entry = request.entry
-    assert entry.attempt is not None
     if entry.had_token and not entry.is_progress_presumed:
         return Stage.DECODE
-    run_s = began_at - entry.attempt.sent_at
+    run_s = began_at - request.attempt.sent_at
     if run_s < 0:
         return Stage.ABSENT
     if entry.started:

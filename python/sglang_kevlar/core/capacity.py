@@ -39,8 +39,7 @@ class Capacity:
         self._arriving = self._kept_places = 0
         late: list[InFlight] = []
         for each in requests:
-            assert each.entry.attempt is not None
-            is_included = each.entry.started and each.entry.attempt.sent_at <= lifecycle.reported_at
+            is_included = each.entry.started and each.attempt.sent_at <= lifecycle.reported_at
             (self._running if is_included else late).append(each)
         ranks = lifecycle.ranks.values() or [RankReport(0, 0, None)]
         # A request runs on one DP rank, which the group chooses by load.

@@ -122,14 +122,16 @@ class ConnectedGroups:
                 self._metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
         self.notify_hooks()
 
-    def update_limits(self, hold_timeout_s: float) -> None:
+    def update_limits(self, hold_timeout_s: float) -> bool:
+        """Returns whether `ContextLimits.steps` have changed."""
+        before = self.limits.steps
         self.limits.update(self._groups.all_known(), clock.monotonic(), hold_timeout_s)
         self.limits_may_lapse = any(not known.lifecycle.is_ready for known in self._groups.all_known())
+        return self.limits.steps != before
 
     def any_recovers(self) -> bool:
         """Whether a group is down, starting or suspect, and would serve again without an operator."""
-        known = (self._groups.known(group) for group in self._groups.ids())
-        away = (each.lifecycle for each in known if each is not None and not each.lifecycle.serves)
+        away = (each.lifecycle for each in self._groups.all_known() if not each.lifecycle.serves)
         return any(not each.is_cordoned and (each.suspicions or not each.is_up_to_date) for each in away)
 
     def set_weights(self, channels: Iterable[Channel], weights: WeightsName) -> None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
 from sglang_kevlar.core import clock
@@ -18,8 +18,7 @@ from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.blame import Conviction, Judge, Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import ContextNeed, with_context
-from sglang_kevlar.core.failure import RETRY_AFTER_S as RETRY_AFTER_S
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import CannotSendError, Channel
@@ -27,12 +26,11 @@ from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.interfaces import Abort, Clients, MakeAbort, RequestEvents, RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
-from sglang_kevlar.core.membership import GroupLost
 from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.poison_cache import PoisonCache
 from sglang_kevlar.core.queue_rules import DISPLACED, NEVER_QUEUED, QUEUE_FULL, WAITING_TIMEOUT
 from sglang_kevlar.core.reservations import Reservations
-from sglang_kevlar.core.routing import fit_for, role_for
+from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.trials import SuspectTrials
 from sglang_kevlar.core.weights_name import WeightsName
@@ -74,7 +72,6 @@ class Dispatcher(Generic[RequestT]):
     ) -> None:
         """See `Failover`, whose `Failover.spawn` is ``spawn``."""
         self._args = settings
-        self._waiting_timeout_s = settings.waiting_timeout
         self.journal = journal
         self._groups = groups
         self._clients = clients
@@ -85,8 +82,6 @@ class Dispatcher(Generic[RequestT]):
         #: has the same keys as the journal
         self.in_flight: dict[str, RequestT] = {}
         self.hold = HoldQueue(settings, self._queue_key)
-        #: the `ContextLimits.steps` from which the queue keys of held requests were computed
-        self._context_limits = groups.limits.steps
         self.judge = Judge(settings, journal)
         self.trials = SuspectTrials(self.judge)
         self.reservations = Reservations()
@@ -186,7 +181,7 @@ class Dispatcher(Generic[RequestT]):
             return False
         if entry.attempt is None:
             return entry.rid in self.hold
-        if self._groups.channels[entry.attempt.group].reports_progress:
+        if self._channel_of(request).reports_progress:
             return not entry.started
         return request.found_group_full and not entry.had_token
 
@@ -220,6 +215,12 @@ class Dispatcher(Generic[RequestT]):
         attempts = (request.entry.attempt for request in self.in_flight.values())
         return Counter(attempt.group for attempt in attempts if attempt is not None)
 
+    def requests_on(self, group: int, epoch: int) -> list[RequestT]:
+        return [self.in_flight[entry.rid] for entry in self.journal.running_on(group, epoch)]
+
+    def _channel_of(self, request: InFlight) -> Channel:
+        return self._groups.channels[request.attempt.group]
+
     def may_migrate(self, request: RequestT) -> bool:
         """Whether a running request may migrate now: its client still waits, and another group can resume it."""
         wanted = not request.ended and not request.abort_requested
@@ -231,20 +232,17 @@ class Dispatcher(Generic[RequestT]):
 
     def migrates_safely(self, request: RequestT) -> bool:
         """Whether a running request keeps its progress in a migration, and risks no error."""
-        assert request.entry.attempt is not None
-        is_on_exact_group = self._groups.channels[request.entry.attempt.group].lifecycle.known.exact
-        is_exact = is_on_exact_group or not self._needs_exact_group(request)
+        is_exact = self._channel_of(request).lifecycle.known.exact or not self._needs_exact_group(request)
         return is_exact and request.resumes_reliably and self.may_migrate(request)
 
     def able_to_take(self, request: RequestT, loads: Sequence[GroupLoad]) -> list[GroupLoad]:
         """Those of ``loads`` that could run a request in place of its group."""
         if not loads:
             return []
-        entry, router, channels = request.entry, self._groups.router, self._groups.channels
-        assert entry.attempt is not None
-        source, able = channels[entry.attempt.group], router.with_weights(self.weights_for(entry), role_for(entry))
+        entry, router, source = request.entry, self._groups.router, self._channel_of(request)
+        able = router.in_role(entry, router.with_weights(self.weights_for(entry)))
         if self.journal.other_weights is not None and self.may_switch_weights(request):
-            able |= router.with_weights(self.journal.weights, role_for(entry))
+            able |= router.in_role(entry, router.with_weights(self.journal.weights))
         able = self.supporting(request, able)
         able.pop(source.group, None)
         # A request that one group has accepted may not be fit for another kind of group, or for a network.
@@ -253,15 +251,10 @@ class Dispatcher(Generic[RequestT]):
             for load in loads
             if load.lifecycle.group in able
             and load.lifecycle.known.exact >= source.lifecycle.known.exact
-            and channels[load.lifecycle.group].remote <= source.remote
+            and self._groups.channels[load.lifecycle.group].remote <= source.remote
         ]
 
     # ---- suspects ------------------------------------------------------------------------------------------------
-
-    def judge_loss(self, loss: GroupLost) -> Conviction | None:
-        """Give the judge the evidence of a loss, before the fence ends the group's attempts."""
-        requests = [self.in_flight[entry.rid] for entry in self.journal.running_on(loss.group, loss.epoch)]
-        return self.judge.on_loss(loss, requests, clock.monotonic())
 
     def convict(self, conviction: Conviction) -> None:
         """Refuse a poison request, and equal requests for a while."""
@@ -304,8 +297,7 @@ class Dispatcher(Generic[RequestT]):
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
         if not self._groups.limits.steps:
             return loads
-        assert request.entry.attempt is not None
-        source = self._groups.channels[request.entry.attempt.group].lifecycle
+        source = self._channel_of(request).lifecycle
         return with_context(min(self._context_need(request).preferred, source.max_context_tokens), loads)
 
     def _context_need(self, request: RequestT) -> ContextNeed:
@@ -313,7 +305,7 @@ class Dispatcher(Generic[RequestT]):
         return ContextNeed(max(least, request.min_context_tokens), max(preferred, request.min_context_tokens))
 
     def candidates_in_role(self, entry: Entry) -> dict[int, GroupLoad]:
-        return fit_for(role_for(entry), self.candidates(entry), self._groups.router.roles)
+        return self._groups.router.in_role(entry, self.candidates(entry))
 
     def is_served(self, entry: Entry) -> bool:
         if self._groups.limits.steps:
@@ -353,39 +345,27 @@ class Dispatcher(Generic[RequestT]):
 
     def follow_limits(self) -> None:
         """Find out which contexts the groups support now, and queue the held requests accordingly."""
-        self._groups.update_limits(self.hold.timeout_s)
-        if self._context_limits != self._groups.limits.steps:
-            self._context_limits = self._groups.limits.steps
+        if self._groups.update_limits(self.hold.timeout_s):
             self.hold.queue_key_changed([held.rid for held in self.hold])
 
-    def _waiting(self, weights: WeightsName) -> int:
-        """How many held requests a new one with these weights has to wait for. It passes suspects."""
-        if self.journal.other_weights is None and not self._context_limits:
-            return len(self.hold) - len(self.trials)
+    def _is_next(self, request: RequestT) -> bool:
+        """Whether no held request goes before this new one. It passes suspects, and requests for other groups."""
+        weights = self.weights_for(request.entry)
 
         def goes_first(rid: str) -> bool:
             entry = self.in_flight[rid].entry
-            return self.weights_for(entry) == weights and self.is_served(entry) and rid not in self.trials
+            return rid not in self.trials and self.weights_for(entry) == weights and self.is_served(entry)
 
-        return int(self.hold.first(goes_first) is not None)
-
-    def _is_next(self, request: RequestT) -> bool:
-        """Whether no held request goes before this new one."""
-        if not self._waiting(self.weights_for(request.entry)):
-            return True
-        return request.priority > self.hold.highest_priority()
+        return request.priority > self.hold.highest_priority() or self.hold.first(goes_first) is None
 
     def _admitting(self, request: RequestT) -> list[GroupLoad] | None:
         """The groups whose places are not reserved against this request; None if it may go to any."""
         if not self.reservations or request.delivered_tokens:
             return None
         reservations, priority = self.reservations, request.priority
-        loads = [
-            each
-            for each in self.candidates_in_role(request.entry).values()
-            if reservations.spares_streams(each, priority)
-        ]
-        if self.yields_to_priority(request) and self._has_hold_capacity():
+        candidates = self.candidates_in_role(request.entry).values()
+        loads = [load for load in candidates if reservations.spares_streams(load, priority)]
+        if self.yields_to_priority(request) and self._has_hold_capacity(1):
             loads = [load for load in loads if reservations.spares_priorities(load, priority)]
         return loads
 
@@ -395,22 +375,20 @@ class Dispatcher(Generic[RequestT]):
             request.delivered_tokens or request.is_probe or request.is_on_retry or request.entry.rid in self.trials
         )
 
-    def _has_hold_capacity(self) -> bool:
+    def _has_hold_capacity(self, places: int) -> bool:
         """Priorities may take half of the hold queue, so that no request is refused which SGLang would queue."""
-        return len(self.hold) < self._args.hold_queue // 2
+        return len(self.hold) + places <= self._args.hold_queue // 2
 
     def must_give_way(self, request: RequestT, load: GroupLoad) -> bool:
         """Whether a request should leave this group's queue, where it might get a place that is due to another."""
         if request.delivered_tokens:
             return False
         # One place stays free, or `pump` would send the next request.
-        is_outranked = (
-            self.reservations.is_outranked(request.priority) and len(self.hold) + 1 < self._args.hold_queue // 2
-        )
+        is_outranked = self.reservations.is_outranked(request.priority) and self._has_hold_capacity(2)
         return is_outranked or self.reservations.would_delay(load, request.priority)
 
     def _is_held_back(self, request: RequestT) -> bool:
-        return (admitting := self._admitting(request)) is not None and not admitting
+        return self._admitting(request) == []
 
     def pump(self) -> None:
         """Dispatch held requests until none is left that a group serves. Many are dispatched in portions."""
@@ -433,15 +411,10 @@ class Dispatcher(Generic[RequestT]):
         """Dispatch one portion. Returns whether more requests could be dispatched."""
         budget = DISPATCH_TOKENS_PER_ITERATION
         now = clock.monotonic()
-        #: `all_have_resumed` scans all migrated requests, so it is called once, and seldom
-        settled: bool | None = None
+        #: `all_have_resumed` scans all migrated requests, so its result is kept until another one is sent
+        have_resumed = cache(self.all_have_resumed)
         #: whether groups with these weights and this context serve, during one search
         served: dict[Hashable, bool] = {}
-
-        def have_resumed() -> bool:
-            nonlocal settled
-            settled = self.all_have_resumed() if settled is None else settled
-            return settled
 
         def can_dispatch(rid: str) -> bool:
             request = self.in_flight[rid]
@@ -462,10 +435,9 @@ class Dispatcher(Generic[RequestT]):
             if held is None:
                 return False
             request = self.in_flight[held.rid]
-            redirected = request.entry.redirects > 0
             self.trials.begin(request)
-            if redirected and held.rid not in self.trials:
-                settled = False
+            if request.entry.redirects and held.rid not in self.trials:
+                have_resumed.cache_clear()
             budget -= request.entry.context_tokens + REQUEST_COST
             self.dispatch_held(request)
         served.clear()
@@ -474,7 +446,7 @@ class Dispatcher(Generic[RequestT]):
     def dispatch_held(self, request: RequestT, group: int | None = None) -> None:
         """Send a held request to ``group``, or to the one that the policy chooses."""
         if (refusal := self.journal.refusal(request.entry) if request.entry.redirects else None) is not None:
-            return self.refuse(request, Failure(500, refusal.message, refusal.kind))
+            return self.refuse(request, refusal)
         group = self._choose(request) if group is None else group
         self._release(request.entry.rid)
         self._dispatch(request, group)
@@ -499,15 +471,15 @@ class Dispatcher(Generic[RequestT]):
         self.pump()
         now = clock.monotonic()
         # A scheduler's own timer begins again with each move, and does not run in the hold queue.
-        for request in [*self.in_flight.values()] if self._waiting_timeout_s > 0 else ():
-            if now - (request.waits_since or now) > self._waiting_timeout_s and self._is_queued(request):
+        for request in [*self.in_flight.values()] if (timeout_s := self._args.waiting_timeout) > 0 else ():
+            if now - (request.waits_since or now) > timeout_s and self._is_queued(request):
                 self.refuse(request, WAITING_TIMEOUT, aborts=True)
         if self._pumping or now - self._held_back_at < max(self.hold.timeout_s, MIN_HELD_BACK_GRACE_S):
             return
         for held in self.hold.expired(now):
             self.trials.remove(held.rid)
             waited = f"waited {self.hold.timeout_s:g} s for a worker group to serve it"
-            if self._context_limits and self._groups.router.any_serves():
+            if self._groups.limits.steps and self._groups.router.any_serves():
                 waited += "; those with a KV cache large enough for it are starting or drained"
             failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
             self._endings.enter(partial(self.refuse, self.in_flight[held.rid], failure))
@@ -531,9 +503,13 @@ class Dispatcher(Generic[RequestT]):
             self._groups.shadow_holder(entry.attempt.group) if entry.attempt and is_replicated else request.kv_holder,
         )
 
-    def ranking(self, request: InFlight, cause: Cause, loads: Iterable[GroupLoad]) -> list[int]:
+    def ranking(self, request: InFlight, cause: Cause, loads: Iterable[GroupLoad]) -> Iterator[GroupLoad]:
         """These groups, the best for the request first."""
-        return [load.lifecycle.group for load in self._groups.router.ranking(self.demand(request, cause), loads)]
+        return self._groups.router.ranking(self.demand(request, cause), loads)
+
+    def target_for(self, request: RequestT, cause: Cause, loads: Sequence[GroupLoad]) -> GroupLoad | None:
+        """The best of those groups that are `able_to_take` the request."""
+        return next(self.ranking(request, cause, able), None) if (able := self.able_to_take(request, loads)) else None
 
     def _choose(self, request: RequestT) -> int:
         candidates, admitting = self.candidates(request.entry), self._admitting(request)
@@ -573,7 +549,6 @@ class Dispatcher(Generic[RequestT]):
         if request.call is not None:  # during a rolling update, a request without output may get newer weights
             request.call.weights = channel.lifecycle.weights
         (self._send if cause is Cause.QUEUE_MOVE else self._dispatch)(request, group)
-        request.is_handed_off = cause is Cause.HANDOFF
 
     def _take_off(self, request: RequestT, cause: Cause) -> None:
         request.kv_holder = self.demand(request, cause).kv_holder
@@ -584,8 +559,7 @@ class Dispatcher(Generic[RequestT]):
         ends.get(cause, self.journal.end_for_migration)(request.entry)
 
     def _uncount(self, request: RequestT, has_ended: bool = False) -> None:
-        entry, attempt = request.entry, request.entry.attempt
-        assert attempt is not None
+        entry, attempt = request.entry, request.attempt
         unused_tokens = 0 if entry.started else entry.context_tokens - request.cached_tokens_on_group
         self._groups.router.finished(
             attempt.group, attempt.epoch, attempt.reserved_tokens, request.adapter, unused_tokens, has_ended
@@ -597,7 +571,7 @@ class Dispatcher(Generic[RequestT]):
             return self.end_aborted(request, self._make_abort(rid=entry.rid))
         # While a group serves, `_pump_some` checks for refusals instead, because it splits that work into portions.
         if not (is_served := self.is_served(entry)) and (refusal := self.journal.refusal(entry)) is not None:
-            return self.refuse(request, Failure(500, refusal.message, refusal.kind))
+            return self.refuse(request, refusal)
         self.trials.hold(request)
         self._hold_accepted(request)
         if not is_served:
@@ -609,9 +583,7 @@ class Dispatcher(Generic[RequestT]):
         ``needs_tokens``: the context that it needs, if the group is too small. Other refusals count only after a move
         by choice. ``may_wait``: hold the request if only a group that is starting or drained is large enough.
         """
-        entry = request.entry
-        assert entry.attempt is not None
-        here = self._groups.channels[entry.attempt.group].lifecycle
+        entry, here = request.entry, self._channel_of(request).lifecycle
         if request.is_probe or not self.may_move(request) or not (needs_tokens or request.origin):
             return False
         if not needs_tokens:
@@ -620,7 +592,7 @@ class Dispatcher(Generic[RequestT]):
         larger_than = here.max_context_tokens if needs_tokens else 0
         others = with_context(larger_than + 1, self.supporting(request, self.candidates(entry)))
         if others:
-            group = self.ranking(request, Cause.RETRY, others.values())[0]
+            group = next(self.ranking(request, Cause.RETRY, others.values())).lifecycle.group
         elif (origin := self._origin_of(request)) is not None and origin.max_context_tokens > larger_than:
             group = origin.group
         else:
@@ -639,7 +611,7 @@ class Dispatcher(Generic[RequestT]):
     def _hold_for_larger_group(self, request: RequestT) -> bool:
         is_new = not (request.entry.was_accepted or request.delivered_tokens)
         self._take_off(request, Cause.QUEUE_MOVE)
-        request.preferred_group = None
+        request.cause, request.preferred_group = Cause.QUEUE_MOVE, None
         (self._hold_new if is_new else self._hold_accepted)(request)
         return True
 
@@ -655,7 +627,6 @@ class Dispatcher(Generic[RequestT]):
 
     def _send(self, request: RequestT, group: int) -> None:
         entry, channel, router = request.entry, self._groups.channels[group], self._groups.router
-        request.is_handed_off = False
         if request.call is not None:
             request.call.begun = True
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
@@ -697,28 +668,22 @@ class Dispatcher(Generic[RequestT]):
                 end = partial(self._end_held, request, abort)
                 asyncio.get_running_loop().call_soon(self._endings.enter, end)
             elif not abort.abort_all:
-                wire = self._make_abort(
-                    rid=attempt.wire_rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message
-                )
-                self._groups.send(self._groups.channels[attempt.group], wire)
+                self._groups.send(self._channel_of(request), self._abort_for(attempt.wire_rid, abort))
 
     def abort_of_all(self, abort: Abort) -> Abort:
         """The abort of all requests of this frontend and of its predecessors, but not of other frontends."""
-        if not self.journal.mark:
-            return abort
-        return self._make_abort(
-            rid=self.journal.mark, finished_reason=abort.finished_reason, abort_message=abort.abort_message
-        )
+        return self._abort_for(self.journal.mark, abort) if self.journal.mark else abort
+
+    def _abort_for(self, rid: str, abort: Abort) -> Abort:
+        return self._make_abort(rid=rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message)
 
     def abort_attempt(self, request: RequestT) -> None:
         """Tell the group to stop a request. The caller ends the attempt in the journal, which fences its outputs."""
-        attempt = request.entry.attempt
-        assert attempt is not None
-        channel = self._groups.channels[attempt.group]
+        channel = self._channel_of(request)
         has_accepted = request.origin is None or request.entry.had_token
         if has_accepted and channel.lifecycle not in request.refused_by and not request.is_on_retry:
             request.origin = channel.lifecycle
-        self._groups.send(channel, self._make_abort(rid=attempt.wire_rid))
+        self._groups.send(channel, self._make_abort(rid=request.attempt.wire_rid))
 
     def _end_held(self, request: RequestT, abort: Abort) -> None:
         self.end_aborted(request, abort)
@@ -726,14 +691,9 @@ class Dispatcher(Generic[RequestT]):
 
     def end_aborted(self, request: RequestT, abort: Abort) -> None:
         """End a request that is on no group, as its client asked."""
-        if self.in_flight.get(request.entry.rid) is not request:
-            return
-        self._clients.finish_aborted(
-            self._make_abort(
-                rid=request.entry.rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message
-            )
-        )
-        self.close(request.entry)
+        if self.in_flight.get(request.entry.rid) is request:
+            self._clients.finish_aborted(self._abort_for(request.entry.rid, abort))
+            self.close(request.entry)
 
     def _refuse_soon(self, request: RequestT, failure: Failure) -> None:
         """Refuse a request in the next loop iteration, because SGLang still looks the request up in this one."""

@@ -13,8 +13,8 @@ from sglang_kevlar.core.group_lifecycle import REMOVED, DrainOwner, GroupLifecyc
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestEvents
-from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.placement import Cause
 
 #: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
@@ -81,17 +81,16 @@ class Drainer:
             channel = self._groups.channels.get(group)
             if channel is None or not (cause := _drain_cause(channel.lifecycle)):
                 return 0
-            dispatcher = self._dispatcher
-            entries = dispatcher.journal.running_on(group, channel.epoch)
+            requests = self._dispatcher.requests_on(group, channel.epoch)
             if channel.lifecycle.serves:
-                return len(entries)  # no other group serves, so they would come back
-            going = [entry for entry in entries if self._has_target(entry) and (as_lost or self._can_migrate(entry))]
+                return len(requests)  # no other group serves, so they would come back
+            going = [each for each in requests if self._has_target(each) and (as_lost or self._can_migrate(each))]
             has_time = _has_time_left(channel.lifecycle)
-            targets = self._targets([entry for entry in going if has_time and entry.had_token])
-            targets |= {entry.rid: None for entry in going if not (has_time and entry.had_token)}
+            targets = self._targets([each for each in going if has_time and each.entry.had_token])
+            targets |= {each: None for each in going if not (has_time and each.entry.had_token)}
             if targets:
                 self._migrate(channel, targets, cause, "left" if channel.lifecycle.is_exiting else "operator")
-            return len(entries) - len(targets)
+            return len(requests) - len(targets)
 
     def may_get_streams_back(self, lifecycle: GroupLifecycle) -> bool:
         """Whether a stream that has left the group has not resumed yet, so that its target may still refuse it."""
@@ -106,29 +105,26 @@ class Drainer:
         async with self._lock:
             if channel.closed or channel.lifecycle.serves or dispatcher.hold.has_accepted():
                 return
-            on_group = dispatcher.journal.running_on(channel.group, channel.epoch)
-            requests = (dispatcher.in_flight[entry.rid] for entry in on_group if self._can_migrate(entry))
-            going = [each.entry for each in requests if dispatcher.judge.may_be_relieved(each) and not each.is_probe]
+            requests = filter(self._can_migrate, dispatcher.requests_on(channel.group, channel.epoch))
+            going = [each for each in requests if dispatcher.judge.may_be_relieved(each) and not each.is_probe]
             if targets := self._targets(going):
                 self._migrate(channel, targets, "; ".join(channel.lifecycle.suspicions), "hang")
 
-    def _targets(self, entries: list[Entry]) -> dict[str, int | None]:
+    def _targets(self, requests: list[InFlight]) -> dict[InFlight, int | None]:
         """A group for each of these requests that a healthy group would run at once. Streams get theirs first."""
-        loads = self._groups.router.groups.items()
-        free = {group: copy.copy(load) for group, load in loads if load.has_place and not load.lifecycle.suspicions}
-        targets: dict[str, int | None] = {}
-        for entry in sorted(entries, key=lambda entry: (not entry.delivered, -entry.context_tokens)):
-            request = self._dispatcher.in_flight[entry.rid]
-            able = [load for load in free.values() if load.can_run(entry.reserved_tokens, request.adapter)]
-            if able := self._dispatcher.able_to_take(request, able):
-                group = targets[entry.rid] = self._dispatcher.ranking(request, Cause.FAILOVER, able)[0]
-                free[group].add(entry.reserved_tokens, request.adapter)
+        loads = self._groups.router.groups.values()
+        free = [copy.copy(load) for load in loads if load.has_place and not load.lifecycle.suspicions]
+        targets: dict[InFlight, int | None] = {}
+        for request in sorted(requests, key=lambda each: (not each.entry.delivered, -each.entry.context_tokens)):
+            able = [load for load in free if load.can_run(request.entry.reserved_tokens, request.adapter)]
+            if (target := self._dispatcher.target_for(request, Cause.FAILOVER, able)) is not None:
+                targets[request] = target.lifecycle.group
+                target.add(request.entry.reserved_tokens, request.adapter)
         return targets
 
-    def _migrate(self, channel: Channel, targets: dict[str, int | None], cause: str, kind: LossKind) -> None:
+    def _migrate(self, channel: Channel, targets: dict[InFlight, int | None], cause: str, kind: LossKind) -> None:
         dispatcher = self._dispatcher
-        # The longest go first, as after a loss.
-        leavers = sorted((dispatcher.in_flight[rid] for rid in targets), key=lambda each: -each.entry.context_tokens)
+        leavers = sorted(targets, key=lambda each: -each.entry.context_tokens)  # the longest go first, as after a loss
         if channel.lifecycle.is_stalled:
             dispatcher.judge.on_relief(channel.group, channel.epoch, leavers, clock.monotonic())
         rids = [request.entry.rid for request in leavers]
@@ -136,15 +132,13 @@ class Drainer:
             group=channel.group, epoch=channel.epoch, cause=cause, kind=kind, detect_ms=0.0, rids=rids
         )
         for request in leavers:
-            dispatcher.relocate(request, Cause.FAILOVER, targets[request.entry.rid])
+            dispatcher.relocate(request, Cause.FAILOVER, targets[request])
         dispatcher.pump()
 
-    def _has_target(self, entry: Entry) -> bool:
-        dispatcher = self._dispatcher
-        return bool(dispatcher.supporting(dispatcher.in_flight[entry.rid], dispatcher.candidates(entry)))
+    def _has_target(self, request: InFlight) -> bool:
+        return bool(self._dispatcher.supporting(request, self._dispatcher.candidates(request.entry)))
 
-    def _can_migrate(self, entry: Entry) -> bool:
-        request = self._dispatcher.in_flight[entry.rid]
+    def _can_migrate(self, request: InFlight) -> bool:
         return request.migrates_without_loss and self._dispatcher.may_migrate(request)
 
 

@@ -266,7 +266,8 @@ class Failover(ABC, Generic[RequestT]):
         for message in channel.take_all():
             await self.handle_message(channel, message)
         self.groups.close(channel, left=event.kind == "left")
-        conviction = self.dispatcher.judge_loss(event)
+        requests = self.dispatcher.requests_on(event.group, event.epoch)
+        conviction = self.dispatcher.judge.on_loss(event, requests, clock.monotonic())  # before the fence ends attempts
         self._clients.group_lost(event.group, event.epoch)
         for hook in self.hooks:
             hook.on_group_lost(event.group, event.epoch)

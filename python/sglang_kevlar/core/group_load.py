@@ -10,7 +10,7 @@ from typing import Literal
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
 from sglang_kevlar.core.prefix_index import PrefixIndex
-from sglang_kevlar.core.step_times import Sample
+from sglang_kevlar.core.step_times import ReferenceSteps, Sample
 
 #: for a worker that does not report the size of its KV cache
 ASSUMED_CAPACITY_TOKENS = 500_000
@@ -30,6 +30,7 @@ class Speed:
     step_s: float = 0.02
     step_token_s: float = 1e-7
     steps: deque[Sample] = field(default_factory=lambda: deque(maxlen=STEP_SAMPLES))
+    references: ReferenceSteps = field(default_factory=ReferenceSteps)
 
     def fit_steps(self) -> None:
         contexts = [(each.least_context + each.most_context) / 2 for each in self.steps]
@@ -64,10 +65,6 @@ class GroupLoad:
     #: the prompts that other groups have replicated to its store
     stored: PrefixIndex = field(default_factory=PrefixIndex)
     speed: Speed = field(default_factory=Speed)
-
-    @property
-    def prompts(self) -> PrefixIndex:
-        return self.lifecycle.prompts
 
     @property
     def all_requests(self) -> int:

@@ -64,8 +64,7 @@ class Call:
 class PendingRetry:
     """A failure whose cause is unknown until the retry shows it (`core.retry`)."""
 
-    group: int
-    epoch: int
+    attempt: Attempt
     #: the finish reason that the group gave
     reason: Reason
     #: whether the group failed before it had generated a token
@@ -75,9 +74,9 @@ class PendingRetry:
     #: all output tokens before the failed position, including those that the client has not got
     output_ids: array[int]
     #: whether the retry has shown that the request was not the cause
-    settled: bool = False
+    settled: bool
     #: `InFlight.delivered_tokens` at the failure
-    delivered_tokens: int = 0
+    delivered_tokens: int
 
 
 class InFlight(ABC):
@@ -95,7 +94,7 @@ class InFlight(ABC):
         self.max_new_tokens = entry.max_new_tokens or None
         #: a higher one goes first (`queue_rules.QueueRules.priority_of`)
         self.priority: float = 0
-        #: why it is placed next
+        #: why it was placed last, or is placed next
         self.cause = Cause.ARRIVAL
         #: see `placement.Demand`; after a `Cause.RETRY`, the preferred group gets the request even if it is full
         self.preferred_group: int | None = None
@@ -117,8 +116,6 @@ class InFlight(ABC):
         self.waits_since: float | None = None
         #: whether tokens may come late and together, because their text could begin a stop string
         self.has_stop_strings = False
-        #: whether the next token is the first after a handoff from a prefill group
-        self.is_handed_off = False
         #: set when a group has failed this request with an internal error
         self.retry: PendingRetry | None = None
         #: None until an external worker has failed or refused this request
@@ -133,6 +130,12 @@ class InFlight(ABC):
         self.tried_until = -math.inf
         #: whether it has left a slow group, and no group has been fast with it since (`core.slow_groups`)
         self.may_carry_slowness = False
+
+    @property
+    def attempt(self) -> Attempt:
+        """Of a request that is on a group."""
+        assert self.entry.attempt is not None, f"request {self.entry.rid} is on no group"
+        return self.entry.attempt
 
     @property
     def is_probe(self) -> bool:

@@ -17,10 +17,9 @@ from array import array
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal
 
 from sglang_kevlar.core.evidence import Strike
-from sglang_kevlar.core.resumability import RecoveryMode
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
@@ -49,8 +48,6 @@ RESERVE_NEW_TOKENS = 512
 #: A request gets back at most so many failovers (`Strike.is_refunded`), so that none migrates for ever.
 MAX_REFUNDS = 100
 
-RefusalKind = Literal["redirect_limit", "not_continuable", "weights"]
-
 
 @dataclass(frozen=True)
 class Attempt:
@@ -62,14 +59,6 @@ class Attempt:
     #: how many tokens of KV the request counts for on this group
     reserved_tokens: int
     sent_at: float
-
-
-@dataclass(frozen=True)
-class Refusal:
-    """Why a request cannot be resumed. The client gets ``message``, which names the request."""
-
-    kind: RefusalKind
-    message: str
 
 
 @dataclass(slots=True)
@@ -135,6 +124,9 @@ class Entry:
     def reserved_tokens(self) -> int:
         remaining = self.max_new_tokens - len(self.delivered)
         return self.context_tokens + max(0, min(remaining, RESERVE_NEW_TOKENS))
+
+    def runs_on(self, group: int, epoch: int) -> bool:
+        return self.attempt is not None and self.attempt.group == group and self.attempt.epoch == epoch
 
     def resume_state(self) -> ResumeState | None:
         """What another group needs to resume the request. None if no token was delivered: the request starts again."""
@@ -218,13 +210,7 @@ class Journal:
     def entry_of_attempt(self, wire_rid: str, group: int, epoch: int) -> Entry | None:
         """Find the request of a message that came from this epoch of a group; None if that attempt has ended."""
         entry = self._by_wire.get(wire_rid)
-        if entry is None:
-            return None
-        attempt = entry.attempt
-        assert attempt is not None and attempt.wire_rid == wire_rid
-        if (attempt.group, attempt.epoch) != (group, epoch):
-            return None
-        return entry
+        return entry if entry is not None and entry.runs_on(group, epoch) else None
 
     def running(self, wire_rid: str) -> Entry | None:
         """The request of an attempt that has not ended."""
@@ -313,11 +299,7 @@ class Journal:
         return entry
 
     def running_on(self, group: int, epoch: int) -> list[Entry]:
-        return [
-            entry
-            for entry in self._by_wire.values()
-            if entry.attempt is not None and (entry.attempt.group, entry.attempt.epoch) == (group, epoch)
-        ]
+        return [entry for entry in self._by_wire.values() if entry.runs_on(group, epoch)]
 
     def by_group(self) -> defaultdict[int, list[Entry]]:
         """The requests on each group, in the order in which they were sent."""
@@ -327,12 +309,12 @@ class Journal:
                 found[entry.attempt.group].append(entry)
         return found
 
-    def end_for_migration(self, entry: Entry) -> None:
-        """End an attempt on a healthy group, for a drain or a retry. The request migrates."""
+    def end_for_migration(self, entry: Entry, counted: bool = False) -> None:
+        """End an attempt whose request migrates. ``counted``: for --max-redirects, unlike a drain or a retry."""
         assert entry.attempt is not None
         self._end_attempt(entry)
         entry.redirects += 1
-        entry.uncounted_migrations += 1
+        entry.uncounted_migrations += not counted
         entry.ever_started |= entry.started
 
     def withdraw(self, entry: Entry) -> None:
@@ -356,18 +338,14 @@ class Journal:
         """
         lost = self.running_on(group, epoch)
         for entry in lost:
-            self._end_attempt(entry)
-            entry.redirects += 1
-            entry.uncounted_migrations += not counted
-            entry.ever_started |= entry.started
-        lost.sort(key=lambda entry: entry.context_tokens, reverse=True)
-        return lost
+            self.end_for_migration(entry, counted)
+        return sorted(lost, key=lambda entry: entry.context_tokens, reverse=True)
 
-    def refusal(self, entry: Entry) -> Refusal | None:
+    def refusal(self, entry: Entry) -> Failure | None:
         """Why a request that has just lost its group cannot run again; None if it can."""
         rid = entry.rid
         if self.attempts_left(entry) < 0:
-            return Refusal("redirect_limit", f"request {rid}: moved {self._args.max_redirects} times, the limit")
+            return Failure(500, f"request {rid}: moved {self._args.max_redirects} times, the limit", "redirect_limit")
         if self.is_migratable(entry):
             return None
         if entry.bound_to is not None:
@@ -375,25 +353,14 @@ class Journal:
         elif entry.non_resumable_reason is not None:
             why = f"its worker group was lost and {entry.non_resumable_reason}"
         else:
-            return Refusal(
-                "weights", f"request {rid}: its worker group was lost, and its model weights are no longer served"
-            )
-        return Refusal("not_continuable", f"request {rid}: {why}")
-
-    def recovery_mode(self, entry: Entry) -> RecoveryMode:
-        """What becomes of a request if its group is lost now, although the request itself did nothing wrong."""
-        if entry.bound_to is not None:
-            return RecoveryMode.ERROR
-        if not (entry.delivered or entry.has_begun):
-            return RecoveryMode.FROM_START
-        return (
-            RecoveryMode.EXACT
-            if entry.non_resumable_reason is None and self.serves(entry.weights)
-            else RecoveryMode.ERROR
-        )
+            why = "its worker group was lost, and its model weights are no longer served"
+            return Failure(500, f"request {rid}: {why}", "weights")
+        return Failure(500, f"request {rid}: {why}", "not_continuable")
 
     def is_migratable(self, entry: Entry) -> bool:
-        return self.recovery_mode(entry) is not RecoveryMode.ERROR
+        """Whether another group can start the request again, or resume it."""
+        can_resume = entry.non_resumable_reason is None and self.serves(entry.weights)
+        return entry.bound_to is None and (can_resume or not (entry.delivered or entry.has_begun))
 
     def _end_attempt(self, entry: Entry) -> None:
         if entry.attempt is not None:

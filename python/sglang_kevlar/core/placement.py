@@ -234,7 +234,7 @@ def by_thresholds(demand: Demand, groups: Groups, rules: Rules) -> Groups:
     """sglang-router's rule, if one of its flags is given: the longest prefix wins, unless its group is much busier."""
     if rules.policy not in _FOLLOW_PREFIXES or not _has_thresholds(args := rules.args):
         return groups
-    cached = {load: load.prompts.matched(demand.blocks) for load in groups}
+    cached = {load: load.lifecycle.prompts.matched(demand.blocks) for load in groups}
     longest, fewest = max(cached.values()), min(load.all_requests for load in groups)
     if longest <= (CACHE_THRESHOLD if args.cache_threshold is None else args.cache_threshold) * len(demand.blocks):
         return groups

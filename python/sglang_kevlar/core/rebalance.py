@@ -15,7 +15,7 @@ import asyncio
 import heapq
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -84,6 +84,7 @@ class Targets:
     def open_to(self, request: InFlight) -> list[GroupLoad]:
         """The groups in whose queue the request would be first."""
         if (found := self._open.get(precedence := _precedence(request))) is None:
+            priority, is_stream = precedence
             may_preempt = self._groups.queue_rules.preemption_threshold is not None
             found = self._open[precedence] = [
                 load
@@ -91,8 +92,7 @@ class Targets:
                 if self._misfits[group] < MAX_MISFITS
                 and (load.has_place or may_preempt)
                 # An external worker takes a resumed stream for a new request.
-                and (precedence[0], precedence[1] and self._groups.channels[group].reports_progress)
-                > self._heads[group]
+                and (priority, is_stream and self._groups.channels[group].reports_progress) > self._heads[group]
             ]
         return found
 
@@ -121,9 +121,7 @@ class Targets:
         if (group := load.lifecycle.group) not in self._capacities:
             self._running = self._running or self._dispatcher.journal.by_group()
             waiting = {each.request.entry.rid for each in self._queues.get(group, ())}
-            on_group = [
-                entry for entry in self._running[group] if entry.attempt is not None and entry.attempt.group == group
-            ]
+            on_group = [entry for entry in self._running[group] if entry.runs_on(group, load.lifecycle.epoch)]
             requests = [self._dispatcher.in_flight[entry.rid] for entry in on_group if entry.rid not in waiting]
             threshold = self._groups.queue_rules.preemption_threshold
             is_polled = not self._groups.channels[group].reports_progress
@@ -206,7 +204,7 @@ class Rebalancer:
                 known = {each.request.entry.rid for each in queue}
                 requests = [self._dispatcher.in_flight[each.rid] for each in silent[group] if each.rid not in known]
                 first = heapq.nlargest(examined, infer_queue(load, requests, len(queue)), key=_precedence)
-                queue += (Queued(each, load, _sent_at(each)) for each in first)
+                queue += (Queued(each, load, each.attempt.sent_at) for each in first)
             queue.sort(key=_start_order)
             with_place = max(0, len(queue) - load.requests_without_place)
             queue[with_place:] = (each._replace(lacks_place=True) for each in queue[with_place:])
@@ -248,7 +246,7 @@ class Rebalancer:
             return False
         if queued.is_retracted:
             return self._dispatcher.migrates_safely(request)
-        return not request.is_handed_off and self._dispatcher.may_move(request)
+        return request.cause is not Cause.HANDOFF and self._dispatcher.may_move(request)
 
     # ---- reservations --------------------------------------------------------------------------------------------
 
@@ -305,33 +303,26 @@ class Rebalancer:
 
     def _place(self, queued: Queued, targets: Targets, streams: Counter[int]) -> int:
         """Move a request, hold it back, or leave it. Returns the cost. ``streams``: how many wait on each group."""
-        request, source = queued.request, queued.load
+        dispatcher, request, source = self._dispatcher, queued.request, queued.load
         target = self._capacity_for(queued, targets)
         if source is not None and _is_resuming(queued):
             if target is None and (target := self._shorter_queue_for(queued, source, streams)) is not None:
                 streams[target.lifecycle.group] += 1
                 targets.enqueue(target, request)
             streams[source.lifecycle.group] -= target is not None
-        if target is not None:
-            self._send(queued, target.lifecycle.group)
-        elif source is not None and not queued.is_retracted and self._dispatcher.must_give_way(request, source):
-            _count_try(request, source)
-            self._dispatcher.relocate(request, Cause.QUEUE_MOVE)
-        else:
+        group = None if target is None else target.lifecycle.group
+        if group is None and (source is None or queued.is_retracted or not dispatcher.must_give_way(request, source)):
             return 0
-        if source is not None:
+        if source is None:
+            dispatcher.dispatch_held(request, group)
+        else:
+            if queued.is_retracted:
+                request.queue_moves, request.left_queues = 0, {}
+            request.queue_moves += group is not None
+            request.left_queues[source.lifecycle] = source.ended_requests, _tries(request, source) + 1
+            dispatcher.relocate(request, queued.cause, group)
             source.lifecycle.queued_requests = max(0, source.lifecycle.queued_requests - 1)
-        return REQUEST_COST + (0 if target is None else request.entry.context_tokens)
-
-    def _send(self, queued: Queued, group: int) -> None:
-        request = queued.request
-        if queued.load is None:
-            return self._dispatcher.dispatch_held(request, group)
-        if queued.is_retracted:
-            request.queue_moves, request.left_queues = 0, {}
-        request.queue_moves += 1
-        _count_try(request, queued.load)
-        self._dispatcher.relocate(request, queued.cause, group)
+        return REQUEST_COST + (0 if group is None else request.entry.context_tokens)
 
     def _capacity_for(self, queued: Queued, targets: Targets) -> GroupLoad | None:
         """The group that should run a request from now on. One that will move shortly may reserve it."""
@@ -365,11 +356,8 @@ class Rebalancer:
             able = [load for load in untried if load.lifecycle.group in candidates]
         else:
             able = self._dispatcher.able_to_take(request, untried)
-        return [
-            load
-            for load in able
-            if request.delivered_tokens or not self._reservations.is_reserved(load, request.priority)
-        ]
+        is_stream = bool(request.delivered_tokens)
+        return [load for load in able if is_stream or not self._reservations.is_reserved(load, request.priority)]
 
     def _shorter_queue_for(self, queued: Queued, source: GroupLoad, streams: Counter[int]) -> GroupLoad | None:
         """A group at which fewer ``streams`` wait, and which would give its next place to an unstarted request."""
@@ -377,10 +365,8 @@ class Rebalancer:
         backoff = _backoff(request.queue_moves)
         if queued.waited_s < backoff * (MIN_WAIT_S if here > 1 else STUCK_WAIT_S):
             return None
-        loads: Iterable[GroupLoad] = self._groups.router.groups.values()
-        able = self._dispatcher.able_to_take(
-            request, [each for each in loads if each.is_full and not each.lifecycle.is_slow]
-        )
+        full = [load for load in self._groups.router.groups.values() if load.is_full and not load.lifecycle.is_slow]
+        able = self._dispatcher.able_to_take(request, full)
         there = min((streams[load.lifecycle.group] for load in able), default=here)
         if there and there + 1 >= here:
             return None
@@ -403,14 +389,10 @@ def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> 
     uncertain = len(silent) - (waiting - load.lifecycle.foreign_requests)
     queue = [each for at, each in enumerate(silent) if at >= uncertain or each.shows_progress]
     # The count lacks the latest arrivals, which must not hide a request that has evidently waited for longer.
-    queue.sort(key=lambda request: (_was_passed_over(request, load), request.found_group_full, -request.priority))
+    passed_over = load.lifecycle.passed_over
+    queue.sort(key=lambda each: (each.attempt.wire_rid in passed_over, each.found_group_full, -each.priority))
     our_share = -(-waiting * load.requests // (load.all_requests or 1))
     return queue[max(0, len(queue) - our_share) :]
-
-
-def _was_passed_over(request: InFlight, load: GroupLoad) -> bool:
-    assert request.entry.attempt is not None
-    return request.entry.attempt.wire_rid in load.lifecycle.passed_over
 
 
 def _has_queue(load: GroupLoad) -> bool:
@@ -437,15 +419,10 @@ def _is_resuming(queued: Queued) -> bool:
     return not queued.is_retracted and bool(queued.request.delivered_tokens)
 
 
-def _sent_at(request: InFlight) -> float:
-    assert request.entry.attempt is not None
-    return request.entry.attempt.sent_at
-
-
 def _waits_since(request: InFlight) -> float:
     """For an unstarted request, the time in the frontend's queue counts too. Only a move begins a new wait."""
     if request.queue_moves or request.delivered_tokens or request.waits_since is None:
-        return _sent_at(request)
+        return request.attempt.sent_at
     return request.waits_since
 
 
@@ -453,10 +430,6 @@ def _tries(request: InFlight, load: GroupLoad) -> int:
     """How often the request has left a busy group's queue since another request last ended there."""
     ended_requests, tries = request.left_queues.get(load.lifecycle, (0, 0))
     return tries if load.requests and ended_requests == load.ended_requests else 0
-
-
-def _count_try(request: InFlight, load: GroupLoad) -> None:
-    request.left_queues[load.lifecycle] = load.ended_requests, _tries(request, load) + 1
 
 
 def _backoff(moves: int) -> float:
@@ -479,5 +452,6 @@ def _due_s(queued: Queued, demand: Demand, target: GroupLoad) -> float:
 
 def _lost_prefill_s(request: InFlight, demand: Demand, target: GroupLoad) -> float:
     """How much longer the request's prefill takes on ``target``."""
-    cached_there = demand.context_tokens - prefill_tokens(demand, target, target.prompts.matched(demand.blocks))
+    cached_blocks = target.lifecycle.prompts.matched(demand.blocks)
+    cached_there = demand.context_tokens - prefill_tokens(demand, target, cached_blocks)
     return max(0.0, request.cached_tokens_on_group - cached_there) * target.speed.prefill_token_s

@@ -1,6 +1,6 @@
 """What happens to a request when its group is lost: what can be resumed, by its model and `request_fields`.
 
-`Journal.recovery_mode` applies that to a running request, and docs/reference/limits.md tells users.
+`Journal.is_migratable` applies that to a running request, and docs/reference/limits.md tells users.
 """
 
 from __future__ import annotations

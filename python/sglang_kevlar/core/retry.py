@@ -63,8 +63,7 @@ class Retries:
 
     def on_fault(self, request: InFlight, fault: Fault) -> Step:
         """Decide what follows a fault of the request's attempt. Ends the attempt unless it continues."""
-        dispatcher, entry, attempt = self._dispatcher, request.entry, request.entry.attempt
-        assert attempt is not None
+        dispatcher, entry, attempt = self._dispatcher, request.entry, request.attempt
         if fault.kind is FaultKind.TOO_LONG:
             return self._on_too_long(request, attempt.group, fault)
         if fault.kind is FaultKind.NOT_RESUMED:
@@ -73,9 +72,7 @@ class Retries:
         decision = request.budget.decide(fault, self._situation(request, attempt.group, fault), clock.monotonic())
         if decision.is_counted:
             dispatcher.journal.count_resend(entry)
-            target = attempt.group if decision.group is None else decision.group
-            said = "Request %r failed on worker group %d; retrying on group %d: %.300s"
-            logger.warning(said, entry.rid, attempt.group, target, fault.message)
+            _log_retry(request, attempt.group if decision.group is None else decision.group, fault.message)
         if decision.failure is not None:
             message = f"request {entry.rid}: {decision.failure.message}"
             dispatcher.refuse(request, replace(decision.failure, message=message), aborts=True)
@@ -83,16 +80,7 @@ class Retries:
             if fault.blames_worker or fault.kind is FaultKind.INTERNAL_ERROR:
                 reason = {"type": "abort", "status_code": fault.status, "message": fault.message}
                 is_settled = not fault.blames_worker or decision.group == attempt.group
-                request.retry = PendingRetry(
-                    attempt.group,
-                    attempt.epoch,
-                    reason,
-                    not entry.had_token,
-                    clock.monotonic(),
-                    array("q"),
-                    is_settled,
-                    request.delivered_tokens,
-                )
+                _note_failure(request, reason, array("q"), is_settled)
             dispatcher.abort_attempt(request)
             dispatcher.relocate(request, Cause.RETRY, decision.group)
         else:
@@ -119,12 +107,12 @@ class Retries:
         # A first token says enough only if the first group had none. Otherwise a later one may fail again.
         if pending is not None and not pending.settled and (has_ended or pending.before_first_token):
             pending.settled = True
-            self._worker_groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
+            self._worker_groups.on_internal_error(pending.attempt.group, pending.attempt.epoch, request.fingerprint)
 
     def other_groups(self, request: InFlight, group: int) -> list[int]:
         """The groups but ``group`` that could serve the request, the best first."""
         others = (load for other, load in self._dispatcher.candidates(request.entry).items() if other != group)
-        return self._dispatcher.ranking(request, Cause.RETRY, others)
+        return [load.lifecycle.group for load in self._dispatcher.ranking(request, Cause.RETRY, others)]
 
     def _situation(self, request: InFlight, group: int, fault: Fault) -> Situation:
         dispatcher, entry = self._dispatcher, request.entry
@@ -149,41 +137,26 @@ class Retries:
         )
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
-        entry, attempt = request.entry, request.entry.attempt
-        assert attempt is not None
-        if request.is_probe or not self._dispatcher.journal.is_migratable(entry):
+        if request.is_probe or not self._dispatcher.journal.is_migratable(request.entry):
             return False
         if request.budget is not None and request.budget.has_passed_on:
             return False
-        others = self.other_groups(request, attempt.group)
-        if not others and not is_non_finite(reason):
-            return False
-        target = others[0] if others else attempt.group
-        how = ""
-        if is_non_finite(reason):
+        others = self.other_groups(request, request.attempt.group)
+        if is_nan := is_non_finite(reason):
             request.avoid_cached_kv()
-            how = " without cached KV"
-        said = "Request %r failed on worker group %d; retrying on group %d%s: %.300s"
-        logger.warning(said, entry.rid, attempt.group, target, how, reason and reason.get("message"))
-        before_first_token = not (entry.had_token or tokens)
-        request.retry = PendingRetry(
-            attempt.group,
-            attempt.epoch,
-            reason,
-            before_first_token,
-            clock.monotonic(),
-            entry.delivered + tokens,
-            delivered_tokens=request.delivered_tokens,
-        )
+        elif not others:
+            return False
+        target = others[0] if others else request.attempt.group
+        _log_retry(request, target, reason and reason.get("message"), " without cached KV" if is_nan else "")
+        _note_failure(request, reason, tokens)
         self._dispatcher.relocate(request, Cause.RETRY, target)
         return True
 
     def _judge(self, request: InFlight, pending: PendingRetry, tokens: array[int], reason: Reason) -> None:
+        ended_well = reason is not None and reason.get("type") != "abort"
         if is_non_finite(pending.reason):
             self._judge_kv(request, pending, tokens)
-            return
-        ended_well = reason is not None and reason.get("type") != "abort"
-        if ended_well or tokens:
+        elif ended_well or tokens:
             self.on_served(request, ended_well)
 
     def _judge_kv(self, request: InFlight, pending: PendingRetry, tokens: array[int]) -> None:
@@ -193,11 +166,21 @@ class Retries:
         pending.settled = True
         if (entry.delivered + tokens)[:position] != pending.output_ids:
             return  # the retry sampled other tokens, so it proves nothing; a client could flush caches this way
-        if (
-            self._discards.recurs(pending.failed_at)
-            and entry.attempt is not None
-            and entry.attempt.group != pending.group
-        ):
-            self._worker_groups.on_internal_error(pending.group, pending.epoch, request.fingerprint)
-        evidence = f"Request {entry.rid!r} got NaN logits on worker group {pending.group}, and none without cached KV"
+        group = pending.attempt.group
+        if self._discards.recurs(pending.failed_at) and request.attempt.group != group:
+            self._worker_groups.on_internal_error(group, pending.attempt.epoch, request.fingerprint)
+        evidence = f"Request {entry.rid!r} got NaN logits on worker group {group}, and none without cached KV"
         self._discards.request(pending.failed_at, evidence)
+
+
+def _note_failure(request: InFlight, reason: Reason, tokens: array[int], is_settled: bool = False) -> None:
+    """``tokens``: those of the failed output, which the client does not get."""
+    had_none, output_ids = not (request.entry.had_token or tokens), request.entry.delivered + tokens
+    request.retry = PendingRetry(
+        request.attempt, reason, had_none, clock.monotonic(), output_ids, is_settled, request.delivered_tokens
+    )
+
+
+def _log_retry(request: InFlight, target: int, why: object, how: str = "") -> None:
+    said = "Request %r failed on worker group %d; retrying on group %d%s: %.300s"
+    logger.warning(said, request.entry.rid, request.attempt.group, target, how, why)

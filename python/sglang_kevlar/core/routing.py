@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from random import Random
 
 from sglang_kevlar.core import clock
@@ -69,20 +69,19 @@ class RequestRouter:
         load = self._loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens, places, adapter_slots=adapter_slots)
         load.speed = self.speeds[lifecycle.hardware]
         if capacity_tokens:
-            load.prompts.capacity_tokens = load.stored.capacity_tokens = capacity_tokens
+            load.lifecycle.prompts.capacity_tokens = load.stored.capacity_tokens = capacity_tokens
 
     def remove(self, group: int) -> None:
         del self._loads[group]
 
-    def with_weights(self, weights: WeightsName, role: PdRole | None = None) -> dict[int, GroupLoad]:
-        """The groups that serve ``weights``, and do the work of ``role`` if one is given.
+    def with_weights(self, weights: WeightsName) -> dict[int, GroupLoad]:
+        """All serving groups have the same weights, except during a rolling update (`weights.rolling_plan`)."""
+        return {group: load for group, load in self.groups.items() if load.lifecycle.weights == weights}
 
-        All serving groups have the same weights, except during a rolling update (`weights.rolling_plan`)."""
-        loads = self._loads.items()
-        groups = {
-            group: load for group, load in loads if self._serves(load.lifecycle) and load.lifecycle.weights == weights
-        }
-        return fit_for(role, groups, self.roles) if role is not None and self.roles else groups
+    def in_role(self, entry: Entry, groups: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
+        """The groups that have the role that the request needs next, or no role. If there are none, all groups."""
+        role = role_for(entry)
+        return {group: load for group, load in groups.items() if self.roles.get(group, role) == role} or groups
 
     def _rules(self) -> Rules:
         return Rules(self._args, self._policy, self.roles, self._turn, self._branches, self._random, clock.monotonic())
@@ -123,12 +122,12 @@ class RequestRouter:
     def started(self, group: int, demand: Demand, replicated_to: int | None = None) -> float:
         """Count a request that is sent to a group. Returns the tokens that it has to prefill there, by estimate."""
         load = self._loads[group]
-        tokens = prefill_tokens(demand, load, load.prompts.matched(demand.blocks))
+        tokens = prefill_tokens(demand, load, load.lifecycle.prompts.matched(demand.blocks))
         load.add(demand.tokens, demand.adapter)
         load.lifecycle.needs_speed_trial = False
         if load.lifecycle.known.worker_type != "decode":  # a decode worker gets the KV of prompts from prefill workers
             load.prefills_end_at = max(load.prefills_end_at, clock.monotonic()) + tokens * load.speed.prefill_token_s
-            load.prompts.remember(demand.blocks)
+            load.lifecycle.prompts.remember(demand.blocks)
         if replicated_to in self._loads:
             self._loads[replicated_to].stored.remember(demand.blocks)
         return tokens
@@ -156,7 +155,7 @@ class RequestRouter:
 
     def forget_prefixes(self, group: int) -> None:
         """Stop routing by this group's prefixes, because it gets other weights or is cordoned."""
-        self._loads[group].prompts.blocks.clear()
+        self._loads[group].lifecycle.prompts.blocks.clear()
         self._loads[group].stored.blocks.clear()
 
     def update_speeds(self) -> None:
@@ -168,12 +167,6 @@ class RequestRouter:
         self.speeds = defaultdict(Speed, {hardware: self.speeds[hardware] for hardware in measured})
         for hardware, speed in self.speeds.items():
             speed.prefill_token_s = statistics.median(measured[hardware] or [speed.prefill_token_s])
-
-
-def fit_for(role: PdRole, groups: Mapping[int, GroupLoad], roles: Mapping[int, PdRole]) -> dict[int, GroupLoad]:
-    """The groups that have this role or no role. If there are none, all groups."""
-    fit = {group: load for group, load in groups.items() if roles.get(group, role) == role}
-    return fit or dict(groups)
 
 
 def role_for(entry: Entry) -> PdRole:

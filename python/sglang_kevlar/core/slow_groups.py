@@ -23,7 +23,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestEvents
 from sglang_kevlar.core.placement import VERY_SLOW_FACTOR, Cause
-from sglang_kevlar.core.step_times import ReferenceSteps, Sample, StepCounters
+from sglang_kevlar.core.step_times import Sample, StepCounters
 
 SAMPLE_INTERVAL_S = 2.0
 #: A group's ratio is the median of so many samples, so that one pause or compilation marks no group.
@@ -77,8 +77,6 @@ class SlowGroups:
         self._events = events
         self._lock = lock
         self._speeds: dict[GroupLifecycle, _Speed] = {}
-        #: by `GroupLifecycle.hardware`
-        self._references: dict[str, ReferenceSteps] = {}
 
     async def run(self) -> None:
         while True:
@@ -102,8 +100,6 @@ class SlowGroups:
         for ended in self._speeds.keys() - lifecycles:
             self._set_slowdown(ended, 1.0)
         self._speeds = {each: self._speeds.get(each) or _Speed() for each in lifecycles}
-        kinds = {each.hardware for each in lifecycles}
-        self._references = {kind: self._references.get(kind) or ReferenceSteps() for kind in kinds}
 
     def _contexts(self) -> Counter[int]:
         """The context of each group's running requests. SGLang counts a shared prefix once, but each request reads
@@ -116,23 +112,23 @@ class SlowGroups:
 
     def _sample(self, channel: Channel, context_tokens: int, now: float) -> None:
         lifecycle, speed = channel.lifecycle, self._speeds[channel.lifecycle]
-        references = self._references.get(lifecycle.hardware)
-        if references is None or not lifecycle.hardware or (counters := channel.step_counters()) is None:
+        if not lifecycle.hardware or (counters := channel.step_counters()) is None:
             return
+        usual = self._groups.router.speeds[lifecycle.hardware]
         counters = counters._replace(context_tokens=max(counters.context_tokens, context_tokens))
         if speed.counters is None or counters.decode_steps < speed.counters.decode_steps:
             speed.counters = counters
         if (sample := Sample.between(speed.counters, counters)) is None:
             return
-        speed.counters, ratio = counters, references.ratio(sample)
+        speed.counters, ratio = counters, usual.references.ratio(sample)
         # If the group was idle at one end, its context in between is unknown, and may explain any ratio.
         knows_context = sample.least_context > 0
-        if knows_context if ratio >= SLOW_FACTOR else references.has_similar_load(sample):
+        if knows_context if ratio >= SLOW_FACTOR else usual.references.has_similar_load(sample):
             speed.ratios.append(max(1.0, ratio))
             speed.sampled_at = now
         if knows_context and not lifecycle.is_slow:
-            references.learn(sample)
-            self._groups.router.speeds[lifecycle.hardware].steps.append(sample)
+            usual.references.learn(sample)
+            usual.steps.append(sample)
 
     def _judge(self, now: float) -> None:
         for lifecycle in self._speeds:
@@ -178,8 +174,7 @@ class SlowGroups:
             self._events.slowdown(lifecycle.group, lifecycle.epoch, slowdown, was_slow != lifecycle.is_slow)
 
     def _streams_on(self, lifecycle: GroupLifecycle) -> list[InFlight]:
-        entries = self._dispatcher.journal.running_on(lifecycle.group, lifecycle.epoch)
-        return [self._dispatcher.in_flight[entry.rid] for entry in entries if entry.had_token]
+        return [each for each in self._dispatcher.requests_on(lifecycle.group, lifecycle.epoch) if each.entry.had_token]
 
     def _check_arrivals(self, lifecycle: GroupLifecycle, now: float) -> None:
         """Find out whether the streams that have come from a slow group have brought the slowness along."""
@@ -208,9 +203,9 @@ class SlowGroups:
             free = [load for load in fast if not load.is_full]
             if not free or not limit or len(dispatcher.hold):
                 return
-            able = dispatcher.able_to_take(request, free)
-            if targets := [load for load in able if _has_capacity(load, source, request.entry.reserved_tokens)]:
-                target = self._groups.channels[dispatcher.ranking(request, Cause.RELIEF, targets)[0]].lifecycle
+            able = [load for load in free if _has_capacity(load, source, request.entry.reserved_tokens)]
+            if (load := dispatcher.target_for(request, Cause.RELIEF, able)) is not None:
+                target = load.lifecycle
                 request.may_carry_slowness |= not has_carriers
                 self._speeds[target].relieved, self._speeds[target].early_samples = source.lifecycle, EARLY_SAMPLES
                 dispatcher.relocate(request, Cause.RELIEF, target.group)

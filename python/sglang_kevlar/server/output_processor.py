@@ -78,7 +78,8 @@ class OutputProcessor:
         elif isinstance(message, StartedReqOutput):
             if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
                 request.recomputed_now, request.begun_at = message.recomputed_tokens, clock.monotonic()
-                self._journal.mark_started(request.entry, 0 if request.is_handed_off else message.recomputed_tokens)
+                is_handed_off = request.cause is Cause.HANDOFF
+                self._journal.mark_started(request.entry, 0 if is_handed_off else message.recomputed_tokens)
         elif not any(hook.on_message(channel, message) for hook in self._hooks):
             self._clients.control_reply(channel.group, channel.epoch, message)
 
@@ -255,8 +256,7 @@ class OutputProcessor:
 
     def _refuse(self, channel: Channel, request: SglangRequest, reason: Any) -> None:
         """End a request that its new group cannot resume, unless another group may."""
-        attempt = request.entry.attempt
-        assert attempt is not None
+        attempt = request.attempt
         needs_tokens = channel.lifecycle.max_context_tokens + 1 if self._outgrows(channel, request, 0) else 0
         if not request.entry.had_token and self._dispatcher.try_elsewhere(
             request, needs_tokens, may_wait=bool(needs_tokens)

@@ -13,8 +13,8 @@ from kevlar_testing.fakes.frontend_fakes import (
 )
 from kevlar_testing.fakes.lifecycles import begin
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.dispatcher import ABORTS_PER_ITERATION, RETRY_AFTER_S
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.dispatcher import ABORTS_PER_ITERATION
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupReady, GroupTrusted
 from sglang_kevlar.server.outcome import RequestOutcome

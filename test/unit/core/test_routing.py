@@ -159,7 +159,7 @@ def test_a_prefix_is_forgotten_once_the_group_has_evicted_it():
     for seed in range(1, 13):
         start(r, 0, 1, prompt(10, seed))
         start(r, 0, 1, prompt(10))  # a hit keeps its blocks, and evicts nothing
-    assert [r.groups[0].prompts.matched(prompt(10, seed)) for seed in (0, 1, 5, 12)] == [10, 0, 10, 10]
+    assert [r.groups[0].lifecycle.prompts.matched(prompt(10, seed)) for seed in (0, 1, 5, 12)] == [10, 0, 10, 10]
 
 
 def test_a_session_follows_its_kv_to_the_store_once_its_group_is_gone():
@@ -295,7 +295,7 @@ def test_two_hundred_sessions_of_100_000_tokens_keep_their_worker():
         for number in range(1, 201):
             blocks = session(number, turn)
             if turn:
-                assert r.groups[1].prompts.matched(blocks) == len(blocks) - 3 and choose(r, blocks) == 1
+                assert r.groups[1].lifecycle.prompts.matched(blocks) == len(blocks) - 3 and choose(r, blocks) == 1
             start(r, 1, 1, blocks)
             r.finished(1, 1, 1)
 
@@ -340,8 +340,8 @@ def test_prefix_index_is_bounded_and_evicts_the_least_recently_used(monkeypatch)
     start(r, 1, 1, prompt(2, seed=2))
     start(r, 1, 1, prompt(2, seed=1))  # used again: now the most recent
     start(r, 1, 1, prompt(2, seed=3))
-    assert len(r.groups[1].prompts.blocks) == 4
-    assert [r.groups[1].prompts.matched(prompt(2, seed)) for seed in (1, 2)] == [2, 0]
+    assert len(r.groups[1].lifecycle.prompts.blocks) == 4
+    assert [r.groups[1].lifecycle.prompts.matched(prompt(2, seed)) for seed in (1, 2)] == [2, 0]
 
 
 calls = st.one_of(

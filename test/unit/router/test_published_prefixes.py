@@ -128,7 +128,7 @@ def test_prompt_goes_to_the_worker_that_cached_it_for_another_router(tmp_path) -
 
         async def script(world: ExternalWorkerWorld, servers) -> None:
             await world.serving(2)
-            memory = world.actor.groups.router.groups[1].prompts
+            memory = world.actor.groups.router.groups[1].lifecycle.prompts
             await publish(stored(PROMPT, 32), until=lambda: len(memory.blocks) == 4)
             await asked(world, "first")
             assert [len(server.asked) for server in servers] == [0, 1]

@@ -108,8 +108,7 @@ class Handoffs(RequestHooks):
 
     def on_first_output(self, request: InFlight) -> None:
         assert isinstance(request, SglangRequest)
-        if request.is_handed_off and request.entry.had_token:
-            request.is_handed_off = False
+        if request.cause is Cause.HANDOFF and request.entry.had_token:
             progress = self._progress[request]
             pause_s = (request.waits_since or clock.monotonic()) - progress.last_token_at
             self.record.resumed(progress.source, pause_s, request.recomputed_now)
@@ -217,9 +216,8 @@ class Handoffs(RequestHooks):
         progress.failed_copies += 1
 
     def _hand_off(self, request: SglangRequest, group: int) -> None:
-        assert request.entry.attempt is not None
         progress = self._progress[request]
-        progress.source, progress.last_token_at = request.entry.attempt.group, request.waits_since or clock.monotonic()
+        progress.source, progress.last_token_at = request.attempt.group, request.waits_since or clock.monotonic()
         self._requests.relocate(request, Cause.HANDOFF, group)
 
 

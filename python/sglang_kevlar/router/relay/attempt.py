@@ -8,9 +8,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.observability.events import FailoverEvents

@@ -10,8 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sglang_kevlar.core.context_limits import ContextNeed
-from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.observability.metrics import RelayReason

@@ -11,9 +11,8 @@ from typing import Any
 from starlette.types import Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.dispatcher import RETRY_AFTER_S
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady

@@ -12,8 +12,8 @@ from sglang.srt.runtime_context import get_serving
 
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.dispatcher import RETRY_AFTER_S, Dispatcher
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.dispatcher import Dispatcher
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
