@@ -671,8 +671,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     dp_aware: Annotated[
         bool,
         Flag(
-            "Also choose the DP rank on external workers that have several (--dp-size): the rank that has the "
-            "request's prefix cached, unless the load is imbalanced.",
+            "Also choose the DP rank on external workers that have several (--dp-size): by the rule with which "
+            "cache_aware chooses a worker.",
             relay_mode=True,
         ),
     ] = False
@@ -693,8 +693,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int | None,
         Flag(
             "With cache_aware: the load is imbalanced when a group exceeds the least loaded group by more than this "
-            "many requests and also has more than --balance-rel-threshold times as many. Default: 16 for "
-            "--dp-aware, and if --cache-threshold or --balance-rel-threshold is given.",
+            "many requests and also has more than --balance-rel-threshold times as many. Default: 16 if "
+            "--cache-threshold or --balance-rel-threshold is given.",
             lambda requests: None if requests is None else at_least(0)(requests),
             relay_mode=True,
         ),

@@ -14,6 +14,7 @@ from sglang_kevlar.core.group_messages import (
     GPU_NAME,
     HARDWARE,
     HAS_HOST_CACHE,
+    PROMOTION_SHARE,
     QUEUE_RULES,
     REDUCED_LAYOUT,
     REQUEST_PLACES,
@@ -73,6 +74,8 @@ class ConnectedGroups:
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
         adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]
         self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places, adapter_slots)
+        if isinstance(share := ready.init_info.get(PROMOTION_SHARE), float):
+            self.router.load_of(group).promotion_share = share
         if ready.init_info.get(HAS_HOST_CACHE):
             ready.lifecycle.prompts.capacity_tokens = math.inf
         ready.lifecycle.gpu_name = str(ready.init_info.get(GPU_NAME) or "")

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from sglang_kevlar.core.placement import much_busier
-from sglang_kevlar.core.prefix_index import PrefixIndex
+from sglang_kevlar.core.group_lifecycle import KnownGroup
+from sglang_kevlar.core.group_load import GroupLoad
+from sglang_kevlar.core.placement import Cause, Demand
+from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.settings import FailoverSettings
 
 
@@ -19,22 +21,22 @@ class DpRankLoad(NamedTuple):
 
 
 class DpRankChoice:
-    """Prefers the rank that has the prompt's prefix, and else the least loaded one.
+    """`core.placement` chooses among the ranks as if each were a group, whatever --policy says.
 
     A rank's report is older than the requests that were sent to it since, so those count too.
     """
 
     def __init__(self, dp_size: int, args: FailoverSettings) -> None:
-        self._args = args
-        self._dp_ranks = range(dp_size)
+        self._router = RequestRouter(args)
+        self._router.policy = "cache_aware"
+        self._ranks = [GroupLoad(KnownGroup(dp_rank, "active", args).lifecycle, 0) for dp_rank in range(dp_size)]
         #: what each rank has probably cached
-        self.prompts = [PrefixIndex() for _ in self._dp_ranks]
-        self._load = [DpRankLoad(dp_rank, 0.0, 0, 0) for dp_rank in self._dp_ranks]
+        self.prompts = [rank.lifecycle.prompts for rank in self._ranks]
 
     def observe(self, loads: Iterable[DpRankLoad]) -> None:
         for load in loads:
-            if load.at != self._load[load.dp_rank].at:
-                self._load[load.dp_rank] = load
+            if load.at != (rank := self._ranks[load.dp_rank]).lifecycle.reported_at:
+                rank.lifecycle.reported_at, rank.requests, rank.tokens = load.at, load.requests, load.tokens
 
     def choose(self, tokens: int, wanted: int | None = None, blocks: Sequence[int] = ()) -> int:
         """The rank for a request of ``tokens``. Raises ValueError if the rank that the client ``wanted`` does not
@@ -42,17 +44,12 @@ class DpRankChoice:
 
         ``blocks``: the prompt (`prefix_index.block_hashes`), if a cached prefix should count.
         """
-        if wanted is not None and wanted not in self._dp_ranks:
-            raise ValueError(f"there is no data-parallel rank {wanted}: the ranks are 0 to {len(self._dp_ranks) - 1}")
-        dp_rank = self._best(blocks) if wanted is None else wanted
+        if wanted is not None and not 0 <= wanted < len(self._ranks):
+            raise ValueError(f"there is no data-parallel rank {wanted}: the ranks are 0 to {len(self._ranks) - 1}")
+        # Equal ranks take turns only for a known prompt. Otherwise a lone session would leave its cached prefix.
+        demand = Demand(Cause.ARRIVAL if blocks else Cause.FAILOVER, tokens, blocks=blocks)
+        dp_rank = self._router.choose(demand, self._ranks if wanted is None else [self._ranks[wanted]])
+        assert dp_rank is not None
+        self._ranks[dp_rank].add(tokens, None)
         self.prompts[dp_rank].remember(blocks)
-        before = self._load[dp_rank]
-        self._load[dp_rank] = before._replace(requests=before.requests + 1, tokens=before.tokens + tokens)
         return dp_rank
-
-    def _best(self, blocks: Sequence[int]) -> int:
-        least = min(self._dp_ranks, key=lambda dp_rank: self._load[dp_rank][2:])
-        matched = [memory.matched(blocks) for memory in self.prompts]
-        best = max(self._dp_ranks, key=lambda dp_rank: (matched[dp_rank], dp_rank == least))
-        is_busy = much_busier(self._load[best].requests, self._load[least].requests, self._args)
-        return least if is_busy else best

@@ -14,6 +14,8 @@ from sglang_kevlar.core.step_times import ReferenceSteps, Sample
 
 #: for a worker that does not report the size of its KV cache
 ASSUMED_CAPACITY_TOKENS = 500_000
+#: for a group that has not measured a promotion
+ASSUMED_PROMOTION_SHARE = 0.5
 #: `Speed` follows so many of the latest samples of decode steps, and needs at least so many.
 STEP_SAMPLES, MIN_STEP_SAMPLES = 128, 16
 
@@ -64,6 +66,8 @@ class GroupLoad:
     prefills_end_at: float = 0.0
     #: the prompts that other groups have replicated to its store
     stored: PrefixIndex = field(default_factory=PrefixIndex)
+    #: The time to promote a token from there, over the time to prefill it. A rank promotes only if that is faster.
+    promotion_share: float = ASSUMED_PROMOTION_SHARE
     speed: Speed = field(default_factory=Speed)
 
     @property

@@ -37,6 +37,8 @@ START_S = "start_s"
 KV_REUSE_TOKENS = "kv_reuse_tokens"
 #: by name: what must be equal if two groups are to use each other's KV (`config.kv_identity`)
 KV_IDENTITY = "kv_identity"
+#: `GroupLoad.promotion_share`; None if the self-check has not measured it
+PROMOTION_SHARE = "promotion_share"
 #: the address at which ranks of other hosts reach the rank's shadow store
 SHADOW_ENDPOINT = "shadow_endpoint"
 #: where the first rank of a prefill group serves KV by SGLang's transfer; empty in a decode group

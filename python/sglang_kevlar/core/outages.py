@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 from sglang_kevlar.core.group_messages import WEIGHTS_FROM
 
@@ -41,17 +41,6 @@ class Outage:
         return f"{self.seconds:.1f} s" + (f" ({said})" if said else "")
 
 
-@dataclass(frozen=True)
-class _Start:
-    """The last start of a group: when it was ready, and how many seconds each part took."""
-
-    ready_at: float
-    took: float
-    weights: float
-    graphs: float
-    weights_from: str
-
-
 def _seconds(values: object) -> float:
     """The sum of a part of SGLang's startup timings, whose form may differ between releases."""
     each = values.values() if isinstance(values, Mapping) else (values,)
@@ -61,7 +50,8 @@ def _seconds(values: object) -> float:
 class Outages:
     def __init__(self) -> None:
         self._lost_at: dict[int, float] = {}
-        self._starts: dict[int, _Start] = {}
+        #: the outage up to the moment when the group's processes were ready
+        self._until_ready: dict[int, Outage] = {}
         #: the last one of each group that had one
         self.last: dict[int, Outage] = {}
 
@@ -70,32 +60,26 @@ class Outages:
         self._lost_at.setdefault(group, now)
 
     def forget(self, group: int) -> None:
-        for known in (self._lost_at, self._starts, self.last):
+        for known in (self._lost_at, self._until_ready, self.last):
             known.pop(group, None)  # type: ignore[attr-defined]
 
     def ready(self, group: int, now: float, took: float, init_info: Mapping[str, object]) -> None:
         """The processes of a group are ready, ``took`` seconds after the first of them was started."""
+        if (lost_at := self._lost_at.get(group)) is None:
+            return
         said = init_info.get("startup_time")
         startup: Mapping[str, object] = said if isinstance(said, Mapping) else {}
-        weights, graphs = _seconds(startup.get("load_weight")), _seconds(startup.get("cuda_graph"))
-        self._starts[group] = _Start(now, took, weights, graphs, str(init_info.get(WEIGHTS_FROM, "")))
+        # Surviving ranks, spares and warm standbys have done some of the work before the group was lost.
+        took = min(took, seconds := now - lost_at)
+        weights = min(_seconds(startup.get("load_weight")), took)
+        graphs = min(_seconds(startup.get("cuda_graph")), took - weights)
+        started, weights_from = took - weights - graphs, str(init_info.get(WEIGHTS_FROM, ""))
+        self._until_ready[group] = Outage(seconds, seconds - took, started, weights, graphs, 0.0, weights_from)
 
     def serves(self, group: int, now: float) -> Outage | None:
         """A group serves. Returns its outage, or None if it had none."""
-        lost_at, start = self._lost_at.pop(group, None), self._starts.get(group)
-        if lost_at is None or start is None:
+        lost_at, outage = self._lost_at.pop(group, None), self._until_ready.pop(group, None)
+        if lost_at is None or outage is None:
             return None
-        # Surviving ranks, spares and warm standbys have done some of the work before the group was lost.
-        took = min(start.took, start.ready_at - lost_at)
-        weights = min(start.weights, took)
-        graphs = min(start.graphs, took - weights)
-        self.last[group] = outage = Outage(
-            seconds=now - lost_at,
-            waited_s=start.ready_at - took - lost_at,
-            started_s=took - weights - graphs,
-            weights_s=weights,
-            graphs_s=graphs,
-            changes_s=now - start.ready_at,
-            weights_from=start.weights_from,
-        )
-        return outage
+        self.last[group] = replace(outage, seconds=now - lost_at, changes_s=now - lost_at - outage.seconds)
+        return self.last[group]

@@ -16,8 +16,6 @@ from sglang_kevlar.core.group_load import GroupLoad, PdRole
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
 from sglang_kevlar.core.settings import FailoverSettings, Policy
 
-#: A promotion from a group's store is taken to cost this share of a prefill. A rank promotes only if that is faster.
-PROMOTION_SHARE = 0.5
 #: Costs are equal if they differ by less than this share of the prefill that no group's cache saves.
 TIE_SHARE = 0.1
 #: Of the prompts that branch off at one prefix, one in so many is placed as if all groups had that prefix. Otherwise
@@ -41,7 +39,7 @@ class Cause(Enum):
     RETRACTION = auto()
     #: Its group stays in service, but is slow, or cannot resume this stream.
     RELIEF = auto()
-    #: Its prefill group is done with it. `kv.disaggregation` has chosen the decode group, and copied the KV there.
+    #: Its prefill group is done with it, and `kv.disaggregation` copies its KV to a decode group.
     HANDOFF = auto()
 
 
@@ -129,12 +127,14 @@ def delay_s(demand: Demand, load: GroupLoad, prefill_tokens: float, now: float) 
 
 def prefill_tokens(demand: Demand, load: GroupLoad, cached_blocks: int) -> float:
     """The work before the request's next token on a group that has ``cached_blocks`` of its prompt in the KV pool."""
+    if demand.cause is Cause.HANDOFF:
+        return 0
     cached = stored = demand.tokens_in(cached_blocks)
     if demand.kv_holder == load.lifecycle.group:
         stored = demand.context_tokens
     elif load.stored.blocks:
         stored = max(cached, demand.tokens_in(load.stored.matched(demand.blocks)))
-    return demand.context_tokens - stored + PROMOTION_SHARE * (stored - cached)
+    return demand.context_tokens - stored + load.promotion_share * (stored - cached)
 
 
 def _by_cost(demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> Iterator[Choice]:
@@ -238,7 +238,10 @@ def by_thresholds(demand: Demand, groups: Groups, rules: Rules) -> Groups:
     longest, fewest = max(cached.values()), min(load.all_requests for load in groups)
     if longest <= (CACHE_THRESHOLD if args.cache_threshold is None else args.cache_threshold) * len(demand.blocks):
         return groups
-    return [load for load in groups if cached[load] == longest and not much_busier(load.all_requests, fewest, args)]
+    margin = BALANCE_ABS_THRESHOLD if args.balance_abs_threshold is None else args.balance_abs_threshold
+    factor = BALANCE_REL_THRESHOLD if args.balance_rel_threshold is None else args.balance_rel_threshold
+    most_requests = max(fewest + margin, factor * fewest)
+    return [load for load in groups if cached[load] == longest and load.all_requests <= most_requests]
 
 
 FILTERS: dict[Cause, tuple[Callable[[Demand, Groups, Rules], Groups], ...]] = {
@@ -249,15 +252,9 @@ FILTERS: dict[Cause, tuple[Callable[[Demand, Groups, Rules], Groups], ...]] = {
     Cause.QUEUE_MOVE: (is_fast, is_untried, holds_kv),
     Cause.RETRACTION: (is_fast, holds_kv),
     Cause.RELIEF: (holds_kv,),
+    Cause.HANDOFF: (is_fast,),
 }
 _FOLLOW_PREFIXES = ("cache_aware", "manual")
-
-
-def much_busier(busy: int, idle: int, args: FailoverSettings) -> bool:
-    """Whether one group or rank has so many more requests than another that a cached prefix does not count."""
-    margin = BALANCE_ABS_THRESHOLD if args.balance_abs_threshold is None else args.balance_abs_threshold
-    factor = BALANCE_REL_THRESHOLD if args.balance_rel_threshold is None else args.balance_rel_threshold
-    return busy - idle > margin and busy > factor * idle
 
 
 def _has_thresholds(args: FailoverSettings) -> bool:

@@ -30,9 +30,9 @@ class RequestRouter:
         """``rng``: the source of random choices. ``is_prefill``: choose among external prefill workers, and not among
         all other groups."""
         self._args = args
-        self._policy = (args.prefill_policy if is_prefill else args.decode_policy) or args.policy
-        if is_prefill and self._policy == "session_aware":
-            self._policy = "cache_aware"  # no routing key comes here, but a session's prompts share their prefix
+        self.policy = (args.prefill_policy if is_prefill else args.decode_policy) or args.policy
+        if is_prefill and self.policy == "session_aware":
+            self.policy = "cache_aware"  # no routing key comes here, but a session's prompts share their prefix
         self._is_prefill = is_prefill
         self._random = rng or Random()
         self._loads: dict[int, GroupLoad] = {}
@@ -48,7 +48,7 @@ class RequestRouter:
     @property
     def groups(self) -> dict[int, GroupLoad]:
         """The groups that serve."""
-        return {group: load for group, load in self._loads.items() if self._serves(load.lifecycle)}
+        return {group: load for group, load in self._loads.items() if self._serves(load)}
 
     def load_of(self, group: int) -> GroupLoad:
         """Of a group that was added, whether or not it gets new requests."""
@@ -58,11 +58,10 @@ class RequestRouter:
         return self._loads[group].requests if group in self._loads else 0
 
     def any_serves(self, weights: WeightsName | None = None) -> bool:
-        lifecycles = (load.lifecycle for load in self._loads.values())
-        return any(self._serves(each) and weights in (None, each.weights) for each in lifecycles)
+        return any(self._serves(load) and weights in (None, load.lifecycle.weights) for load in self._loads.values())
 
-    def _serves(self, lifecycle: GroupLifecycle) -> bool:
-        return lifecycle.state == "serving" and (lifecycle.known.worker_type == "prefill") == self._is_prefill
+    def _serves(self, load: GroupLoad) -> bool:
+        return load.lifecycle.state == "serving" and (load.lifecycle.known.worker_type == "prefill") == self._is_prefill
 
     def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0, adapter_slots: int = 0) -> None:
         assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
@@ -76,7 +75,8 @@ class RequestRouter:
 
     def with_weights(self, weights: WeightsName) -> dict[int, GroupLoad]:
         """All serving groups have the same weights, except during a rolling update (`weights.rolling_plan`)."""
-        return {group: load for group, load in self.groups.items() if load.lifecycle.weights == weights}
+        loads = self._loads.items()
+        return {group: load for group, load in loads if load.lifecycle.weights == weights and self._serves(load)}
 
     def in_role(self, entry: Entry, groups: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
         """The groups that have the role that the request needs next, or no role. If there are none, all groups."""
@@ -84,7 +84,7 @@ class RequestRouter:
         return {group: load for group, load in groups.items() if self.roles.get(group, role) == role} or groups
 
     def _rules(self) -> Rules:
-        return Rules(self._args, self._policy, self.roles, self._turn, self._branches, self._random, clock.monotonic())
+        return Rules(self._args, self.policy, self.roles, self._turn, self._branches, self._random, clock.monotonic())
 
     def ranking(self, demand: Demand, groups: Iterable[GroupLoad]) -> Iterator[GroupLoad]:
         return (choice.load for choice in place(demand, [*groups], self._rules()))
@@ -108,11 +108,11 @@ class RequestRouter:
 
     def of_key(self, key: str | None) -> int | None:
         """The group to which all requests with this routing key go (manual, session_aware), while it serves."""
-        if key is None or self._policy not in KEYED_POLICIES or not (groups := [*self.groups.values()]):
+        if key is None or self.policy not in KEYED_POLICIES or not (groups := [*self.groups.values()]):
             return None
         group, rules = self._keys.pop(key, -1), self._rules()
         if self._loads.get(group) not in is_fast(Demand(Cause.FAILOVER), groups, rules):
-            rules = rules._replace(policy="random" if self._policy == "manual" else self._policy)
+            rules = rules._replace(policy="random" if self.policy == "manual" else self.policy)
             group = next(place(Demand(Cause.ARRIVAL), groups, rules)).load.lifecycle.group
         self._keys[key] = group
         if len(self._keys) > MAX_ROUTING_KEYS:

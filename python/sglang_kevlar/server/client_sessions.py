@@ -18,6 +18,7 @@ from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.upstream.adapter import messages_api
 
 logger = logging.getLogger(__name__)
@@ -48,7 +49,7 @@ class ClientSessions(RequestHooks):
         self._was_full = False
 
     def open(self, request: OpenSessionReqInput) -> None:
-        """Let the group with the fewest requests open a session. Raises ConnectionError if none can."""
+        """Let a local group open a session. Raises ConnectionError if none can."""
         session = self._sessions.get(request.session_id)
         channel = None if session is None else self._channel(session)
         if session is not None and channel is not None and not channel.lifecycle.is_cordoned:
@@ -57,12 +58,11 @@ class ClientSessions(RequestHooks):
             self._groups.send(channel, request)
             return
         self.close(CloseSessionReqInput(session_id=request.session_id))  # its group no longer accepts requests
-        channels = self._groups.channels
-        loads = self._groups.router.groups
-        local = [group for group in loads if not channels[group].remote]
-        if not local:
+        channels, router = self._groups.channels, self._groups.router
+        local = (load for group, load in router.groups.items() if not channels[group].remote)
+        if (group := router.choose(Demand(Cause.ARRIVAL), local)) is None:
             raise ConnectionError("no worker group of this host serves now, which could open a session")
-        channel = channels[min(local, key=lambda group: loads[group].requests)]
+        channel = channels[group]
         if len(self._sessions) >= MAX_SESSIONS:
             if not self._was_full:
                 logger.warning("%d sessions are open: each new one closes the least recently used", MAX_SESSIONS)

@@ -13,7 +13,7 @@ from sglang_kevlar.core.group_load import PdRole
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.routing import MIN_DECODE_TOKENS, RequestRouter, role_for
-from sglang_kevlar.kv.disaggregation.roles import roles_of, successor, without_unreached
+from sglang_kevlar.kv.disaggregation.roles import handoff_targets, roles_of, without_unreached
 
 P, D = "prefill", "decode"
 
@@ -98,7 +98,8 @@ def test_handoff_picks_the_least_loaded_decode_group_with_capacity() -> None:
     made = router(1000, 1000, 1000)
 
     def to(request: Entry, **coming: int) -> int | None:
-        return successor(request, made.groups, made.roles, {int(group[1:]): n for group, n in coming.items()})
+        targets = handoff_targets(request, made.groups, made.roles, [(int(name[1:]), n) for name, n in coming.items()])
+        return made.choose(Demand(Cause.HANDOFF, request.context_tokens), targets)
 
     assert to(entry()) == 1 and to(entry(), _1=200) == 2
     made.started(1, demand(900))

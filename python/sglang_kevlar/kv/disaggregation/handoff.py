@@ -1,15 +1,14 @@
 """Hands requests off from prefill groups to decode groups (PD disaggregation, ``--prefill-groups``).
 
 First the decode group copies the request's KV, while the prefill group keeps generating tokens. Then the request
-migrates, and only the KV of its last few tokens is left to copy. `kv.disaggregation.roles` picks the time and the
-target.
+migrates, and only the KV of its last few tokens is left to copy. `kv.disaggregation.roles` picks the time, and
+`core.placement` the target.
 """
 
 from __future__ import annotations
 
 import math
 import secrets
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -25,7 +24,7 @@ from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.kv.common.request_context import context_of
 from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
-from sglang_kevlar.kv.disaggregation.roles import MAX_MISSING_TOKENS, successor
+from sglang_kevlar.kv.disaggregation.roles import MAX_MISSING_TOKENS, handoff_targets
 from sglang_kevlar.kv.disaggregation.transfer_paths import KvPath
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, TransferKvReq
 from sglang_kevlar.observability.events import HandoffRecord
@@ -152,16 +151,14 @@ class Handoffs(RequestHooks):
             or self._progress.setdefault(request, _Progress()).not_before > clock.monotonic()
         ):
             return
-        incoming: Counter[int] = Counter()
-        for copy in self._copies.values():
-            incoming[copy.group] += copy.tokens
+        coming = [(copy.group, copy.tokens) for copy in self._copies.values()]
         having = self._requests.supporting(request, self._groups.router.with_weights(entry.weights))
         paths = {group: path for group in having if (path := self._roles.kv_path(attempt.group, group)) is not None}
-        group = successor(entry, {group: having[group] for group in paths}, roles, incoming)
-        if group is None:
+        if not (targets := handoff_targets(entry, {group: having[group] for group in paths}, roles, coming)):
             if too_large is not None:
                 too_large[kind] = entry.reserved_tokens
             return
+        group = next(self._requests.ranking(request, Cause.HANDOFF, targets)).lifecycle.group
         if paths[group] == "recompute":
             self._hand_off(request, group)
         else:

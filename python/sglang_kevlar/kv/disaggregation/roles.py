@@ -6,7 +6,8 @@ their work, and a request may finish where it started.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+import copy
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from sglang_kevlar.core.group_load import PdRole
@@ -56,22 +57,20 @@ def without_unreached(roles: Mapping[int, PdRole], reaches: Callable[[int, int],
     return {group: role for group, role in roles.items() if group in in_use}
 
 
-def successor(
-    entry: Entry, groups: Mapping[int, GroupLoad], roles: Mapping[int, PdRole], coming: Mapping[int, int]
-) -> int | None:
-    """The decode group to hand a request off to now, or None if the request stays where it is.
+def handoff_targets(
+    entry: Entry, groups: Mapping[int, GroupLoad], roles: Mapping[int, PdRole], coming: Sequence[tuple[int, int]]
+) -> list[GroupLoad]:
+    """The decode groups that could take a request now, for `core.placement`. Empty if the request stays where it is.
 
-    ``groups`` are those with the request's weights. ``coming`` has the tokens of pending handoffs to each group.
+    ``groups`` are those with the request's weights. ``coming`` has the group and the tokens of each pending handoff,
+    which the returned loads include.
     """
     if entry.attempt is None or roles.get(entry.attempt.group) != "prefill":
-        return None
+        return []
     if not entry.delivered or entry.non_resumable_reason is not None or not is_worth_handoff(entry):
-        return None
-    tokens = entry.reserved_tokens
-    free = [
-        (load.tokens + coming.get(group, 0), group)
-        for group, load in groups.items()
-        if roles.get(group) == "decode"
-        and (not load.excess(tokens + coming.get(group, 0)) or (load.requests == 0 and group not in coming))
-    ]
-    return min(free)[1] if free else None
+        return []
+    loads = {group: copy.copy(load) for group, load in groups.items() if roles.get(group) == "decode"}
+    for group, tokens in coming:
+        if group in loads:
+            loads[group].add(tokens, None)
+    return [load for load in loads.values() if not (load.requests and load.excess(entry.reserved_tokens))]

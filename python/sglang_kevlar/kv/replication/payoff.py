@@ -29,6 +29,11 @@ class Speeds(msgspec.Struct, frozen=True):
     #: at the start of a context
     prefill_s: float = 0.0
 
+    @property
+    def promotion_share(self) -> float | None:
+        """See `GroupLoad.promotion_share`. None if a time is unknown."""
+        return min(1.0, self.promotion_s / self.prefill_s) if self.promotion_s and self.prefill_s else None
+
 
 def checkpoint_interval(size_tokens: int, grid_tokens: int, prefill_s: float) -> int:
     """The tokens between two checkpoints of a request: ``grid_tokens`` times a power of two.
