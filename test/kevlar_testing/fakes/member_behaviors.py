@@ -212,16 +212,18 @@ def lose_device_in_first_epoch(member: Member) -> None:
         raise OSError("device lost")
 
 
-def compute_until_file_exists(member: Member, name: str) -> None:
+def compute_until_file_exists(member: Member, name: str, then_hangs: bool = False) -> None:
     from sglang_kevlar.config.plan import Paths
     from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 
     page = HeartbeatWriter(Paths(str(member.run_dir)).heartbeat(0, member.epoch, member.name))
     page.forward(1)
     member.say(status="ready")
-    while True:
+    while not (then_hangs and member.has_file(name)):
         page.idle() if member.has_file(name) else page.forward(1)
         time.sleep(0.01)
+    page.forward(0)
+    time.sleep(1000)
 
 
 def hang_in_forward_pass(member: Member) -> None:

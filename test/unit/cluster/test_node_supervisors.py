@@ -314,6 +314,18 @@ def test_second_node_asks_for_a_drain_and_leaves_when_its_ranks_are_idle(group: 
     assert group.report("down").kind == "left" and second.wait() == 0
 
 
+def test_the_drain_of_the_second_node_ends_when_its_forward_pass_hangs(group: Group) -> None:
+    group.start(0)
+    second = group.start(1, [member_behaviors.compute_until_file_exists, "hangs", True])
+    group.report("ready")
+    Stage.DRAIN.begin(second.paths)
+    second.signal(signal.SIGTERM)
+    while not (report := group.report("")).suspicions_elsewhere:
+        assert report.phase == "ready"
+    (second.run_dir / "hangs").touch()
+    assert group.report("down").kind == "hang" and second.wait() == 0
+
+
 def test_second_node_ends_its_ranks_and_waits_when_the_first_node_gets_sigterm(both: Group) -> None:
     both.report("ready")
     rank = both.nodes[1].pid("rank1")

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import zmq
-from sglang.srt.managers.io_struct import AbortReq
+from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchStrOutput, BatchTokenIDOutput
 
 from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.config.plan import LaunchPlan, Paths
@@ -20,11 +20,14 @@ from sglang_kevlar.core.membership import Event, GroupLost, GroupReady
 from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.channels import GroupChannel
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
+from sglang_kevlar.worker.messages import QueueReportOutput
 
 logger = logging.getLogger(__name__)
 
 #: number of the group: a launch with a gateway has only this one
 GROUP = 0
+#: These follow only from forward passes, also in a long prefill. A paused scheduler still replies to control requests.
+_PROGRESS = (BatchStrOutput, BatchTokenIDOutput, BatchEmbeddingOutput, QueueReportOutput)
 
 
 class LocalGroup:
@@ -48,8 +51,8 @@ class LocalGroup:
         self._channel: GroupChannel | None = None
         self._kind: LossKind | None = None
         self._receiving: asyncio.Task[None] | None = None
-        #: counts the group's messages; a scheduler that runs requests keeps sending, and a paused one does not
-        self.received = 0
+        #: how many messages of `_PROGRESS` have come
+        self.progress = 0
 
     def start(self) -> None:
         self._monitor.start()
@@ -148,7 +151,7 @@ class LocalGroup:
         while not channel.closed:
             await channel.arrival()
             if not channel.closed:
-                self.received += 1
-                self._on_message(channel.epoch, channel.take())
+                self.progress += isinstance(message := channel.take(), _PROGRESS)
+                self._on_message(channel.epoch, message)
             # Receiving does not suspend while messages are queued, so yield to the other tasks.
             await asyncio.sleep(0)

@@ -19,12 +19,16 @@ import gc
 import secrets
 import signal
 import sys
+from typing import TYPE_CHECKING
 
 from sglang_kevlar.cluster.gateway.spot_notices import Notice
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths, group_plan
 from sglang_kevlar.runtime.processes.shutdown import DrainDeadline, Stage
 from sglang_kevlar.runtime.processes.status import StatusWriter
+
+if TYPE_CHECKING:
+    from sglang_kevlar.cluster.gateway.shared_group import SharedGroup
 
 #: the time between two calls of `SharedGroup.tick`
 TICK_S = 0.25
@@ -36,6 +40,18 @@ RECLAIM_TIMEOUT_S = 60.0
 
 class GatewayRefusedError(Exception):
     """The frontends have refused this group, and a retry would not help."""
+
+
+async def drain(shared: SharedGroup, deadline: DrainDeadline, paths: Paths) -> None:
+    """Serve the frontends that still have requests here, until the deadline or until the operator ends the drain."""
+    progress = shared.group.progress
+    while shared.is_needed and not Stage.CUT.has_begun(paths):
+        before, progress = progress, shared.group.progress
+        if deadline.has_passed(makes_progress=progress != before):
+            return
+        shared.tick()
+        shared.group.check()
+        await asyncio.sleep(TICK_S)
 
 
 async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
@@ -91,14 +107,8 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
                     await leaving.wait()
         reason = "the group shuts down"
         shared.leave(why)
-        deadline, received = DrainDeadline(seconds, paths), shared.group.received
-        while shared.is_needed and not Stage.CUT.has_begun(paths):
-            before, received = received, shared.group.received
-            if deadline.has_passed(makes_progress=received != before):
-                break
-            shared.tick()
-            shared.group.check()
-            await asyncio.sleep(TICK_S)
+        deadline = DrainDeadline(seconds, paths)
+        await drain(shared, deadline, paths)
     finally:
         if watching is not None:
             watching.cancel()
