@@ -19,8 +19,9 @@ from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld
 from kevlar_testing.fakes.mock_worker import StandIn, answer
 from kevlar_testing.fakes.relay_world import Router, eventually, router
 from sglang_kevlar.core import faults
+from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.router.relay import attempt
-from sglang_kevlar.router.workers import source, worker_channel
+from sglang_kevlar.router.workers import known_answers, source, worker_channel
 from sglang_kevlar.router.workers.faults import QUEUE_MESSAGES
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
@@ -370,3 +371,21 @@ async def test_long_text_that_blocks_the_worker_causes_no_failover(fleet) -> Non
             worker.encode_s_per_character = 1.55e-6  # as measured with SmolLM2's tokenizer
         response = await ours._front.ask("/generate", {"text": "word " * 100_000})
         assert response.status == 400 and ours.tries == [1, 0] and not ours.failovers
+
+
+async def test_a_queued_probe_of_the_router_counts_as_no_load_and_no_audit_joins_a_queue(fleet) -> None:
+    async with fleet(1) as ours:
+        channel = ours.failover.groups.channels[0]
+
+        def counted(waiting: int) -> tuple[int, ...]:
+            channel.set_loads([{"num_running_reqs": 4, "num_waiting_reqs": waiting}])
+            channel.report_queues(ours=4)
+            lifecycle = channel.lifecycle
+            return lifecycle.queued_requests, lifecycle.foreign_requests, channel.load_report[0]["num_waiting_reqs"]
+
+        with channel.probing():
+            assert [counted(waiting) for waiting in (3, 0, 1)] == [(2, 2, 2), (0, 0, 0), (0, 0, 0)]
+            assert channel.loads[0].num_waiting_reqs == 1, "the queue still explains why the probe has no token"
+        assert counted(1) == (1, 1, 1)
+        with pytest.raises(InconclusiveError, match="requests of clients wait"):
+            await known_answers._ask(channel)

@@ -57,7 +57,8 @@ class _ResumeProbe(ChannelTask):
         no_client = HttpRequest(b"POST", "", b"", (), b"", {})
         worker = WorkerClient(channel, self.rid, no_client, prompt_estimate.estimate({}))
         async with self._lock:
-            await probe.probe(worker, self._settings)
+            with channel.probing():
+                await probe.probe(worker, self._settings)
 
 
 class Relay(RequestHooks):

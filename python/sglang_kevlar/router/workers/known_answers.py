@@ -29,8 +29,12 @@ def compare_workers(service: IntegrityService, groups: ConnectedGroups) -> None:
 
 
 async def _ask(channel: WorkerChannel) -> ExternalAnswer:
+    # An external worker does not let clients pass a probe, and counts it for --max-queued-requests.
+    if channel.lifecycle.queued_requests:
+        raise InconclusiveError("requests of clients wait at the worker")
     try:
-        status, response = await channel.http.ask("/generate", body=REQUEST, seconds=CONTROL_TIMEOUT_S)
+        with channel.probing():
+            status, response = await channel.http.ask("/generate", body=REQUEST, seconds=CONTROL_TIMEOUT_S)
         # An update from disk changes the path, and perhaps not the version.
         _, model = await channel.http.ask("/model_info", "/get_model_info", seconds=CONTROL_TIMEOUT_S)
     except OSError as error:

@@ -424,8 +424,9 @@ async def _is_still_alive(lifecycle: GroupLifecycle, http: WorkerHttp) -> bool:
 
 async def _probe_for_token(state: _EpochState, channel: WorkerChannel) -> None:
     # Without a load report, nothing would show that the probe is only queued.
-    if await (_generates_tokens(channel.http, channel.server) if channel.loads else _is_healthy(channel.http)):
-        state.passed_probes += 1
+    with channel.probing():
+        if await (_generates_tokens(channel.http, channel.server) if channel.loads else _is_healthy(channel.http)):
+            state.passed_probes += 1
 
 
 def _stop_probe(state: _EpochState) -> None:

@@ -124,7 +124,8 @@ class WorkerChannel(QueuedChannel):
         self.paused: set[str] = set()
         #: Tokens received from the worker so far. In relay mode it only grows whenever output arrives.
         self.tokens = 0
-        #: The last load report of each of the worker's schedulers, as the worker sent it and parsed.
+        self._probes = 0
+        #: The last load report of each of the worker's schedulers: without our queued probes, and parsed as it came.
         self.load_report: list[Any] = []
         self.loads: list[RankLoad] = []
 
@@ -142,14 +143,29 @@ class WorkerChannel(QueuedChannel):
 
     def set_loads(self, report: Any) -> None:
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
-        self.loads, self.load_report = msgspec.convert(report, list[RankLoad], strict=False), report
+        self.loads, self.load_report, probes = msgspec.convert(report, list[RankLoad], strict=False), [], self._probes
+        for rank, load in zip(report, self.loads, strict=True):
+            clients = max(0, load.num_waiting_reqs - probes)
+            probes -= load.num_waiting_reqs - clients
+            self.load_report.append({**rank, "num_waiting_reqs": clients})
+
+    @contextmanager
+    def probing(self) -> Iterator[None]:
+        """Within the block, the worker has a request of the router's own. If the worker has a queue, the probe is taken
+        to be in it, and is left out of the load: it must keep no client's request from moving there."""
+        self._probes += 1
+        try:
+            yield
+        finally:
+            self._probes -= 1
 
     def report_queues(self, ours: int) -> None:
         """Call this after each poll of the worker's load. ``ours``: our most requests there during that poll."""
-        self.lifecycle.foreign_requests = self._signs.count_foreign(self.loads, ours)
+        loads = msgspec.convert(self.load_report, list[RankLoad], strict=False)
+        self.lifecycle.foreign_requests = self._signs.count_foreign(loads, ours)
         watches, now = [watch for watch in self._watches if watch.rid not in self.paused], clock.monotonic()
         self.lifecycle.ranks.clear()  # a poll may fail
-        self.lifecycle.report_queues(self._signs.update(self.loads, watches, now), now)
+        self.lifecycle.report_queues(self._signs.update(loads, watches, now), now)
         self.lifecycle.passed_over = self._signs.passed_over
         self.lifecycle.queued_requests += len(self.waiting_for_capacity)
 
