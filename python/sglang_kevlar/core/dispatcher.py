@@ -155,21 +155,23 @@ class Dispatcher(Generic[RequestT]):
             self._hold_new(request)
 
     def _is_shed(self, request: RequestT) -> bool:
-        """Apply --max-queued-requests to the hold queue and the groups' queues together. As in SGLang, a request that
-        finds them full displaces the last one of lower priority, or is refused. Migrated requests do not count."""
-        rules = self._groups.queue_rules
         # Without priorities or waiting streams, requests wait only in the groups' queues, which have their own limits.
-        may_be_held = rules.priority_sign or self.reservations
-        if rules.max_queued is None or request.priority == NEVER_QUEUED or not may_be_held:
+        may_be_held = bool(self._groups.queue_rules.priority_sign or self.reservations)
+        return may_be_held and request.priority != NEVER_QUEUED and self.sheds(request.priority)
+
+    def sheds(self, priority: float, waiting_elsewhere: int = 0) -> bool:
+        """Apply --max-queued-requests to all queues together. As in SGLang, a request that finds them full displaces
+        the last one of lower priority, or is to be refused. Migrated requests do not count."""
+        if (max_queued := self._groups.queue_rules.max_queued) is None:
             return False
         loads = self._groups.router.groups.values()
         in_groups = sum(max(load.lifecycle.queued_requests, load.requests_without_place) for load in loads)
-        if not 0 < (limit := rules.max_queued * len(loads)) <= len(self.hold) + in_groups:
+        if not 0 < (limit := max_queued * len(loads)) <= len(self.hold) + in_groups + waiting_elsewhere:
             return False
         waiting = [each for each in self.in_flight.values() if self._is_queued(each) and not each.entry.redirects]
-        if len(waiting) < limit:
+        if len(waiting) + waiting_elsewhere < limit:
             return False
-        if (last := min(reversed(waiting), key=lambda each: each.priority)).priority >= request.priority:
+        if not waiting or (last := min(reversed(waiting), key=lambda each: each.priority)).priority >= priority:
             return True
         self.refuse(last, DISPLACED, aborts=True)
         return False

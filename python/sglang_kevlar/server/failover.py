@@ -86,6 +86,8 @@ class SglangFailover(Failover[SglangRequest]):
             key = message.routing_key if generates else None
             request.preferred_group = self.groups.router.of_key(key or routing_key.get())
         self.accept(request, pinned_group)
+        if outcome is not None and request.waits_since is not None:
+            request.waits_since -= outcome.media_waited_s
 
     def _non_resumable_reason(self, message: TokenizedGenerateReqInput) -> str | None:
         if new := state.unlisted_fields_in_use(message):

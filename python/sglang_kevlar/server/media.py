@@ -34,7 +34,7 @@ from sglang.srt.environ import envs
 from sglang.srt.managers.mm_utils import ShmPointerMMData
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.failure import Failure, RefusedError
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.runtime.processes.run_dir import remove_shared_memory
 from sglang_kevlar.server.body_limit import RETRY_AFTER_S
 from sglang_kevlar.server.media_queue import MediaQueue
@@ -176,11 +176,14 @@ class MediaMemory:
         transport: str | None = None,
         owner: str = "",
         has_requests: Callable[[], bool] = lambda: True,
+        sheds: Callable[[float, int], bool] = lambda priority, others: False,
+        waiting_timeout_s: float = 0.0,
     ) -> None:
         """``limit``: budget for all requests together, in bytes. ``transport``: SGLang's --mm-feature-transport.
         ``owner``: distinguishes the frontends of one launch. ``has_requests``: whether any request in flight has
-        features."""
-        self.queue = MediaQueue()
+        features. ``sheds``, ``waiting_timeout_s``: see `MediaQueue`."""
+        # While requests are being preprocessed, the others may wait only for the CPU, which SGLang does not limit.
+        self.queue = MediaQueue(lambda *waiting: not self._preprocessing and sheds(*waiting), waiting_timeout_s)
         self._has_requests = has_requests
         self._in_use_at = 0.0
         #: how many requests are being preprocessed or stored now, and the bytes that each one is expected to need
@@ -209,7 +212,7 @@ class MediaMemory:
     async def preprocessing(self, outcome: RequestOutcome | None, priority: float) -> AsyncIterator[None]:
         """Wait for free memory. Preprocess a request in this context, and `keep` its features.
 
-        Raises HTTPException if too many requests wait.
+        Raises HTTPException if too many requests wait, or this one has waited for too long.
         """
         await self._wait(outcome, priority, self._may_preprocess)
         self._preprocessing += 1
@@ -226,12 +229,12 @@ class MediaMemory:
     async def _wait(self, outcome: RequestOutcome | None, priority: float, fits: Callable[[], bool]) -> None:
         if not self.queue:
             self._in_use_at = clock.monotonic()
-        try:
-            await self.queue.wait(outcome, priority, lambda: fits() or self._is_stuck())
-            if self.used >= 2 * self._limit:
-                raise RefusedError(503, "other requests hold all --media-memory: try again later", RETRY_AFTER_S)
-        except RefusedError as refused:
-            raise _refusal(outcome, refused.failure) from None
+        failure = await self.queue.wait(outcome, priority, lambda: fits() or self._is_stuck())
+        if failure is None and self.used >= 2 * self._limit:
+            why = "other requests hold all --media-memory: try again later"
+            failure = Failure(503, why, "queue_full", RETRY_AFTER_S)
+        if failure is not None:
+            raise _refusal(outcome, failure)
 
     def _is_stuck(self) -> bool:
         """Whether waiting frees nothing. SGLang holds a batch's features while its next prompt waits, so batches would

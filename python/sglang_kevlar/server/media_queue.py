@@ -9,8 +9,11 @@ from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 
-from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.queue_rules import DISPLACED, QUEUE_FULL, WAITING_TIMEOUT
 from sglang_kevlar.server.body_limit import BODY_COPIES, LARGE_BODIES_BUDGET_BYTES, RETRY_AFTER_S, memory_for_bodies
 from sglang_kevlar.server.outcome import RequestOutcome
 
@@ -18,13 +21,29 @@ from sglang_kevlar.server.outcome import RequestOutcome
 POLL_INTERVAL_S = 0.02
 #: what a waiting request holds besides its body; this bounds the number of requests that only give URLs
 REQUEST_BYTES = 64 << 10
+#: Each check of --max-queued-requests may examine all requests in flight, so one poll refuses at most so many.
+REFUSALS_PER_POLL = 16
+
+
+@dataclass(order=True)
+class _Waiter:
+    #: -inf if its HTTP request has left the queue before
+    negated_priority: float
+    turn: int
+    arrival: int
+    #: set when it becomes the first, or is refused
+    woken: asyncio.Event = field(default_factory=asyncio.Event, compare=False)
+    #: once this is set, it is no longer in the queue
+    refusal: Failure | None = field(default=None, compare=False)
 
 
 class MediaQueue:
-    def __init__(self) -> None:
+    def __init__(self, sheds: Callable[[float, int], bool], timeout_s: float) -> None:
+        """``sheds``: `Dispatcher.sheds`. ``timeout_s``: SGLang's waiting timeout, which is off unless positive."""
         self.max_body_bytes = min(LARGE_BODIES_BUDGET_BYTES, memory_for_bodies() // BODY_COPIES)
-        #: sorted: negated priority, turn, arrival, and an event for becoming the first
-        self._waiting: list[tuple[float, int, int, asyncio.Event]] = []
+        self._sheds, self._timeout_s = sheds, timeout_s
+        #: sorted
+        self._waiting: list[_Waiter] = []
         self._arrivals = itertools.count()
         #: how many prompts wait, by the id of their HTTP request's outcome; ``_body_bytes`` counts each body once
         self._prompts: Counter[int] = Counter()
@@ -33,36 +52,61 @@ class MediaQueue:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    async def wait(self, outcome: RequestOutcome | None, priority: float, may_leave: Callable[[], bool]) -> None:
-        """Return once this prompt is the first, and ``may_leave``. Raises RefusedError if too many bodies wait.
+    async def wait(
+        self, outcome: RequestOutcome | None, priority: float, may_leave: Callable[[], bool]
+    ) -> Failure | None:
+        """Wait until this prompt is the first, and ``may_leave``. Returns why it is refused instead, or None.
 
         The order is by priority and then by arrival. An HTTP request that has left the queue before goes first, because
         it holds features already.
         """
-        arrival, is_first = next(self._arrivals), asyncio.Event()
-        turn = None if outcome is None else outcome.media_turn
-        place = (-priority, arrival, arrival, is_first) if turn is None else (-math.inf, turn, arrival, is_first)
-        with self._counting(outcome):
-            insort(self._waiting, place)
-            try:
-                while self._waiting[0] is not place or not may_leave():
-                    is_first.clear()
-                    await (asyncio.sleep(POLL_INTERVAL_S) if self._waiting[0] is place else is_first.wait())
-            finally:
-                del self._waiting[bisect_left(self._waiting, place)]
-                for *_, event in self._waiting[:1]:
-                    event.set()
-        if outcome is not None and outcome.media_turn is None:
+        size = 0 if outcome is None else outcome.body_bytes + REQUEST_BYTES  # an offline engine has no HTTP request
+        outcome, arrival = outcome or RequestOutcome(), next(self._arrivals)
+        turn = outcome.media_turn
+        is_new_body = size > 0 and turn is None and not self._prompts[id(outcome)]
+        if is_new_body and self._body_bytes and self._body_bytes + size > self.max_body_bytes:
+            full = f"{self._body_bytes >> 20} MiB of requests wait for memory (--media-memory): try again later"
+            return Failure(503, full, "queue_full", RETRY_AFTER_S)
+        waiter = _Waiter(-priority, arrival, arrival) if turn is None else _Waiter(-math.inf, turn, arrival)
+        since = clock.monotonic() - outcome.media_waited_s
+        try:
+            async with asyncio.timeout(self._timeout_s - outcome.media_waited_s if self._timeout_s > 0 else None):
+                with self._counting(id(outcome), size):
+                    await self._wait_as(waiter, may_leave)
+        except TimeoutError:
+            return WAITING_TIMEOUT
+        outcome.media_waited_s = max(outcome.media_waited_s, clock.monotonic() - since)
+        if outcome.media_turn is None:
             outcome.media_turn = next(self._arrivals)
+        return waiter.refusal
+
+    async def _wait_as(self, waiter: _Waiter, may_leave: Callable[[], bool]) -> None:
+        insort(self._waiting, waiter)
+        try:
+            while waiter.refusal is None and (self._waiting[0] is not waiter or not may_leave()):
+                waiter.woken.clear()
+                if self._waiting[0] is waiter:
+                    self._refuse_excess()
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                else:
+                    await waiter.woken.wait()
+        finally:
+            if waiter.refusal is None:
+                del self._waiting[bisect_left(self._waiting, waiter)]
+            for first in self._waiting[:1]:
+                first.woken.set()
+
+    def _refuse_excess(self) -> None:
+        """Apply --max-queued-requests. Prompts that hold features already stay."""
+        for last in reversed(self._waiting[-REFUSALS_PER_POLL:]):
+            if last.negated_priority == -math.inf or not self._sheds(-last.negated_priority, len(self) - 1):
+                return
+            last.refusal = DISPLACED if self._waiting[0].arrival > last.arrival else QUEUE_FULL
+            self._waiting.pop().woken.set()
 
     @contextmanager
-    def _counting(self, outcome: RequestOutcome | None) -> Iterator[None]:
-        key, size = id(outcome), 0 if outcome is None else outcome.body_bytes + REQUEST_BYTES
+    def _counting(self, key: int, size: int) -> Iterator[None]:
         if not self._prompts[key]:
-            is_new = outcome is not None and outcome.media_turn is None
-            if is_new and self._body_bytes and self._body_bytes + size > self.max_body_bytes:
-                full = f"{self._body_bytes >> 20} MiB of requests wait for memory (--media-memory): try again later"
-                raise RefusedError(503, full, RETRY_AFTER_S)
             self._body_bytes += size
         self._prompts[key] += 1
         try:

@@ -79,6 +79,8 @@ class RequestOutcome:
     body_bytes: int = 0
     #: orders the requests that have left `MediaQueue` once; None until then
     media_turn: int | None = None
+    #: how long it has waited there, which counts for SGLang's waiting timeout
+    media_waited_s: float = 0.0
     #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
     kept: StreamProgress | None = None
     #: the fast path on which tokens bypass the endpoint, if the endpoint need not process them

@@ -141,7 +141,10 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self.failover.attribution_line = AttributionLine(self.tokenizer)
         owner = "" if plan.frontends == 1 else f"{paths.frontend}."
         transport = resolving_view(server_args).mm_feature_transport
-        self._media = MediaMemory(plan.launch_id, plan.kevlar.media_memory << 20, transport, owner, self._has_media)
+        limit, sheds = plan.kevlar.media_memory << 20, self.failover.dispatcher.sheds
+        self._media = MediaMemory(
+            plan.launch_id, limit, transport, owner, self._has_media, sheds, plan.kevlar.waiting_timeout
+        )
         self._attach_plugins()
         registry = RouterAdapterRegistry if plan.kevlar.only_routes else AdapterRegistry
         on_unused = None if self.others is None else partial(self.others.too, "forget_adapter")

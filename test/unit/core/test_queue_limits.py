@@ -89,3 +89,15 @@ def test_each_request_of_higher_priority_displaces_one_of_lower_priority_whereve
         }
 
     play_load(script)
+
+
+def test_requests_that_wait_outside_the_core_share_the_limit():
+    async def script(w: LoadWorld) -> None:
+        await fill(w, max_queued=2)
+        sheds = w.actor.dispatcher.sheds
+        assert not sheds(3, 3) and sheds(3, 4)
+        await ask(w, 2, priority=3)
+        assert not sheds(3, 1) and sheds(3, 2) and not w.aborted
+        assert not sheds(4, 2) and errors(w) == {(503, "The request is aborted by a higher priority request."): 1}
+
+    play_load(script)

@@ -178,10 +178,10 @@ ROW = 1176 * 4
 class Burst:
     """Requests whose preprocessing takes a second, and which then run until they are removed from ``running``."""
 
-    def __init__(self, launch: str, rows: int) -> None:
+    def __init__(self, launch: str, rows: int, **limits: Any) -> None:
         self.running: dict[Any, Any] = {}
         self.preprocessed: list[Any] = []
-        self.memory = MediaMemory(launch, rows * ROW, has_requests=lambda: bool(self.running))
+        self.memory = MediaMemory(launch, rows * ROW, has_requests=lambda: bool(self.running), **limits)
         asyncio.get_running_loop().run_in_executor = in_this_thread  # type: ignore[method-assign, assignment]
 
     async def features(self, name: Any, rows: int, outcome: RequestOutcome | None, priority: int = 0) -> Any:
@@ -263,6 +263,35 @@ async def test_a_request_gets_503_only_when_the_waiting_bodies_exceed_their_boun
     burst.send("again", 10, outcome=RequestOutcome(body_bytes=MIB))
     await burst.end("runs")
     await burst.end(0, 1, "again")
+
+
+async def refusals(*requests: asyncio.Task) -> list[tuple[int, str]]:
+    return [(each.status_code, each.detail) for each in await asyncio.gather(*requests, return_exceptions=True)]
+
+
+async def test_pictures_that_wait_for_memory_count_for_the_limit_of_queued_requests(launch: str) -> None:
+    burst = Burst(launch, 100, sheds=lambda priority, others: others >= 2)
+    requests = [burst.send(name, 20) for name in range(9)]
+    await burst.end()
+    assert sorted(burst.running) == [0, 1, 2, 3, 4], "no request is refused while it only waits for the CPU"
+    assert await refusals(*requests[7:]) == [(503, "The request queue is full.")] * 2
+    burst.send("urgent", 20, priority=1)
+    assert await refusals(requests[6]) == [(503, "The request is aborted by a higher priority request.")]
+    await burst.end(*burst.running)
+    await burst.end("urgent", 5)
+    assert not burst.memory.queue and not burst.memory.used
+
+
+async def test_the_wait_for_memory_counts_for_the_waiting_timeout(launch: str) -> None:
+    burst, served = Burst(launch, 100, waiting_timeout_s=15), RequestOutcome()
+    await burst.send("runs", 100)
+    late = [burst.send(name, 10) for name in range(2)]
+    await burst.end()
+    burst.send("served", 10, outcome=served)
+    assert await refusals(*late) == [(503, "Request waiting timeout reached.")] * 2
+    await burst.end("runs")
+    assert served.media_waited_s == pytest.approx(5, abs=0.1)
+    await burst.end("served")
 
 
 async def test_a_chunked_body_counts_with_its_length() -> None:
