@@ -503,6 +503,7 @@ class Dispatcher(Generic[RequestT]):
             self._needs_exact_group(request),
             request.preferred_group,
             self._groups.shadow_holder(entry.attempt.group) if entry.attempt and is_replicated else request.kv_holder,
+            brings_kv=cause is Cause.HANDOFF,
         )
 
     def ranking(self, request: InFlight, cause: Cause, loads: Iterable[GroupLoad]) -> Iterator[GroupLoad]:

@@ -104,8 +104,10 @@ class GroupLoad:
 
     def excess(self, tokens: int) -> float:
         """With one more request of ``tokens``: by what share the group would exceed its KV pool or its places."""
-        kv_share = (self.tokens + tokens) / (self.capacity_tokens or ASSUMED_CAPACITY_TOKENS)
-        share = max(kv_share, (self.all_requests + 1) / self.places) if self.places else kv_share
+        share = (self.tokens + tokens) / (self.capacity_tokens or ASSUMED_CAPACITY_TOKENS)
+        # This makes no call, because a placement asks it of each group twice.
+        if self.places and (of_places := (self.requests + self.lifecycle.foreign_requests + 1) / self.places) > share:
+            share = of_places
         return share - 1 if share > 1 else 0.0
 
     def can_run(self, tokens: int, adapter: str | None = None) -> bool:

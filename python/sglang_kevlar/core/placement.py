@@ -61,6 +61,8 @@ class Demand(NamedTuple):
     kv_holder: int | None = None
     #: the groups that have kept it waiting, and probably would again
     tried_groups: Collection[int] = ()
+    #: whether its KV is copied to whichever group gets it
+    brings_kv: bool = False
 
     @property
     def tokens(self) -> int:
@@ -127,9 +129,9 @@ def delay_s(demand: Demand, load: GroupLoad, prefill_tokens: float, now: float) 
 
 def prefill_tokens(demand: Demand, load: GroupLoad, cached_blocks: int) -> float:
     """The work before the request's next token on a group that has ``cached_blocks`` of its prompt in the KV pool."""
-    if demand.cause is Cause.HANDOFF:
+    if demand.brings_kv:
         return 0
-    cached = stored = demand.tokens_in(cached_blocks)
+    cached = stored = cached_blocks and demand.tokens_in(cached_blocks)
     if demand.kv_holder == load.lifecycle.group:
         stored = demand.context_tokens
     elif load.stored.blocks:
@@ -152,18 +154,18 @@ def _by_cost(demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> Itera
     costs, now = {}, rules.now
     for load, blocks in cached.items():
         costs[load] = delay_s(demand, load, prefill_tokens(demand, load, longest if spreads else blocks), now)
-    ranked = sorted(groups, key=costs.__getitem__)
-    least_prefill_s = (demand.context_tokens - demand.tokens_in(longest)) * ranked[0].speed.prefill_token_s
-    limit = costs[ranked[0]] + TIE_SHARE * least_prefill_s
-    tied = [load for load in ranked if costs[load] <= limit]
+    best = min(groups, key=costs.__getitem__)
+    least_prefill_s = (demand.context_tokens - demand.tokens_in(longest)) * best.speed.prefill_token_s
+    limit = costs[best] + TIE_SHARE * least_prefill_s
+    tied = [load for load, cost in costs.items() if cost <= limit]
     first = _next_in_turn([load for load in tied if spreads and cached[load] < longest] or tied, rules)
     yield Choice(first, len(tied) > 1, branch)
-    yield from (Choice(load) for load in ranked if load is not first)
+    yield from (Choice(load) for load in sorted(groups, key=costs.__getitem__) if load is not first)
 
 
 def _next_in_turn(groups: Sequence[GroupLoad], rules: Rules) -> GroupLoad:
-    later = [load for load in groups if load.lifecycle.group > rules.turn]
-    return min(later or groups, key=lambda load: load.lifecycle.group)
+    by_group, turn = {load.lifecycle.group: load for load in groups}, rules.turn
+    return by_group[min([group for group in by_group if group > turn] or by_group)]
 
 
 # ---- the filters: each is a preference, and is skipped if it would leave no group ------------------------------------

@@ -58,6 +58,8 @@ class PrefixIndex:
 
     def matched(self, blocks: Sequence[int]) -> int:
         """The length of the longest known prefix of a prompt, in blocks."""
+        if not blocks or blocks[0] not in self.blocks:
+            return 0
         known, total, index = 0, len(blocks), self.blocks
         for length in CHECKPOINTS:
             if length > total or blocks[length - 1] not in index:

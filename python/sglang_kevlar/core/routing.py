@@ -48,7 +48,7 @@ class RequestRouter:
     @property
     def groups(self) -> dict[int, GroupLoad]:
         """The groups that serve."""
-        return {group: load for group, load in self._loads.items() if self._serves(load)}
+        return dict(self._serving())
 
     def load_of(self, group: int) -> GroupLoad:
         """Of a group that was added, whether or not it gets new requests."""
@@ -58,10 +58,14 @@ class RequestRouter:
         return self._loads[group].requests if group in self._loads else 0
 
     def any_serves(self, weights: WeightsName | None = None) -> bool:
-        return any(self._serves(load) and weights in (None, load.lifecycle.weights) for load in self._loads.values())
+        return any(self._serving(weights))
 
-    def _serves(self, load: GroupLoad) -> bool:
-        return load.lifecycle.state == "serving" and (load.lifecycle.known.worker_type == "prefill") == self._is_prefill
+    def _serving(self, weights: WeightsName | None = None) -> Iterator[tuple[int, GroupLoad]]:
+        for group, load in self._loads.items():
+            lifecycle = load.lifecycle
+            is_of_kind = (lifecycle.known.worker_type == "prefill") == self._is_prefill
+            if is_of_kind and lifecycle.state == "serving" and (weights is None or lifecycle.weights == weights):
+                yield group, load
 
     def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0, adapter_slots: int = 0) -> None:
         assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
@@ -75,8 +79,7 @@ class RequestRouter:
 
     def with_weights(self, weights: WeightsName) -> dict[int, GroupLoad]:
         """All serving groups have the same weights, except during a rolling update (`weights.rolling_plan`)."""
-        loads = self._loads.items()
-        return {group: load for group, load in loads if load.lifecycle.weights == weights and self._serves(load)}
+        return dict(self._serving(weights))
 
     def in_role(self, entry: Entry, groups: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
         """The groups that have the role that the request needs next, or no role. If there are none, all groups."""

@@ -99,7 +99,7 @@ def test_handoff_picks_the_least_loaded_decode_group_with_capacity() -> None:
 
     def to(request: Entry, **coming: int) -> int | None:
         targets = handoff_targets(request, made.groups, made.roles, [(int(name[1:]), n) for name, n in coming.items()])
-        return made.choose(Demand(Cause.HANDOFF, request.context_tokens), targets)
+        return made.choose(Demand(Cause.HANDOFF, request.context_tokens, brings_kv=True), targets)
 
     assert to(entry()) == 1 and to(entry(), _1=200) == 2
     made.started(1, demand(900))
