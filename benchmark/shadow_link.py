@@ -320,7 +320,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     print(f"load {os.getloadavg()[0]:.1f}, {repeats} runs each; median (min - max)\n")
     if args.threads:
-        print_threads(400 if args.quick else 4000, repeats)
+        print_threads(400 if args.quick else 2000, repeats)
         return
     head = ["transport", "link, Mbit/s", "one-way delay, ms", "plain TCP, MB/s", "replication, MB/s"]
     head += ["sender CPU, ms/MB", "store CPU, ms/MB", "lag at half load, ms, p50", "p99"]

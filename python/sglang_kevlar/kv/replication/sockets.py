@@ -21,6 +21,8 @@ from sglang_kevlar.kv.transport import TransportError
 MAX_FRAME_BYTES = 16 << 20
 #: With the sender's or the store's own thread, a link then uses at most four cores on each side.
 CONNECTIONS = 3
+#: just below the largest allocation that raises glibc's thresholds when it is freed; see mallopt(3)
+_HEAP_BYTES = 31 << 20
 #: default limit of messages queued for a store that is not reading (ZMQ's high-water mark)
 SEND_QUEUE_MESSAGES = 1000
 #: Plain integers. The multipart methods of pyzmq compute with enums, while the scheduler's thread waits for the GIL.
@@ -49,6 +51,9 @@ class Network:
         # A separate context, so that the authentication handler does not apply to SGLang's sockets.
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=CONNECTIONS)
         self._admission = admit_only(self._context, key)
+        # CURVE allocates two copies of each frame. Until the process has freed something larger, glibc returns their
+        # pages to the kernel every time, and the page faults halve the speed for blocks of some megabytes.
+        bytes(_HEAP_BYTES)
 
     def bind(self, host: str) -> TcpPort:
         """Bind a free port for the store. Raises TransportError."""
