@@ -4,8 +4,8 @@
     python benchmark/shadow_scale.py [--against COMMIT] [--only-promotion]
 
 The exporter, store and promoter are real. Times are this machine's CPU time, without any CUDA launch. A second table
-has models that need checkpoints, on H200s; it needs SGLang 1.0. A third has the time that a restarted rank takes to
-promote a full pool, beside plain copies of the same bytes.
+has models that need checkpoints, on H200s; it needs SGLang 1.0, as does a third with slower links. A fourth has the
+time that a restarted rank takes to promote a full pool, beside plain copies of the same bytes.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ CONTEXT_TOKENS, STORED_BYTES = 8192, 2 << 30
 FLOPS_PER_S = 500e12
 #: the mean tokens of a prompt and of its output
 LOADS = ((32_000, 1000), (8000, 1000), (2000, 4000), (2000, 500))
+#: about 10, 6 and 3 Gbit/s
+SLOW_LINKS_BYTES_PER_S = (1.2e9, 8e8, 4e8)
 
 
 def measure(steps: int) -> dict[str, str]:
@@ -75,6 +77,21 @@ def measure_checkpoints(steps: int) -> list[dict[str, str]]:
                     "traffic, MB/s": f"{result.bytes_per_s / 1e6:,.0f}",
                 }
             )
+    return rows
+
+
+def measure_links(steps: int) -> list[dict[str, str]]:
+    from kevlar_testing.real_checkpoints import QWEN3_8_27B, HybridReplica
+    from kevlar_testing.real_geometry import GLM_5_3, LINK_BYTES_PER_S, Replica
+
+    rows = []
+    for model, make_replica in (GLM_5_3, Replica), (QWEN3_8_27B, HybridReplica):
+        rows.append({"KV covered with 8,000 + 1,000 tokens, by MB/s": model.name})
+        for bytes_per_s in LINK_BYTES_PER_S, *SLOW_LINKS_BYTES_PER_S:
+            replica = make_replica(model)
+            replica.link_bytes_per_s = bytes_per_s
+            coverage = replica.run(model.streams(9000), 8000, 1000, 2 * steps).coverage
+            rows[-1][f"{bytes_per_s / 1e6:,.0f}"] = f"{100 * coverage:.0f} %"
     return rows
 
 
@@ -134,14 +151,16 @@ def main() -> None:
 
     columns: dict[str, dict[str, str]] = {}
     hybrids: list[dict[str, str]] = []
+    links: list[dict[str, str]] = []
     pools: dict[str, dict[str, str]] = {}
-    results = {"versions": columns, "checkpoints": hybrids, "promotion": pools}
+    results = {"versions": columns, "checkpoints": hybrids, "links": links, "promotion": pools}
     with report.keeping("shadow-scale", args, results) as machine:
         if args.against:
             columns[args.against] = measure_commit(args.against, args.steps)
         if not args.only_promotion:
             columns["this version"] = measure(args.steps)
             hybrids += [] if IS_0_5 else measure_checkpoints(args.steps)
+            links += [] if IS_0_5 else measure_links(args.steps)
         pools |= measure_promotion(args.quick)
 
     def print_columns(title: str, table: dict[str, dict[str, str]]) -> None:
@@ -154,6 +173,7 @@ def main() -> None:
     if hybrids:
         print(f"\nCovered up to the last whole checkpoint, over a link of {LINK_BYTES_PER_S / 1e9:g} GB/s:\n")
         print(report.markdown([*hybrids[0]], [[*row.values()] for row in hybrids]))
+        print(f"\n{report.markdown([*links[0]], [[*row.values()] for row in links])}")
     print_columns("a full pool", pools)
 
 

@@ -39,8 +39,9 @@ BLOCK, CHUNK_TOKENS = 16, 8192
 FREE_HOST_BYTES = 1800 << 30
 #: what weights and KV take of one GPU
 GPU_BYTES = 72e9
-#: what the sender's and the store's threads are assumed to carry
-LINK_BYTES_PER_S = 3e9
+#: What a link between hosts carries with four cores on each side: the least that `benchmark/shadow_link.py --threads`
+#: gives on an AMD EPYC, rounded down.
+LINK_BYTES_PER_S = 2.5e9
 _DECODE = SimpleNamespace(is_decode=lambda: True, is_extend=lambda: False)
 _EXTEND = SimpleNamespace(is_decode=lambda: False, is_extend=lambda: True)
 
@@ -63,6 +64,8 @@ class Model:
     #: whether all ranks have the same KV
     shares_rows: bool = False
     gpu_bytes: float = GPU_BYTES
+    #: four fifths of the GPU's memory bandwidth
+    gpu_bytes_per_s: float = 2.7e12
 
     @property
     def layout(self) -> Layout:
@@ -73,6 +76,10 @@ class Model:
     @property
     def pool_tokens(self) -> int:
         return int((self.gpu_bytes - self.weight_bytes / self.tp_size) / self.layout.token_bytes)
+
+    def streams(self, context_tokens: int) -> int:
+        """As many as fill three quarters of the pool."""
+        return int(0.75 * self.pool_tokens / context_tokens)
 
     def store_blocks(self, free_bytes: int = FREE_HOST_BYTES, **flags) -> int:
         """With as many groups as fit eight GPUs."""
@@ -89,6 +96,8 @@ LLAMA_70B = Model("Llama 70B, TP8", 80, 256, 8, 141e9, 70.6e9)
 QWEN3_235B = Model("Qwen3-235B in FP8, TP4", 94, 256, 4, 236e9, 22e9)
 #: On H200s. A token has 656 bytes of latent KV in fp8 and 132 of index keys in each layer; a row here is half of that.
 DEEPSEEK_V3_2 = Model("DeepSeek V3.2, TP8", 61, (656 + 132) // 2, 8, 690e9, 37e9, 64, True, 130e9)
+#: On H200s, with 1,152 bytes of latent KV in bf16. All layers count as having index keys, and attention as free.
+GLM_5_3 = Model("GLM-5.3, TP8", 78, (1152 + 132) // 2, 8, 755e9, 40e9, 64, True, 130e9, 3.8e12)
 
 
 class Result(NamedTuple):
@@ -102,6 +111,8 @@ class Result(NamedTuple):
     #: in simulated time, prefills included: what the rank sends, and what the replica decodes
     bytes_per_s: float
     tokens_per_s: float
+    #: the share of the running requests' KV that belongs to requests of which the store has three quarters or more
+    whole: float
 
 
 class Launches(TorchDispatchMode):
@@ -130,6 +141,8 @@ class _Request(TextRequest):
 class SimulatedReplica:
     """The first rank of a replica under load, and the store of its target."""
 
+    link_bytes_per_s = LINK_BYTES_PER_S
+
     def __init__(self, rows, layout: Layout, store_blocks: int, pace: Pace, tp_size: int) -> None:
         self._rows, self._layout, self._pace, self._tp_size = rows, layout, pace, tp_size
         self.index, self._counters = StoreIndex(store_blocks), ShadowCounters()
@@ -142,7 +155,7 @@ class SimulatedReplica:
         self._exporter.set_content("weights")
         self._chance = random.Random(1)
         self._requests = self._sent = self._wasted = 0
-        self._cpu_s = self._credit_bytes = self._simulated_s = 0.0
+        self._cpu_s = self._credit_bytes = self._simulated_s = self._now = 0.0
         #: by key: the running sequence that sent the block
         self._senders = {}
 
@@ -174,7 +187,7 @@ class SimulatedReplica:
 
     def run(self, streams: int, prompt_tokens: int, output_tokens: int, steps: int) -> Result:
         """Lengths vary by half in both directions, and prompts share no prefix. The first third is not counted."""
-        running, coverage, reported, warm_up = [], [], [], steps // 3
+        running, coverage, whole, reported, warm_up = [], [], [], [], steps // 3
         for step in range(steps):
             while len(running) < streams:
                 prompt, output = (int(each * self._chance.uniform(0.5, 1.5)) for each in (prompt_tokens, output_tokens))
@@ -184,7 +197,9 @@ class SimulatedReplica:
             if step < warm_up:
                 self._cpu_s, self._simulated_s, sent_in_warm_up = 0.0, 0.0, self._sent
             elif step % 25 == 0:
-                coverage.append(sum(map(self._stored_tokens, running)) / sum(contexts))
+                stored = list(zip(map(self._stored_tokens, running), contexts, strict=True))
+                coverage.append(sum(tokens for tokens, _ in stored) / sum(contexts))
+                whole.append(sum(context for tokens, context in stored if tokens >= 0.75 * context) / sum(contexts))
                 reported.append(getattr(self._counters, "covered_tokens", 0) / sum(contexts))
             batch = SimpleNamespace(reqs=running, forward_mode=_DECODE)
             self._timed(self._exporter.before_result, batch)
@@ -195,7 +210,8 @@ class SimulatedReplica:
             running = [req for req in running if not req.finished()]
         shares = statistics.mean(coverage), statistics.mean(reported), self._wasted / max(1, self._sent)
         counts = (self._sent - sent_in_warm_up) * self._layout.block_bytes, streams * (steps - warm_up)
-        return Result(*shares, self._cpu_s / (steps - warm_up), *(each / self._simulated_s for each in counts))
+        rates = (each / self._simulated_s for each in counts)
+        return Result(*shares, self._cpu_s / (steps - warm_up), *rates, statistics.mean(whole))
 
     def _timed(self, hook, batch) -> None:
         began = time.thread_time()
@@ -206,7 +222,8 @@ class SimulatedReplica:
         """What the sender's and the store's threads do during one forward pass."""
         pass_s = self._pace.pass_s(rows, 1 / self._tp_size)
         self._simulated_s += pass_s
-        self._credit_bytes = min(0, self._credit_bytes) + LINK_BYTES_PER_S * pass_s
+        self._now += pass_s
+        self._credit_bytes = min(0, self._credit_bytes) + self.link_bytes_per_s * pass_s
         while self._sender._queue and self._credit_bytes > 0:
             link, item = self._sender._queue.popleft()
             fields = item.keywords if callable(item) else item._asdict()  # older versions queue a partial
@@ -218,6 +235,9 @@ class SimulatedReplica:
                     self._sender._staged -= size
                     for block in range(first, last):
                         self._store(link, sequence, block, item.runs)
+                    if hasattr(link, "speed"):  # older versions measure none
+                        link.acknowledged_bytes += size
+                        self._sender._measure_speed(link, self._now - self._credit_bytes / self.link_bytes_per_s)
             elif fields.get("discard"):
                 link.known.difference_update(self.index.discard(fields["request"]))
             else:
@@ -243,7 +263,7 @@ class Replica(SimulatedReplica):
             weight_bytes=model.weight_bytes,
             kv_bytes_per_token=model.layout.token_bytes * model.tp_size,
             flops_per_s=500e12,
-            bytes_per_s=2.7e12,
+            bytes_per_s=model.gpu_bytes_per_s,
         )
         shape = {"head_num": 1, "head_dim": 4, "layer_num": model.layers}
         pool = MHATokenToKVPool(64, 1, torch.bfloat16, device="cpu", enable_memory_saver=False, **shape)

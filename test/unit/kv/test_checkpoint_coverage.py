@@ -18,6 +18,7 @@ from kevlar_testing.real_checkpoints import (  # noqa: E402
     QWEN3_8_27B,
     HybridReplica,
 )
+from kevlar_testing.real_geometry import LINK_BYTES_PER_S  # noqa: E402
 
 # isort: split
 from sglang.srt.runtime_context import get_context, get_parallel  # noqa: E402
@@ -36,6 +37,13 @@ def test_nine_tenths_of_long_contexts_are_covered_and_the_status_says_so(model):
     result = HybridReplica(model).run(6, 32_000, 1000, steps=450)
     assert result.coverage > 0.9
     assert result.reported_coverage == pytest.approx(result.coverage, abs=0.02)
+
+
+@pytest.mark.parametrize(("link_bytes_per_s", "least"), [(LINK_BYTES_PER_S, 0.9), (3e8, 0.4)], ids=["fast", "slow"])
+def test_qwen_is_covered_between_hosts_and_a_slow_link_does_not_spend_itself_on_checkpoints(link_bytes_per_s, least):
+    replica = HybridReplica(QWEN3_8_27B)
+    replica.link_bytes_per_s = link_bytes_per_s
+    assert replica.run(QWEN3_8_27B.streams(9000), 8000, 1000, steps=1500).coverage > least
 
 
 def test_a_checkpoint_that_exceeds_the_staging_memory_arrives_whole():

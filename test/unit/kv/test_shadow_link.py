@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.kv.replication.link_state import ShadowLink
+from sglang_kevlar.kv.replication.link_state import MIN_SATURATED_S, SPEED_MEMORY_S, LinkSpeed, ShadowLink
 
 
 @given(st.integers(1, 40), st.lists(st.integers(-3, 40), max_size=60))
@@ -87,3 +87,23 @@ def test_scheduler_can_read_tokens_in_flight_while_the_sender_modifies_them():
         asking.join()
         sys.setswitchinterval(before)
     assert not errors
+
+
+def test_speed_counts_only_the_time_in_which_kv_waits_for_the_link():
+    speed = LinkSpeed()
+    for second in range(10):
+        speed.on_acknowledged(second, second, is_saturated=False)
+    speed.on_acknowledged(10, 10.0, is_saturated=True)
+    speed.on_acknowledged(20, 10.0 + MIN_SATURATED_S / 2, is_saturated=True)
+    assert speed.blocks_per_s == 0
+    speed.on_acknowledged(40, 10.0 + 1.5 * MIN_SATURATED_S, is_saturated=False)
+    speed.on_acknowledged(41, 1000.0, is_saturated=False)
+    assert speed.blocks_per_s == pytest.approx(20 / MIN_SATURATED_S)
+
+
+def test_speed_follows_a_link_that_becomes_slower():
+    speed, total, span = LinkSpeed(), 0, 10 * int(SPEED_MEMORY_S)
+    for second in range(2 * span):
+        total += 1000 if second < span else 100
+        speed.on_acknowledged(total, second, is_saturated=True)
+    assert speed.blocks_per_s == pytest.approx(100, rel=0.01)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kevlar_testing.real_geometry import BLOCK, LLAMA_70B, QWEN3_8B, QWEN3_235B, Replica, launches_per_copy
+from kevlar_testing.real_geometry import BLOCK, GLM_5_3, LLAMA_70B, QWEN3_8B, QWEN3_235B, Replica, launches_per_copy
 from sglang_kevlar.core.prefill_time import Prefill
-from sglang_kevlar.kv.replication.budget import StoreBudget
+from sglang_kevlar.kv.replication.budget import LinkBudget, StoreBudget
 from sglang_kevlar.kv.replication.host_memory import INDEX_BYTES
+from sglang_kevlar.kv.replication.link_state import SentSequence
 from sglang_kevlar.kv.replication.payoff import SAMPLE_LIFETIME_S, SAMPLES, Payoff, Speeds
 
 pytestmark = pytest.mark.gate
@@ -18,6 +19,50 @@ def test_nine_tenths_of_the_running_kv_are_covered_and_the_status_says_so(model,
     result = Replica(model).run(streams, 2000, 500, steps=900)
     assert result.coverage > 0.9 and result.wasted == 0
     assert result.reported_coverage == pytest.approx(result.coverage, abs=0.02)
+
+
+def test_one_rank_covers_nine_tenths_of_glm_over_a_link_between_hosts():
+    replica = Replica(GLM_5_3)
+    assert replica.run(GLM_5_3.streams(9000), 8000, 1000, steps=600).coverage > 0.9
+
+
+def test_a_slow_link_covers_whole_requests_and_the_counters_say_so():
+    replica = Replica(GLM_5_3)
+    replica.link_bytes_per_s = 4e8
+    result = replica.run(GLM_5_3.streams(9000), 8000, 1000, steps=1500)
+    share = result.bytes_per_s / (result.tokens_per_s * 9 * GLM_5_3.layout.token_bytes)
+    assert share < 0.6 and result.whole > 0.65 * share, result
+    assert result.reported_coverage == pytest.approx(result.coverage, abs=0.02)
+    assert replica._counters.link_limited and replica._counters.link_bytes_per_s == pytest.approx(4e8, rel=0.01)
+    replica._exporter.idle()
+    assert not replica._counters.link_limited
+
+
+def lagging(request: bytes, blocks: int) -> SentSequence:
+    sequence = SentSequence(request, "", (None, None), BLOCK)
+    sequence.chain.keys = [b""] * blocks
+    return sequence
+
+
+@pytest.mark.parametrize(("blocks_per_s", "deferred"), [(0, ""), (1000, ""), (200, "d"), (150, "bd"), (1, "bcd")])
+def test_a_slower_rank_defers_what_a_faster_one_does_and_never_the_longest_request(blocks_per_s, deferred):
+    requests = {name: lagging(name.encode(), blocks) for name, blocks in zip("abcd", (90, 80, 80, 70), strict=True)}
+    budget = LinkBudget()
+    budget.plan({each: len(each.chain.keys) for each in requests.values()}, blocks_per_s)
+    assert "".join(name for name, each in requests.items() if budget.defers(each)) == deferred
+    assert budget.is_limited == bool(deferred)
+
+
+def test_requests_that_have_caught_up_go_first_and_one_that_was_passed_over_goes_behind_later_ones():
+    first, waiting, later, whole = lagging(b"a", 90), lagging(b"b", 80), lagging(b"c", 40), lagging(b"d", 10)
+    budget, whole.sent = LinkBudget(), 9
+    budget.plan({first: 90, waiting: 80, whole: 1}, 20)
+    assert [budget.defers(each) for each in (first, waiting, later, whole)] == [False, True, True, False]
+    budget.plan({waiting: 80, later: 40, whole: 1}, 20)
+    order = sorted((waiting, later, whole), key=lambda each: budget.priority(each, len(each.chain.keys)), reverse=True)
+    assert order == [whole, later, waiting] and budget.defers(waiting)
+    budget.plan({waiting: 80}, 20)
+    assert not budget.defers(waiting)
 
 
 def test_a_small_store_is_kept_full_and_evicts_little_of_running_requests():

@@ -14,6 +14,7 @@ import pytest
 from kevlar_testing.fakes.shadow_transports import TRANSPORTS, WINDOW, make_world
 from kevlar_testing.fakes.shadow_world import LAYOUT, TOKENS, sequence
 from kevlar_testing.waiting import eventually
+from sglang_kevlar.kv.replication import link_state
 from sglang_kevlar.kv.replication import sender as sender_module
 from sglang_kevlar.kv.replication import server as server_module
 from sglang_kevlar.kv.replication.protocol import (
@@ -128,6 +129,19 @@ def test_bandwidth_limit_is_enforced(world):
     # The sender waits for the bandwidth of every parcel except the last, which has two blocks.
     assert time.monotonic() - started >= 18 / 40
     assert store.has(sequence(1, 20)) == 20
+
+
+def test_a_saturated_link_reports_its_speed_until_the_target_changes(world, monkeypatch):
+    monkeypatch.setattr(link_state, "MIN_SATURATED_S", 1e-9)
+    store, source = world.store(), world.source()
+    keys = sequence(1, 40)
+    source.to(store).linked().send(keys[:1])
+    assert source.counters.link_bytes_per_s == 0
+    # Five windows in one export: KV still waits when the first acknowledgement arrives.
+    source.queue(source.sender.link, [(keys, 1, 40, None)])
+    eventually(lambda: source.counters.link_bytes_per_s > 0)
+    source.to(None)
+    eventually(lambda: source.counters.link_bytes_per_s == 0)
 
 
 def test_source_may_be_idle_for_longer_than_the_ack_timeout(world, monkeypatch):

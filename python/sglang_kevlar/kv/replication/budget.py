@@ -1,4 +1,4 @@
-"""Chooses the running requests whose KV is replicated, when the target's store cannot keep all of it.
+"""Chooses the running requests whose KV is replicated, when the target's store or the link cannot take all of it.
 
 A request is covered whole or not at all, unless it alone exceeds the store. If all were sent, each would evict the
 blocks of others, and the link would carry KV that is gone before any failover. Long contexts are preferred, because
@@ -8,12 +8,22 @@ they cost most to recompute.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+from sglang_kevlar.kv.replication.link_state import SentSequence
 
 #: the share of the store that is left for covered requests to grow into
 HEADROOM = 0.05
 #: A new request displaces only those that are shorter by this factor. The KV that they have sent is wasted.
 DISPLACE_FACTOR = 2
+#: A request with more unsent blocks lags. Decoding adds fewer between two exports.
+MAX_NEW_BLOCKS = 2
+#: A request is deferred while the link needs longer than this for the requests before it.
+DEFER_AFTER_S = 1.0
+#: With this much before it, a request also goes behind later ones, whose KV will be of use for longer.
+PASS_OVER_AFTER_S = 3.0
 
 
 class StoreBudget:
@@ -77,3 +87,56 @@ class StoreBudget:
         for key in self._covered.pop(request, ()):
             if users := self._users.pop(key) - 1:
                 self._users[key] = users
+
+
+class _Standing(IntEnum):
+    PASSED_OVER, LAGGING, CAUGHT_UP = range(3)
+
+
+class Priority(NamedTuple):
+    """The greater one goes first."""
+
+    standing: _Standing
+    #: Fixed when the request begins to lag. As it grows, the request would else get its turn just before it ends.
+    blocks: int
+    request: bytes
+
+
+class LinkBudget:
+    """Orders the requests that lag, and defers those whose turn is far off, so that the link completes the others.
+
+    A failover needs a request's KV from all ranks. So the order depends on the requests, and a rank's measured speed
+    only decides how far that rank gets in it.
+    """
+
+    def __init__(self) -> None:
+        self._lagging: dict[bytes, Priority] = {}
+        #: the lowest priority that is not deferred; None while the link keeps up
+        self._lowest: Priority | None = None
+
+    @property
+    def is_limited(self) -> bool:
+        return self._lowest is not None
+
+    def priority(self, sequence: SentSequence, blocks: int) -> Priority:
+        return self._lagging.get(sequence.request) or Priority(_Standing.CAUGHT_UP, blocks, sequence.request)
+
+    def defers(self, sequence: SentSequence) -> bool:
+        """Whether neither rows nor checkpoints of this request are sent now."""
+        has_caught_up = sequence.sent > 0 and sequence.request not in self._lagging
+        return self._lowest is not None and not has_caught_up and self._if_lagging(sequence) < self._lowest
+
+    def plan(self, unsent: Mapping[SentSequence, int], blocks_per_s: float) -> None:
+        """``unsent``: the blocks that running requests have left to send. ``blocks_per_s`` is 0 until measured."""
+        lagging = [(self._if_lagging(each), blocks) for each, blocks in unsent.items() if blocks > MAX_NEW_BLOCKS]
+        self._lagging, self._lowest, backlog_s = {}, None, 0.0
+        for priority, blocks in sorted(lagging, reverse=True):
+            standing = _Standing.PASSED_OVER if backlog_s > PASS_OVER_AFTER_S else priority.standing
+            self._lagging[priority.request] = priority._replace(standing=standing)
+            backlog_s += blocks / blocks_per_s if blocks_per_s else 0.0
+            if self._lowest is None and backlog_s > DEFER_AFTER_S:
+                self._lowest = priority
+
+    def _if_lagging(self, sequence: SentSequence) -> Priority:
+        request = sequence.request
+        return self._lagging.get(request) or Priority(_Standing.LAGGING, len(sequence.chain.keys), request)

@@ -21,8 +21,8 @@ from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.common.insertion import cached_slots
 from sglang_kevlar.kv.common.request_context import is_found_by_tokens, tokens_of
-from sglang_kevlar.kv.replication.budget import StoreBudget
-from sglang_kevlar.kv.replication.checkpoint_sender import CheckpointSender
+from sglang_kevlar.kv.replication.budget import LinkBudget, StoreBudget
+from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS, CheckpointSender
 from sglang_kevlar.kv.replication.copy_kernel import to_device
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink, Span
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
@@ -79,6 +79,7 @@ class Exporter:
         self._is_bigram = is_bigram
         self._checkpoints, self._sends_rows = checkpoints, sends_rows
         self._budget = StoreBudget(self._end, checkpoints.reserved_blocks if checkpoints else 0, sends_rows)
+        self._link_budget = LinkBudget()
         self._counters = counters
         #: the name of the weights; empty while they change
         self.content = ""
@@ -169,6 +170,7 @@ class Exporter:
         self._has_backlog = self._is_decoding = False
         self._counters.running_tokens = self._counters.covered_tokens = 0
         if (link := self._current_link()) is not None:
+            self._plan_link({}, [], link)
             self._catch_up(link)
             self._counters.lag_tokens = self._sender.waiting_tokens
         self._counters.scheduler_cpu_s += time.thread_time() - started
@@ -190,7 +192,10 @@ class Exporter:
         """Export the batch's new blocks. Returns whether some had to be left for later."""
         with_kv, waiting_tokens = self._with_kv(batch, is_decode), self._sender.waiting_tokens
         due, followed = self._with_new_blocks(with_kv, link)
-        lag_tokens = self._export_blocks(due, link) * self._block if due else 0
+        unsent = self._export_blocks(due, link) if due else {}
+        lag_tokens = sum(unsent.values()) * self._block
+        if is_decode:
+            self._plan_link(unsent, followed, link)
         self._counters.lag_tokens = lag_tokens + self._sender.waiting_tokens
         self._is_decoding |= is_decode
         if is_decode or not self._is_decoding:
@@ -199,30 +204,40 @@ class Exporter:
             self._counters.covered_tokens = max(0, covered - waiting_tokens)
         return lag_tokens > 0
 
-    def _export_blocks(self, due: list[tuple[int, Req, SentSequence]], link: ShadowLink) -> int:
-        """``due``: see `_with_new_blocks`. Returns how many blocks had to be left for later."""
+    def _plan_link(self, unsent: dict[SentSequence, int], running: list[SentSequence], link: ShadowLink) -> None:
+        """``unsent``: blocks of rows. The checkpoints that are being sent are added to them."""
+        if (checkpoints := self._checkpoints) is not None:
+            for sequence in running:
+                if not checkpoints.due_at(sequence.request, self.min_context):
+                    unsent[sequence] = unsent.get(sequence, 0) + checkpoints.reserved_blocks // KEPT_CHECKPOINTS
+        self._link_budget.plan(unsent, link.speed.blocks_per_s)
+        self._counters.link_limited = self._link_budget.is_limited
+
+    def _export_blocks(self, due: list[tuple[int, Req, SentSequence]], link: ShadowLink) -> dict[SentSequence, int]:
+        """``due``: see `_with_new_blocks`. Returns how many blocks of each had to be left for later."""
         spans: list[Span] = []
         #: where each block begins in the flattened ``req_to_token``
         starts: list[int] = []
         #: Blocks that an earlier request of this batch exports already.
         queued: set[bytes] = set()
-        free, wanted, block, width = self._free_blocks(), 0, self._block, self._table_width
-        # Longest first: they would cost most to recompute.
-        for blocks, req, sequence in sorted(due, key=itemgetter(0), reverse=True):
+        wanted: dict[SentSequence, int] = {}
+        free, block, width, link_budget = self._free_blocks(), self._block, self._table_width, self._link_budget
+        for blocks, req, sequence in sorted(due, key=lambda each: link_budget.priority(each[2], each[0]), reverse=True):
             sequence.follow(link)
             blocks, keys = self._cover(sequence, req, blocks, link), sequence.chain.keys
             if not blocks or not self._sends_rows:
                 sequence.sent = blocks
             elif sequence.is_whole_at_target():
                 first = link.missing(keys, sequence.sent, queued, blocks)
-                last, row = min(blocks, first + free), req.kv.req_pool_idx * width
+                last = first if link_budget.defers(sequence) else min(blocks, first + free)
+                row = req.kv.req_pool_idx * width
                 spans.append((sequence, first, last))
                 starts += range(row + first * block, row + last * block, block)
                 queued.update(keys[first:last])
                 free -= last - first
-                wanted += blocks
+                wanted[sequence] = blocks
         self._copy(spans, self._slots_at(starts) if starts else None)
-        return wanted - sum([sequence.sent for sequence, _, _ in spans])
+        return {sequence: blocks - sequence.sent for sequence, blocks in wanted.items()}
 
     def _export_checkpoints(
         self, checkpoints: CheckpointSender, batch: ScheduleBatch, link: ShadowLink, is_decoding: bool
@@ -240,7 +255,8 @@ class Exporter:
             blocks = -(-position // self._block)
             # While rows lag behind a prefill, checkpoints of chunks delay them, and replace those that they reach.
             is_useful = with_kv >= len(req.origin_input_ids) or not self._has_backlog
-            if is_useful and position >= self.min_context and self._cover(sequence, req, blocks, link) == blocks:
+            is_kept = is_useful and position >= self.min_context and self._cover(sequence, req, blocks, link) == blocks
+            if is_kept and not self._link_budget.defers(sequence):
                 checkpoints.begin(req, sequence, position)
             if not checkpoints.advance(req, sequence.request):
                 sequence.checkpoint_at, self._not_before = 0, clock.monotonic() + NO_MEMORY_PAUSE_S

@@ -8,6 +8,7 @@ what it holds, and the rest is sent again.
 
 from __future__ import annotations
 
+import math
 from array import array
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -18,15 +19,41 @@ from sglang_kevlar.kv.replication.protocol import UNLIMITED, Run
 
 #: how often a sequence's KV is resent after the target has dropped some of it; a full store would drop it forever
 MAX_RESENDS = 2
+#: a link's speed is unknown until the link has been saturated for this long
+MIN_SATURATED_S = 0.1
+#: the time constant with which older measurements of the speed fade
+SPEED_MEMORY_S = 5.0
 
 
 class Sent(NamedTuple):
     sequence: int
     #: total window bytes taken up to and including this parcel; its acknowledgement frees them
     taken: int
+    size: int
     tokens: int
     #: when the KV was copied, monotonic seconds
     at: float
+
+
+class LinkSpeed:
+    """What a link carries while more KV waits for it. At other times, the rate says how much there was to send."""
+
+    def __init__(self) -> None:
+        #: 0 until measured
+        self.blocks_per_s = 0.0
+        self._blocks = self._seconds = 0.0
+        #: the time and total of the last acknowledgement, if the link was saturated then
+        self._last: tuple[float, int] | None = None
+
+    def on_acknowledged(self, total_blocks: int, now: float, is_saturated: bool) -> None:
+        """``total_blocks``: all that the receiver has acknowledged in this session."""
+        if self._last is not None:
+            then, blocks_then = self._last
+            weight = math.exp((then - now) / SPEED_MEMORY_S)
+            self._blocks = self._blocks * weight + total_blocks - blocks_then
+            self._seconds = self._seconds * weight + now - then
+            self.blocks_per_s = self._blocks / self._seconds if self._seconds >= MIN_SATURATED_S else 0.0
+        self._last = (now, total_blocks) if is_saturated else None
 
 
 class ShadowLink:
@@ -47,6 +74,8 @@ class ShadowLink:
         self.in_flight: deque[Sent] = deque()
         #: A separate counter, because the scheduler thread reads it while the sender thread modifies `in_flight`.
         self.in_flight_tokens = 0
+        self.acknowledged_bytes = 0
+        self.speed = LinkSpeed()
 
     def missing(self, keys: Sequence[bytes], start: int, coming: Collection[bytes] = (), end: int = UNLIMITED) -> int:
         """Index of the first of ``keys[start:end]`` that the receiver lacks; the end of those if it has all.
@@ -79,7 +108,7 @@ class ShadowLink:
         if self.used + gap + size > self._window:
             return None
         self._taken += gap + size
-        self.in_flight.append(Sent(sequence, self._taken, tokens, at))
+        self.in_flight.append(Sent(sequence, self._taken, size, tokens, at))
         self.in_flight_tokens += tokens
         return (offset + gap) % self._window
 
@@ -92,6 +121,7 @@ class ShadowLink:
         while self.in_flight and self.in_flight[0].sequence <= sequence:
             sent = self.in_flight.popleft()
             self._freed = sent.taken
+            self.acknowledged_bytes += sent.size
             tokens += sent.tokens
         self.in_flight_tokens -= tokens
         self.known.difference_update(gone)

@@ -252,3 +252,7 @@ class ShadowCounters(msgspec.Struct, kw_only=True):
     #: the size of one checkpoint, and the tokens between two of a request; 0 for a model that needs none
     checkpoint_bytes: int = 0
     checkpoint_interval_tokens: int = 0
+    #: what the link carried while KV waited for it; 0 if no KV has waited
+    link_bytes_per_s: int = 0
+    #: whether the link is too slow for the running requests, so that some are deferred (`budget.LinkBudget`)
+    link_limited: bool = False

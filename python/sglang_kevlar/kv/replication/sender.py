@@ -340,6 +340,7 @@ class ShadowSender:
         if link is not None:
             _forget_keys(link)
         self._counters.to, self._counters.linked, self._counters.lag_tokens = None, False, 0
+        self._counters.link_bytes_per_s = 0
         if self._socket is not None:
             self._socket.close()
             self._socket = None
@@ -409,6 +410,12 @@ class ShadowSender:
                 self.link.capacity = message.capacity
                 self._acked_sequence = message.sequence + 1
                 self._counters.shadowed_tokens += self.link.acknowledge(message.sequence, message.gone)
+                self._measure_speed(self.link, self._progress_at)
+
+    def _measure_speed(self, link: ShadowLink, now: float) -> None:
+        block_bytes, is_saturated = self._layout.block_bytes, self._staged > self.window_bytes // 4
+        link.speed.on_acknowledged(link.acknowledged_bytes // block_bytes, now, is_saturated)
+        self._counters.link_bytes_per_s = round(link.speed.blocks_per_s * block_bytes)
 
     def _drain_queue(self) -> None:
         while self._queue:
