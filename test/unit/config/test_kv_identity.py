@@ -95,6 +95,7 @@ def test_equal_replicas_in_different_pods_have_one_identity() -> None:
         "LWS_WORKER_INDEX",
         "NCCL_SOCKET_IFNAME",
         "SGLANG_RUN_ID",
+        "DG_JIT_USE_NVRTC",
         "SGLANG_HOST_IP",
         "SGLANG_CACHE_DIR",
         "TRITON_CACHE_DIR",
