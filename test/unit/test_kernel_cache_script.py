@@ -12,6 +12,8 @@ import pytest
 
 from kevlar_testing.paths import REPOSITORY
 
+pytestmark = pytest.mark.gate
+
 SCRIPT = REPOSITORY / "docker/helm/sglang-kevlar/files/kernel-cache.sh"
 #: reports that an interval has begun, and waits for the test
 SLEEP = 'exec 3<>"$PIPE"; sleep() { echo sleeping; read -r _ <&3; }\n'
