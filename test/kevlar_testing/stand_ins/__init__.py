@@ -1,7 +1,7 @@
 """Stand-ins for CUDA kernels, with which SGLang's GPU-only models, attention backends and KV pools run on a CPU.
 
 Where SGLang has a torch path, or Triton's interpreter is fast enough, SGLang's own code runs. The other stand-ins read
-and write the pools in the kernels' layouts. They were never compared with the kernels, so a test that uses them shows
+and write the pools in the kernels' layouts. Few were compared with the kernels, so a test that uses them shows
 that a resumed request gets the state that it had, and not that the model computes what it computes on a GPU.
 
 Each module has an ``install``. `patching` makes a stand-in fail when the function that it stands for changes.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 
 import torch
+from sglang.kernels.ops.attention.linear import kda_replayssm_spec_decode
 from sglang.srt.layers.attention.linear.kernels.kda_triton import TritonKDAKernel
 from torch.nn.functional import softplus
 
@@ -14,13 +15,9 @@ from sglang_cpu import linear_attention
 
 def install() -> None:
     assign(TritonKDAKernel, supports_packed_decode=False, supports_fused_chain_verify=False)
-    own_verify = TritonKDAKernel.target_verify
-
-    def verify(kernel, **options):
-        """With ``--enable-linear-replayssm-spec``, SGLang's kernels record and replay the drafts in the interpreter."""
-        return (own_verify if options.get("cache_ring") else _verify)(kernel, **options)
-
-    replace(TritonKDAKernel, extend=_extend, decode=_decode, target_verify=verify)
+    drafts = _Drafts()
+    replace(TritonKDAKernel, extend=_extend, decode=_decode, target_verify=staticmethod(drafts.verify))
+    replace(kda_replayssm_spec_decode, commit_kda_replayssm_spec_all_layers=drafts.commit)
 
 
 class _Tokens:
@@ -66,12 +63,49 @@ def _decode(kernel, q, k, v, a, b, **options):
     return _extend(kernel, q, k, v, a, b, **options)
 
 
-def _verify(_kernel, *, q, k, v, a, b, ssm_states, intermediate_states_buffer, intermediate_state_indices, **options):
-    """A request's state stays as it is. SGLang later commits the state after the last accepted draft."""
-    tokens = _Tokens(q, k, v, a, b, **options)
-    for request, (slot, own) in enumerate(tokens.requests):
-        state = ssm_states[slot].to(torch.float32, copy=True)
-        for number, token in enumerate(own):
+def _verify(*, q, k, v, a, b, ssm_states, **options):
+    """Returns the output, and the states after each draft for each request. The states in the pool stay as they are."""
+    tokens, states = _Tokens(q, k, v, a, b, **options), []
+    for slot, own in tokens.requests:
+        state, after_drafts = ssm_states[slot].to(torch.float32, copy=True), []
+        for token in own:
             tokens.advance(state, token)
-            intermediate_states_buffer[intermediate_state_indices[request], number] = state
-    return tokens.output
+            after_drafts.append(state.clone())
+        states.append(after_drafts)
+    return tokens.output, states
+
+
+class _Drafts:
+    """With ``--enable-linear-replayssm-spec``, a verification records its inputs, and a commit replays some of them.
+
+    SGLang's kernels do both, in Triton's interpreter. Their results must be close to the stand-in's, which then replace
+    them, because only those have the bits of a prefill.
+    """
+
+    def __init__(self) -> None:
+        self._own_verify = TritonKDAKernel.target_verify
+        self._own_commit = kda_replayssm_spec_decode.commit_kda_replayssm_spec_all_layers
+        #: by the address of a layer's states: those of its last verification
+        self._states: dict[int, list[list[torch.Tensor]]] = {}
+
+    def verify(self, **options):
+        output, states = _verify(**options)
+        if options.get("cache_ring"):
+            torch.testing.assert_close(self._own_verify(None, **options), output)
+            self._states[options["ssm_states"].data_ptr()] = states
+        else:  # SGLang copies the state after the last accepted draft from this buffer
+            for row, after_drafts in zip(options["intermediate_state_indices"], states, strict=False):
+                for draft, state in enumerate(after_drafts):
+                    options["intermediate_states_buffer"][row, draft] = state
+        return output
+
+    def commit(self, **options) -> None:
+        self._own_commit(**options)
+        written = [(options["ssm_state_indices"], options["accept_lens"] - 1)]
+        if options["mamba_track_indices"] is not None:  # snapshots for the radix cache
+            written.append((options["mamba_track_indices"], options["mamba_steps_to_track"]))
+        for layer, (slots, drafts) in itertools.product(options["checkpoint_state"], written):
+            for slot, draft, after_drafts in zip(slots, drafts, self._states[layer.data_ptr()], strict=True):
+                if slot >= 0 and draft >= 0:
+                    torch.testing.assert_close(layer[slot], after_drafts[draft])
+                    layer[slot] = after_drafts[draft]
