@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import dataclasses
 import os
 import random
 import sys
@@ -19,6 +20,8 @@ import tempfile
 import time
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -48,6 +51,13 @@ PLACES = 24
 #: enough to keep all replicas saturated for several batches
 BURST_REQUESTS = 160
 TIMEOUT_S = 900.0
+#: With less idle CPU at saturation, the run would measure this machine and not the simulated GPUs. It then begins again
+#: at a pace that is slower by the factor, as long as the slowdown stays within its limit.
+MIN_IDLE_SHARE, SLOWER_FACTOR, MAX_SLOWDOWN = 0.25, 1.5, 64
+
+
+class BusyCpuError(RuntimeError):
+    """A saturated system leaves too little of the CPU idle."""
 
 
 class KevlarOnNodes(Kevlar):
@@ -112,14 +122,21 @@ def workload(seed: int, requests: int, duration_s: float) -> Workload:
     return shared_prefix_workload(chance, requests=requests, duration_s=duration_s, prefixes=1, prefix_len=0, **lengths)
 
 
-def capacity(url: str, seed: int) -> float:
-    return saturated_throughput(
-        asyncio.run(run_in_batches(url, workload(seed, BURST_REQUESTS, 0).specs, BURST_REQUESTS, TIMEOUT_S))
-    )
+def capacity(url: str, seed: int) -> tuple[float, float]:
+    """The saturated tokens per second, and the share of the CPU that was idle meanwhile."""
+    psutil.cpu_percent()
+    streams = asyncio.run(run_in_batches(url, workload(seed, BURST_REQUESTS, 0).specs, BURST_REQUESTS, TIMEOUT_S))
+    return saturated_throughput(streams), 1 - psutil.cpu_percent() / 100
 
 
-def measure(args: argparse.Namespace, hosts: Hosts, values: dict[str, Any]) -> list[Run]:
-    """The baseline's capacity sets the request rate, and its outputs are the reference."""
+def pace_variable(pace: pacing.Pace, args: argparse.Namespace) -> str:
+    """The smaller layout loads its weights in --start-s at any slowdown."""
+    load_s = args.start_s / pace.slowdown / pace.share(1, args.stages - 1, args.stages - 2)
+    return f"{args.paced},slowdown={pace.slowdown:g},load_s={load_s:.4g}"
+
+
+def measure(args: argparse.Namespace, pace: pacing.Pace, hosts: Hosts, values: dict[str, Any]) -> list[Run]:
+    """The baseline's capacity sets the request rate, and its outputs are the reference. Raises BusyCpuError."""
     runs, rate, reference = [], 0.0, []
     flags = [*TINY_MODEL_FLAGS, "--pp-size", str(args.stages), "--sleep-on-idle"]
     # With a fixed microbatch size, a pipeline that has lost a stage also runs fewer requests.
@@ -127,7 +144,7 @@ def measure(args: argparse.Namespace, hosts: Hosts, values: dict[str, Any]) -> l
     flags += args.flags
     for name in (BASELINE, KEVLAR):
         deployment = Deployment(make_model(), 30540, Path(tempfile.mkdtemp(prefix="kevlar-bench-")), flags)
-        os.environ.update({pacing.VARIABLE: args.paced, pacing.REPORT_VARIABLE: str(deployment.log_dir)})
+        os.environ.update({pacing.VARIABLE: pace_variable(pace, args), pacing.REPORT_VARIABLE: str(deployment.log_dir)})
         print(f"{name}: logs in {deployment.log_dir}", flush=True)
         if name == KEVLAR:
             system = KevlarOnNodes(deployment, hosts, args)
@@ -135,19 +152,35 @@ def measure(args: argparse.Namespace, hosts: Hosts, values: dict[str, Any]) -> l
             system = RouterWithoutRepair(deployment, args.router, ["--policy", "round_robin"])
         with contextlib.closing(system):
             system.wait_ready()
-            before = capacity(system.url, 1)
+            system.settle()
+            before, idle_share = capacity(system.url, 1)
+            print(f"At slowdown {pace.slowdown:g}, {idle_share:.0%} of the CPU was idle at saturation.", flush=True)
+            if idle_share < MIN_IDLE_SHARE and not args.quick:
+                raise BusyCpuError(f"only {idle_share:.0%} of the CPU is idle, even at slowdown {pace.slowdown:g}")
             rate = rate or round(args.load * before / OUTPUT_TOKENS, 2)
             load = workload(2, round(rate * args.duration), args.duration)
             seen = asyncio.run(run_load(system, load.specs, load.arrivals, args.kill_at, TIMEOUT_S, TIMEOUT_S))
-            after = capacity(system.url, 3)
+            after, _ = capacity(system.url, 3)
         reference = reference or [record.tokens for record in seen.records]
         runs.append(collect(name, rate, seen.records, reference, seen.began, seen.kill))
-        values[name] = {**runs[-1].to_json(), "capacity": [before, after]}
+        values[name] = {**runs[-1].to_json(), "capacity": [before, after], "idle_share": idle_share}
         if name == KEVLAR:
             values[name]["began_after_s"] = system.began_after_s
         print(f"Saturated: {before:.1f} tokens/s before the loss, {after:.1f} after it, ratio {after / before:.2f}.")
         print(describe_overruns(name, *pacing.count_passes(deployment.log_dir)), flush=True)
     return runs
+
+
+def measure_with_idle_cpu(args: argparse.Namespace, values: dict[str, Any]) -> list[Run]:
+    pace, nodes = pacing.Pace.parse(args.paced), [f"{group}{rank}" for group in "ab" for rank in range(args.stages)]
+    while True:
+        try:
+            with Hosts("front", *nodes) as hosts, hosts["front"].network():
+                return measure(args, pace, hosts, values)
+        except BusyCpuError:
+            pace = dataclasses.replace(pace, slowdown=SLOWER_FACTOR * pace.slowdown)
+            if pace.slowdown > MAX_SLOWDOWN:
+                raise
 
 
 def main() -> None:
@@ -168,14 +201,11 @@ def main() -> None:
         args.stages, args.duration, args.kill_at, args.start_s, args.paced = 2, 15, 3, 1, "slowdown=1"
     pace = pacing.Pace.parse(args.paced)
     slowest_share = pace.share(1, args.stages - 1, args.stages - 2)
-    args.paced += f",load_s={args.start_s / pace.slowdown / slowest_share:.4g}"
     exit_on_sigterm()
     os.environ[keys.ENVIRONMENT] = keys.generate()
     values: dict[str, Any] = {}
-    nodes = [f"{group}{rank}" for group in "ab" for rank in range(args.stages)]
-    keeping = report.keeping("permanent-loss", args, values)
-    with keeping as machine, Hosts("front", *nodes) as hosts, hosts["front"].network():
-        runs = measure(args, hosts, values)
+    with report.keeping("permanent-loss", args, values) as machine:
+        runs = measure_with_idle_cpu(args, values)
     draw(runs, plot := report.RESULTS / "permanent-loss.png")
     ideal = (1 + pace.share(1, args.stages, args.stages - 1) / slowest_share) / 2
     print(f"\n{report.describe(machine)}\n\nSimulated GPUs. Mean / p99:\n\n{table(runs)}\n\n{ratios(runs)}\n")
