@@ -7,8 +7,9 @@ import functools
 import logging
 import os
 import pickle
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
+from unittest.mock import patch
 
 import msgspec
 import torch
@@ -87,7 +88,8 @@ class GroupsEngine(frontend_api.Engine):
         for plugin in cls.plugins:
             plugin.before_launch(server_args)
         manager_class = functools.partial(KevlarTokenizerManager, plan=cls.plan, paths=cls.paths, plugins=cls.plugins)
-        with _already_checked():
+        # `runtime.launcher.prepare` has run this check. It rewrites --lora-paths, and would now reject the result.
+        with patch.object(ServerArgs, "check_server_args", lambda self: None):
             return super()._launch_subprocesses(
                 server_args,
                 init_tokenizer_manager_func=functools.partial(
@@ -137,20 +139,6 @@ class GroupsEngine(frontend_api.Engine):
 
 def _is_on_cpu(tensor: Any) -> bool:
     return isinstance(tensor, torch.Tensor) and tensor.device.type == "cpu"
-
-
-@contextlib.contextmanager
-def _already_checked() -> Iterator[None]:
-    """Skip SGLang's argument check, which `runtime.launcher.prepare` has already run.
-
-    The first check rewrites --lora-paths, and a second check would reject the result.
-    """
-    check = ServerArgs.check_server_args
-    ServerArgs.check_server_args = lambda self: None
-    try:
-        yield
-    finally:
-        ServerArgs.check_server_args = check
 
 
 def _never(*_: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 
-def plain_pool_classes() -> tuple[type, ...]:
+def plain_pool_classes() -> tuple[type[Any], ...]:
     # Imported on use: an SGLang release without these classes still serves, and recomputes KV.
     from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, MLATokenToKVPool
 

@@ -7,9 +7,10 @@ meanwhile, so all KV of the warm-up is written to slot 0, which SGLang never all
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import torch
 from sglang.srt.environ import envs
@@ -47,19 +48,15 @@ def warm_up(scheduler: Scheduler, loop: Callable[[], None]) -> None:
         return
     if scheduler.device == "cuda":
         torch.cuda.synchronize()  # the forward stream does not wait for the scheduler's construction
-    reporter = scheduler.metrics_reporter
-    reporting = reporter.is_stats_logging_rank, reporter.current_scheduler_metrics_enabled
-    reporter.is_stats_logging_rank = reporter.current_scheduler_metrics_enabled = False
     # SGLang would report a leak for a request that uses slot 0 for all its tokens.
     unchecked = envs.SGLANG_ENABLE_STRICT_MEM_CHECK_DURING_BUSY.override(0)
-    try:
+    reporter = scheduler.metrics_reporter
+    with patch.multiple(reporter, is_stats_logging_rank=False, current_scheduler_metrics_enabled=False):
         with unchecked, outputs_discarded(scheduler), _in_first_slot(scheduler.token_to_kv_pool_allocator):
             for tokens in _PROMPT_TOKENS:
                 _run([_request(number, tokens) for number in range(_REQUESTS)], scheduler, loop)
         forget_requests(scheduler)
         scheduler.flush_cache(empty_cache=False)
-    finally:
-        reporter.is_stats_logging_rank, reporter.current_scheduler_metrics_enabled = reporting
 
 
 def _request(number: int, tokens: int) -> Any:
@@ -77,8 +74,7 @@ def _run(messages: Sequence[Any], scheduler: Scheduler, loop: Callable[[], None]
         scheduler.trial = None
 
 
-@contextmanager
-def _in_first_slot(allocator: Any) -> Iterator[None]:
+def _in_first_slot(allocator: Any) -> AbstractContextManager[object]:
     def alloc(size: int, **_: Any) -> torch.Tensor:
         return torch.zeros(size, dtype=torch.int64, device=allocator.device)
 
@@ -88,10 +84,4 @@ def _in_first_slot(allocator: Any) -> Iterator[None]:
     def alloc_decode(seq_lens: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
         return alloc(len(seq_lens))
 
-    replacements = {"alloc": alloc, "alloc_extend": alloc_extend, "alloc_decode": alloc_decode}
-    vars(allocator).update(replacements)
-    try:
-        yield
-    finally:
-        for name in replacements:
-            delattr(allocator, name)
+    return patch.multiple(allocator, alloc=alloc, alloc_extend=alloc_extend, alloc_decode=alloc_decode)
