@@ -7,10 +7,10 @@ trainers and scripts keep working.
 
 from __future__ import annotations
 
-import ipaddress
 import logging
 from typing import Any
 
+from sglang_kevlar.config.addresses import is_loopback
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 
 logger = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ _REMEDY = "Start the server with --admin-api-key KEY, or with --admin-key-option
 def is_required(host: str, args: KevlarArgs) -> bool:
     """Whether admin routes are refused while the server has no admin key. ``host`` is the value of ``--host``."""
     hosts = [host, args.admin_host] if args.admin_port else [host]
-    return not (args.admin_key_optional or all(map(_is_loopback, hosts)))
+    return not (args.admin_key_optional or all(map(is_loopback, hosts)))
 
 
 def install(app: Any, plan: LaunchPlan, server_args: Any, announce: bool) -> None:
@@ -33,10 +33,3 @@ def install(app: Any, plan: LaunchPlan, server_args: Any, announce: bool) -> Non
     in_force = http_api.set_admin_key_rule(is_required(server_args.host, plan.kevlar), refusal)
     if in_force and announce and not server_args.admin_api_key and not plan.kevlar.only_routes:
         logger.warning("Weight updates, pause, adapter loading and other admin routes answer 403. %s", _REMEDY)
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return host == "localhost"
