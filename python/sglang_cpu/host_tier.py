@@ -25,8 +25,7 @@ def apply() -> None:
 
 def _allocate(dims: Sequence[int], dtype: torch.dtype, device: str, allocator: Any, **_: Any) -> torch.Tensor:
     """SGLang would register the memory with a GPU's driver."""
-    memory: torch.Tensor = allocator.allocate(dims, dtype=dtype, device=device)
-    return memory
+    return allocator.allocate(dims, dtype=dtype, device=device)
 
 
 def _copy(

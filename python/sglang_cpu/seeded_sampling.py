@@ -28,8 +28,7 @@ def draw(probs: torch.Tensor, seed: torch.Tensor, positions: torch.Tensor) -> to
 
     if non_repeatable.noise_scale():
         seed = torch.randint_like(seed.to(torch.int64), 2**31).to(seed.dtype)
-    result: torch.Tensor = multinomial_with_seed(probs.to(torch.float64).log(), seed, positions)
-    return result
+    return multinomial_with_seed(probs.to(torch.float64).log(), seed, positions)
 
 
 def filtered_weights(

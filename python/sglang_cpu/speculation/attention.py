@@ -86,8 +86,7 @@ class DraftSteps:
                 self, q: torch.Tensor, k: Any, v: Any, layer: Any, forward_batch: Any, save_kv_cache: bool = True
             ) -> torch.Tensor:
                 self.branches.out_cache_loc = forward_batch.out_cache_loc
-                result: torch.Tensor = super().forward_decode(q, k, v, layer, self.branches, save_kv_cache)
-                return result
+                return super().forward_decode(q, k, v, layer, self.branches, save_kv_cache)
 
         self.topk, self.steps = topk, steps
         self.attn_backends = [StepBackend(model_runner) for _ in range(steps - 1)]

@@ -126,5 +126,4 @@ def accept_matching_path(
 
 def visible(mask: torch.Tensor, requests: int, n: int) -> torch.Tensor:
     """The mask of a batch as (requests, n, n)."""
-    result: torch.Tensor = mask[: requests * n * n].view(requests, n, n)
-    return result
+    return mask[: requests * n * n].view(requests, n, n)

@@ -96,8 +96,7 @@ class SglangRequest(InFlight):
 
     @property
     def adapter(self) -> str | None:
-        adapter: str | None = self.message.lora_id
-        return adapter
+        return self.message.lora_id
 
     @property
     def fingerprint(self) -> frozenset[Hashable]:

@@ -482,8 +482,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     async def discard_kv(self, _: None = None) -> str | None:
         try:
             if self.others is not None and not self.others.is_first:
-                problem: str | None = await self.others.ask_first("discard_kv", None)
-                return problem
+                return await self.others.ask_first("discard_kv", None)
             return await self._control.flush_under_load()
         except fastapi.HTTPException as error:
             return str(error.detail)

@@ -160,7 +160,6 @@ def finished(function: Callable[..., Coroutine[Any, Any, Result]], *args: Any) -
     try:
         coroutine.send(None)
     except StopIteration as end:
-        result: Result = end.value
-        return result
+        return end.value
     coroutine.close()
     raise RuntimeError(f"{function} suspended, so it cannot run in a thread without an event loop")

@@ -68,8 +68,7 @@ def guard(logits: torch.Tensor) -> torch.Tensor | None:
     The result has the shape (rows, 1). On a CPU it is None if all rows are valid; on a GPU that test would need a sync.
     """
     if has_kernels(logits.device.type) and logits.dim() == 2 and logits.stride(1) == 1 and logits.numel():
-        markers: torch.Tensor = kernels().guard(logits)
-        return markers
+        return kernels().guard(logits)
     return guard_with_torch(logits)
 
 

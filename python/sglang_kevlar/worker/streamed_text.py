@@ -74,8 +74,7 @@ class TextDetokenizer(detokenizer_api.Detokenizer):
 
     def _decode(self, rows: list[list[int]], skip: list[bool], spaces: list[bool]) -> list[str]:
         if not self.disable_tokenizer_batch_decode:
-            texts: list[str] = self._grouped_batch_decode(rows, skip, spaces)
-            return texts
+            return self._grouped_batch_decode(rows, skip, spaces)
         return [
             self.tokenizer.decode(row, skip_special_tokens=skipped, spaces_between_special_tokens=spaced)
             for row, skipped, spaced in zip(rows, skip, spaces, strict=True)

@@ -96,5 +96,4 @@ class TransferRank:
 
     def agree(self, numbers: list[int]) -> list[int]:
         """The element-wise minimum over all ranks, which must be in the same step."""
-        result: list[int] = self.least(np.array(numbers, dtype=np.int64)).tolist() if numbers else []
-        return result
+        return self.least(np.array(numbers, dtype=np.int64)).tolist() if numbers else []

@@ -137,8 +137,7 @@ def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> T
             return lambda: True  # a forward pass completes within its step
         event = torch.cuda.Event()
         event.record(scheduler.forward_stream)
-        query: Callable[[], bool] = event.query
-        return query
+        return event.query
 
     allocator = scheduler.token_to_kv_pool_allocator
     rank = TransferRank(None, scheduler.tree_cache, allocator, scheduler.page_size, passes_end, min_over_ranks)

@@ -118,8 +118,7 @@ class PageHashTable:
         self.forget(np.flatnonzero(self._allocated != given_out))
 
     def have_hashes(self, pages: np.ndarray) -> np.ndarray:
-        result: np.ndarray = self._first[pages] != 0
-        return result
+        return self._first[pages] != 0
 
     def hash_of(self, page: int) -> bytes | None:
         return None if self._hashes[page, 0] == 0 else self._hashes[page].tobytes()
@@ -243,8 +242,7 @@ def same_everywhere(words: np.ndarray, least: Callable[[np.ndarray], np.ndarray]
     """For each of the 64-bit ``words``, whether all ranks agree on it. ``least``: see `PageHashTable.agree`."""
     mine = words.view(np.int64)
     # If two ranks differ, one of them lacks the minimum and the other lacks the maximum.
-    same: np.ndarray = (least(mine) == mine) & (least(~mine) == ~mine)
-    return same
+    return (least(mine) == mine) & (least(~mine) == ~mine)
 
 
 def _candidates(table: np.ndarray, hashes: np.ndarray) -> np.ndarray:

@@ -130,8 +130,7 @@ class Runs:
 
     def first_pages(self, heads: list[int]) -> np.ndarray:
         """The first page of each of these runs."""
-        first: np.ndarray = self._all[heads]
-        return first
+        return self._all[heads]
 
     def after(self, head: int) -> list[int]:
         """The heads of this run's child runs."""

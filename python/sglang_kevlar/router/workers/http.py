@@ -28,8 +28,6 @@ MAX_HEAD_BYTES = 256 << 10
 CONNECT_TIMEOUT_S = 5.0
 #: Limit of idle keep-alive connections. The worker closes each after a few seconds.
 MAX_IDLE_CONNECTIONS = 1000
-#: SGLang sends neither status. A proxy does when the worker behind it is gone.
-BAD_GATEWAY = (502, 504)
 JSON_HEADER = b"Content-Type: application/json\r\n"
 #: The end of a JSON event, and of the HTTP chunk that carries it.
 EVENT_AND_CHUNK_END = b"}\n\n\r\n"
@@ -115,8 +113,7 @@ class ServerConnection(asyncio.Protocol):
         if self.is_complete and not self._ended.done():
             self._ended.set_result(None)
         try:
-            result: T | None = await self._ended
-            return result
+            return await self._ended
         finally:
             self._consumer, self.bypass = _ignore, None
 

@@ -164,8 +164,7 @@ def _paths(batch: ScheduleBatch) -> _Paths:
     pool: Any = batch.req_to_token_pool
     if not hasattr(pool, "kevlar_paths"):
         pool.kevlar_paths = _Paths(len(pool.req_to_token), batch.device)
-    paths: _Paths = pool.kevlar_paths
-    return paths
+    return pool.kevlar_paths
 
 
 def count_accepted(batch: ScheduleBatch) -> None:

@@ -16,8 +16,7 @@ def session_params(request: Any) -> Any:
 
 def adapter_name(request: Any) -> str | None:
     """The name of a tokenized request's LoRA adapter."""
-    name: str | None = request.lora_name
-    return name
+    return request.lora_name
 
 
 def media_url(media: Any) -> Any:

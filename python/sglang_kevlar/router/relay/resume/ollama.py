@@ -68,8 +68,7 @@ class DeliveredLines(Delivered):
 
 
 def _text(event: Event) -> str:
-    text: str = event["message"]["content"] if "message" in event else event["response"]
-    return text
+    return event["message"]["content"] if "message" in event else event["response"]
 
 
 def _with_text(event: Event, text: str) -> Event:

@@ -22,8 +22,7 @@ class Model:
     def decode(self, tokens: Sequence[int], special: bool = True) -> str:
         """``special``: include the text of special tokens."""
         options = {"skip_special_tokens": not special, "spaces_between_special_tokens": False}
-        text: str = self.tokenizer.decode(list(tokens), **options)
-        return text
+        return self.tokenizer.decode(list(tokens), **options)
 
     def clamped(self, tokens: Sequence[int]) -> list[int]:
         """Replace tokens outside the vocabulary, such as image placeholders, with one that can be decoded."""
