@@ -61,9 +61,6 @@ class PrefillTime:
         self._totals: tuple[int, int] | None = None
         self._has_compiled = False
 
-    def seconds(self, prefill: Prefill) -> float:
-        return (self.token_s or 1 / DEFAULT_TOKENS_PER_S) * prefill.cost(self.parity_tokens)
-
     def on_prefill(self, prefill: Prefill, seconds: float) -> None:
         if prefill.tokens < MIN_PREFILL_TOKENS or seconds <= 0:
             return

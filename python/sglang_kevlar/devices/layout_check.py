@@ -44,7 +44,7 @@ class LayoutCheck:
         if layout.pp_size != self._plan.pp_size:
             os.environ.pop(_PARTITION_ENVIRONMENT, None)
         argv = [*self._argv, *flags_for(layout, self._sizes), *([] if node is None else node.flags())]
-        server_args = resolve_again(self._plan, argv, node)
+        server_args = resolve_again(self._plan.kevlar, argv, node)
         view = resolving_view(server_args)
         if (decided := Layout(view.tp_size, view.pp_size)) != layout:
             raise LaunchRefusedError(f"with these flags, SGLang would run {decided} instead")

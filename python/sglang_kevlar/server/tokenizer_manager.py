@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import os
 import uuid
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
@@ -82,7 +81,6 @@ from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.worker.messages import HEALTH_PROBE_PREFIX, CloseSessionsReq
 
-logger = logging.getLogger(__name__)
 Json: TypeAlias = dict[str, Any]
 
 #: Control requests without a reply that change no output. They also apply to each frontend, so each one sends them.

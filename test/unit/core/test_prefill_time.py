@@ -16,13 +16,17 @@ def report(tokens: int, seconds: float) -> SimpleNamespace:
     return SimpleNamespace(total_prefill_uncached_tokens=tokens, total_prefill_busy_us=int(seconds * 1e6))
 
 
+def predicted(model: PrefillTime, prefill: Prefill) -> float:
+    return model.token_s * prefill.cost(model.parity_tokens)
+
+
 @pytest.mark.parametrize("parameters", [1.5e9, 8e9, 32e9])
 def test_the_passes_of_a_rank_predict_a_longer_context_although_some_were_delayed(parameters: float) -> None:
     pace, times = Pace(parameters=parameters, weight_bytes=2 * parameters), PassTimes()
     for chunk in range(12):
         times.on_launch("prefill", 2048, 24_576, 0.0, Prefill.of([chunk * 2048], [2048]))
         times.on_result(pace.pass_s([(chunk * 2048, 2048)]) * (1 if chunk % 3 else 5))
-    predicted_s = times.prefill_time.seconds(Prefill.of([0], [100_000]))
+    predicted_s = predicted(times.prefill_time, Prefill.of([0], [100_000]))
     assert predicted_s == pytest.approx(pace.pass_s([(0, 100_000)]), rel=0.05)
 
 
@@ -39,7 +43,7 @@ def test_a_gpu_that_has_become_slower_is_followed_and_small_prefills_do_not_coun
     for seconds in (0.1, *[0.4] * SAMPLES):
         model.on_prefill(Prefill(1000), seconds)
     model.on_prefill(Prefill(10), 1e-6)
-    assert model.seconds(Prefill(1000)) == pytest.approx(0.4)
+    assert predicted(model, Prefill(1000)) == pytest.approx(0.4)
 
 
 def test_load_reports_count_after_the_first_large_prefill_and_not_across_a_restart() -> None:
@@ -49,4 +53,4 @@ def test_load_reports_count_after_the_first_large_prefill_and_not_across_a_resta
     model.on_load_reports([])
     assert not model.token_s
     model.on_load_reports([report(4010, 2.1)])
-    assert model.seconds(Prefill(1000)) == pytest.approx(0.5)
+    assert predicted(model, Prefill(1000)) == pytest.approx(0.5)

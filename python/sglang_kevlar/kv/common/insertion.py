@@ -14,20 +14,19 @@ from sglang_kevlar.upstream.adapter import kv_api
 
 
 def insert_copies(
-    tree: Any, allocator: Any, key: RadixKey, cached: int, unit: int, copy: Callable[[int, torch.Tensor], int]
+    tree: Any, allocator: Any, key: RadixKey, cached: int, copy: Callable[[int, torch.Tensor], int]
 ) -> int:
     """Copy the part of the KV for ``key`` that the radix tree lacks. Returns the number of tokens added.
 
-    All ranks call this in the same step. ``cached`` is the prefix length that the first rank's tree had. KV after that
-    prefix is copied in multiples of ``unit`` tokens. ``copy(start, slots)`` writes the KV from token ``start`` on to
-    ``slots``, and returns the number of tokens written.
+    All ranks call this in the same step. ``cached`` is the prefix length that the first rank's tree had.
+    ``copy(start, slots)`` writes the KV from token ``start`` on to ``slots``, and returns the number of tokens written.
     """
     match = tree.match_prefix(MatchPrefixParams(key=key))
     matched = kv_api.matched_slots(tree, match)
     have = len(matched)
     wanted = len(key) - have
     # Earlier copies in this step may have evicted the cached prefix. What HiCache's host tier has, HiCache loads.
-    if wanted < unit or have < cached or match.host_hit_length >= wanted:
+    if wanted < 1 or have < cached or match.host_hit_length >= wanted:
         return 0
     # SGLang's idle check counts slots, so it must not run between the allocation and the insertion.
     lock = tree.inc_lock_ref(match.last_device_node)
@@ -56,5 +55,4 @@ def cached_slots(tree: Any, key: RadixKey) -> torch.Tensor:
     matched, node, _ = tree.tree_core.match_full_device_prefix(key)
     if not matched:
         return torch.empty(0, dtype=torch.int64)
-    slots: torch.Tensor = tree.tree_core.collect_full_device_indices(node, tree.root_node_handle(key.extra_key))
-    return slots[:matched]
+    return tree.tree_core.collect_full_device_indices(node, tree.root_node_handle(key.extra_key))[:matched]

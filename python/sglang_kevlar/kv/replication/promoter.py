@@ -260,6 +260,6 @@ class Promoter:
             copied = self.checkpoints.insert(key, cached, write, checkpoint)
         else:
             # Even the rest of one block is written, because the next round can only continue after a whole block.
-            copied = insert_copies(self._tree, self._allocator, key, cached, 1, write)
+            copied = insert_copies(self._tree, self._allocator, key, cached, write)
         self._counters.promoted_tokens += copied
         self._counters.promoted_ahead_tokens += copied if promote.ahead else 0

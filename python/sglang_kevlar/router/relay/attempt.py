@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -34,8 +33,6 @@ from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError
 from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
 from sglang_kevlar.server import truncation_mark
 from sglang_kevlar.server.midstream_errors import is_stream
-
-logger = logging.getLogger(__name__)
 
 #: A request that is not streamed shows no first token. It counts as prefilled once its worker answers a poll after
 #: this time. A worker whose scheduler has crashed answers none, but keeps its connections open for some seconds.

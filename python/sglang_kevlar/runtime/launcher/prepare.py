@@ -142,7 +142,7 @@ def prepare(
     # Resolve the flags, and decide what depends on the model and the host.
     _check_model_path(server_args)
     if kevlar.has_only_remote_groups:
-        resolve_here = partial(_resolved_for_group, kevlar, argv, None)
+        resolve_here = partial(resolve_again, kevlar, argv, None)
         _resolve_like_replicas(
             FrontendLaunch(launch_id, kevlar, server_args, _decided(server_args), argv, resolve_here), plugins
         )
@@ -191,12 +191,8 @@ def prepare(
     return plan
 
 
-def resolve_again(plan: LaunchPlan, argv: list[str], node: NodeArgs | None) -> ServerArgs:
+def resolve_again(kevlar: KevlarArgs, argv: list[str], node: NodeArgs | None) -> ServerArgs:
     """Resolve other flags for one group of a launch, as `prepare` would. Raises LaunchRefusedError."""
-    return _resolved_for_group(plan.kevlar, argv, node)
-
-
-def _resolved_for_group(kevlar: KevlarArgs, argv: list[str], node: NodeArgs | None) -> ServerArgs:
     server_args = _parse(argv)
     _turn_off_weight_daemons(server_args)
     _take_over_tokenizer_workers(server_args, kevlar, http=False)
