@@ -20,8 +20,6 @@ class RecoveryMode(StrEnum):
     RECOMPUTED = "continued by recomputation"
     #: As `EXACT`, but SGLang computes the recomputed tokens in another way than it has decoded them.
     APPROXIMATE = "continued, marked approximate"
-    #: The client has no output yet, so another group starts the request again.
-    FROM_START = "run again from its start"
     #: The request ends as it would with SGLang, but with a message that says so.
     ERROR = "ends with a clear error"
 
