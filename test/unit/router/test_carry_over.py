@@ -107,6 +107,14 @@ def test_a_thinking_budget_does_not_matter_after_the_reasoning(params) -> None:
     assert carry_over(params, History([1], [2, 3]), facts(**STRICT)) == (params, "", None)
 
 
+@pytest.mark.parametrize("in_token_mode", [False, True])
+@pytest.mark.parametrize(("is_set", "inexact"), [(True, "--enable-decoder-swa-bounded-replay"), (False, "")])
+def test_a_worker_that_approximates_a_prefill_names_its_flag(in_token_mode: bool, is_set: bool, inexact: str) -> None:
+    worker = facts(enable_decoder_swa_bounded_replay=is_set)
+    rest = carry_over({}, History([1], [2, 3]), worker, in_token_mode=in_token_mode)
+    assert rest.why_approximate.partition(":")[0] == inexact
+
+
 def chat_prefix(route: str, worker: ScriptedWorker, fields: dict[str, Any], *pieces: Piece) -> chat_prompt.ChatPrefix:
     if route == "chat":
         return run_virtual(chat_prompt.continuation(worker, CHAT | fields, pieces, THINK, None))

@@ -102,11 +102,13 @@ def carry_over(
 def inexact_fields(
     fields: Mapping[str, Any], facts: WorkerFacts, is_reasoning: bool = False, in_token_mode: bool = False
 ) -> str:
-    """The names of the fields that only a replay resumes exactly, or an empty string. Tolerates invalid values.
+    """The fields and worker flags with which only a replay is exact, or an empty string. Tolerates invalid values.
 
     ``fields``: those of a request and of its sampling parameters. ``is_reasoning``: see `History`.
     """
     names = request_fields.needing_history(fields.get, facts.info, is_greedy(fields), in_token_mode)
+    if facts.info.get("enable_decoder_swa_bounded_replay"):  # a prefill then approximates what was decoded
+        names.append("--enable-decoder-swa-bounded-replay")
     if is_reasoning and facts.info.get("enable_strict_thinking"):
         if _own_budget(fields) is None and facts.environment is None:
             names.append(f"{_DEFAULT_BUDGET} (if the worker has it)")
