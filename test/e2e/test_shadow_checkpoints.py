@@ -197,13 +197,14 @@ def test_checkpoints_work_in_bf16(models: Path, tmp_path: Path, family: str) -> 
     """A prefill rounds differently from decode steps, so this compares the first new token with a prefix hit's."""
     with serving(models / f"{family}-bf16", tmp_path, "--dtype", "bfloat16") as server:
         prompt = tokens(4 * interval_of(server), 1)
-        hit, promoted = after_a_hit_and_a_promotion(server, prompt, scored_prompt([*prompt, *tokens(40, 2)], 1))
+        hit, promoted = after_a_hit_and_a_promotion(server, prompt, scored_prompt([*prompt, *tokens(15, 2)], 1))
         assert promoted.cached == hit.cached == len(prompt)
         assert largest_difference([hit], [promoted]) <= LOGPROB_TOLERANCE
 
 
 def after_a_hit_and_a_promotion(server: Server, prompt: list[int], follow_up: Case) -> tuple[Answer, Answer]:
-    """``follow_up`` on group 0, which has computed ``prompt``, and then on group 1."""
+    """``follow_up`` on group 0, which has computed ``prompt``, and then on group 1. It must add less than a block, or
+    its first run leaves a later checkpoint."""
     finish_on(server, 0, request(prompt, 30))
     hit = finish_on(server, 0, follow_up)
     return hit, finish_on(server, 1, follow_up)
