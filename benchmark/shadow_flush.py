@@ -81,7 +81,8 @@ def linked_rank(blocks: int, block_bytes: int) -> Iterator[Any]:
         rows: Any = SimpleNamespace(capacity_tokens=blocks // 2 * BLOCK)
         exporter = Exporter(rows, BLOCK, torch.zeros(1, BLOCK), None, sender, 0, counters)
         inheritance = SimpleNamespace(offered=None)
-        yield SimpleNamespace(inheritance=inheritance, exporter=exporter, _sender=sender, store=store, pid=process.pid)
+        parts = {"inheritance": inheritance, "exporter": exporter, "_sender": sender, "store": store}
+        yield SimpleNamespace(_flushed=False, _flushing=True, pid=process.pid, **parts)
 
 
 def polls() -> Iterator[None]:
