@@ -99,8 +99,8 @@ class FaultInjector(Protocol):
 
 def _forget_keys(link: ShadowLink) -> None:
     def free() -> None:
-        while len(keys) > FREED_KEYS:
-            for _ in range(FREED_KEYS):
+        while keys:  # to the last key, or freeing the set would search its whole table
+            for _ in range(min(len(keys), FREED_KEYS)):
                 keys.pop()
             time.sleep(FREE_PAUSE_S)
 
