@@ -166,6 +166,11 @@ class Host:
     def up(self) -> None:
         self._hosts.carrier(self, up=True)
 
+    def limit(self, bytes_per_s: int) -> None:
+        """Limit what this host sends, with a queue of 50 ms."""
+        bucket = "tbf", "rate", f"{bytes_per_s}bps", "burst", "128kb", "latency", "50ms"
+        _run("tc", "-n", self.namespace, "qdisc", "replace", "dev", "eth0", "root", *bucket)
+
 
 class Hosts:
     """Context manager that creates the named hosts.
