@@ -11,6 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sglang_kevlar.kv.replication.link_state import MIN_SATURATED_S, SPEED_MEMORY_S, LinkSpeed, ShadowLink
+from sglang_kevlar.kv.replication.protocol import ShadowCounters
+from sglang_kevlar.kv.replication.status import summary
 
 
 @given(st.integers(1, 40), st.lists(st.integers(-3, 40), max_size=60))
@@ -107,3 +109,10 @@ def test_speed_follows_a_link_that_becomes_slower():
         total += 1000 if second < span else 100
         speed.on_acknowledged(total, second, is_saturated=True)
     assert speed.blocks_per_s == pytest.approx(100, rel=0.01)
+
+
+@pytest.mark.parametrize(("speeds", "slowest"), [((0, 0, 0), None), ((0, 300, 200), 200)])
+def test_status_has_the_speed_of_the_slowest_link_and_says_whether_it_is_the_limit(speeds, slowest):
+    ranks = [ShadowCounters(linked=True, link_bytes_per_s=speed, link_limited=speed == 200) for speed in speeds]
+    status = summary(ranks, len(ranks))
+    assert (status["link_bytes_per_s"], status["link_limited"]) == (slowest, slowest is not None)

@@ -55,6 +55,8 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
         "lag_tokens": max(rank.lag_tokens for rank in ranks),
         "lag_ms": max(rank.lag_ms for rank in every),
         "lag_bytes": sum(rank.lag_tokens * rank.token_bytes for rank in every),
+        "link_limited": linked and any(rank.link_limited for rank in every),
+        "link_bytes_per_s": min((rank.link_bytes_per_s for rank in every if rank.link_bytes_per_s), default=None),
         "shadowed_tokens": min(rank.shadowed_tokens for rank in ranks),
         "sent_tokens": min(rank.sent_tokens for rank in ranks),
         "sent_bytes": sum(rank.sent_bytes for rank in every),
