@@ -33,6 +33,7 @@ TESTED_DRAFTS: dict[str, tuple[str, ...]] = {
     "GLM-5.3-Flash": ("EAGLE",),
     "GigaChat4": ("DFLASH", "EAGLE"),
     "Granite-4.2-30b": (),
+    "Hy4": ("DFLY",),
     "K2-Horizon-375B": (),
     "Kimi-K3": ("DSPARK",),
     "Kimi-K3.1-Pro": ("DFLASH",),

@@ -67,8 +67,8 @@ DEPLOYMENTS = {
     "muse-spark-dflash": Deployment(
         ("Muse-Spark-Open",), tiny.MUSE_SPARK, "DFLASH", "--enable-hierarchical-cache --hicache-ratio 2"
     ),
-    "hy4": Deployment((), tiny.HY4),
-    "hy4-dfly": Deployment((), tiny.HY4, "DFLY"),
+    "hy4": Deployment(("Hy4",), tiny.HY4),
+    "hy4-dfly": Deployment(("Hy4",), tiny.HY4, "DFLY"),
     "minimax": Deployment(("MiniMax-M3.1-Flash",), tiny.MINIMAX),
     "minimax-nvfp4-dspark": Deployment(("MiniMax-M3.1-Flash",), tiny.MINIMAX_NVFP4, "DSPARK"),
     "flint": Deployment(("Flint-40B",), tiny.FLINT),
