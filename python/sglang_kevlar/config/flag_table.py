@@ -671,7 +671,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     dp_aware: Annotated[
         bool,
         Flag(
-            "Also choose the DP rank on external workers that have several (--dp-size): by the rule with which "
+            "Also choose the DP rank on external workers that have several (--dp-size), by the rule with which "
             "cache_aware chooses a worker.",
             relay_mode=True,
         ),
