@@ -56,7 +56,7 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
         "lag_ms": max(rank.lag_ms for rank in every),
         "lag_bytes": sum(rank.lag_tokens * rank.token_bytes for rank in every),
         "link_limited": linked and any(rank.link_limited for rank in every),
-        "link_bytes_per_s": min((rank.link_bytes_per_s for rank in every if rank.link_bytes_per_s), default=None),
+        "link_bytes_per_s": _slowest_link(every),
         "shadowed_tokens": min(rank.shadowed_tokens for rank in ranks),
         "sent_tokens": min(rank.sent_tokens for rank in ranks),
         "sent_bytes": sum(rank.sent_bytes for rank in every),
@@ -72,6 +72,11 @@ def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:
 
 def _are_linked(ranks: list[ShadowCounters], count: int) -> bool:
     return sum(rank.ranks for rank in ranks) == count and all(rank.linked for rank in ranks)
+
+
+def _slowest_link(ranks: list[ShadowCounters]) -> int | None:
+    """None until a rank has measured its link."""
+    return min((rank.link_bytes_per_s for rank in ranks if rank.link_bytes_per_s), default=None)
 
 
 def _coverage(ranks: list[ShadowCounters]) -> float:
