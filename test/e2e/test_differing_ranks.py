@@ -48,8 +48,8 @@ def differing_replicas(models: Path, tmp_path: Path, *flags: str) -> Iterator[Se
 def check_failover_by_recomputation(server: Server) -> None:
     expected = run_all(server, CASES)
     flush(server)
-    streams = start_on(server, 0, CASES, 20)
     status = server.status()
+    streams = start_on(server, 0, CASES, 20)
     server.kill(0)
     answers = streams.answers()
     difference = largest_difference(expected, answers)
