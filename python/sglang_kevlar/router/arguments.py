@@ -80,12 +80,8 @@ def fields_of(values: Mapping[str, Any], prefixed: bool = False) -> dict[str, An
         name = flag.name[2:].replace("-", "_")
         names = (f"router_{name}", name) if prefixed else (name,)
         if (given := next((each for each in names if each in values), None)) is not None:
-            found[flag.field] = _VALUE_PARSERS.get(flag.name, _unchanged)(values[given])
+            found[flag.field] = _VALUE_PARSERS.get(flag.name, lambda same: same)(values[given])
     return found
-
-
-def _unchanged(value: Any) -> Any:
-    return value
 
 
 def _labels(texts: Sequence[str] | Mapping[str, str] | None) -> dict[str, str]:

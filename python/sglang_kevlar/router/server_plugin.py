@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -28,7 +27,7 @@ from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
 from sglang_kevlar.router.workers.discovery.pod_watch import pod_watches
 from sglang_kevlar.router.workers.known_answers import compare_workers
-from sglang_kevlar.router.workers.probe import FirstWorkerProbe, init_info
+from sglang_kevlar.router.workers.probe import FirstWorkerProbe
 from sglang_kevlar.server.failover import MakeHooks
 from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service, StartupWatch
@@ -58,7 +57,8 @@ class RouterPlugin(ServerPlugin):
 
     def startup_watch(self, server_args: ServerArgs) -> StartupWatch | None:
         args = self._plan.kevlar
-        return _FirstWorker(args.worker_urls, args.worker_api_key or server_args.api_key) if args.worker_urls else None
+        key = args.worker_api_key or server_args.api_key
+        return FirstWorkerProbe(args.worker_urls, key) if args.worker_urls else None
 
     def group_source(self, server_args: ServerArgs, on_event: Callable[[Event], None]) -> GroupSource:
         args = self._plan.kevlar
@@ -120,18 +120,3 @@ class RouterPlugin(ServerPlugin):
     async def close(self) -> None:
         if self._compatibility is not None:
             self._compatibility.close()
-
-
-class _FirstWorker:
-    """Waits for the first external worker that responds."""
-
-    def __init__(self, urls: Sequence[str], key: str | None) -> None:
-        self._probe = FirstWorkerProbe(urls, key)
-
-    def poll(self, timeout_s: float) -> Mapping[str, Any] | None:
-        time.sleep(timeout_s)  # the probe runs in a thread
-        info = self._probe.first()
-        return None if info is None else init_info(info)
-
-    def close(self) -> None:
-        self._probe.stop()

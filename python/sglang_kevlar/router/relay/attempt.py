@@ -53,8 +53,6 @@ class RelayContext:
     stalls: StallDetector
     modes: ModeReport
     settings: ResumeSettings
-    #: --max-redirects
-    max_redirects: int
 
 
 class RelayAttempt(ChannelTask):

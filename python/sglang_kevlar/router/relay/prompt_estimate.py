@@ -39,10 +39,11 @@ class PromptEstimate(NamedTuple):
 def estimate(request: Mapping[str, Any]) -> PromptEstimate:
     """``request`` is not validated, so any field may have any type."""
     prompts = [_as_text(value) if name == "tools" else value for name in _PROMPT_FIELDS if (value := request.get(name))]
+    max_new_tokens = output_limit(request) or RESERVE_NEW_TOKENS
     if (ids := _token_ids(prompts)) is not None:
-        return PromptEstimate(len(ids), block_hashes(ids), _max_new_tokens(request))
+        return PromptEstimate(len(ids), block_hashes(ids), max_new_tokens)
     text = "\n".join(_texts(prompts, _MAX_DEPTH)).encode(errors="replace")
-    return PromptEstimate(_count_tokens(text), text_block_hashes(text), _max_new_tokens(request))
+    return PromptEstimate(_count_tokens(text), text_block_hashes(text), max_new_tokens)
 
 
 def _count_tokens(text: bytes) -> int:
@@ -76,10 +77,6 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
     elif isinstance(value, list) and depth and value and not isinstance(value[0], int):
         for each in value:
             yield from _texts(each, depth - 1)
-
-
-def _max_new_tokens(request: Mapping[str, Any]) -> int:
-    return output_limit(request) or RESERVE_NEW_TOKENS
 
 
 def ignores_eos(request: Mapping[str, Any]) -> bool:

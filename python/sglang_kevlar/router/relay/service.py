@@ -86,9 +86,7 @@ class Relay(RequestHooks):
         self.modes = ModeReport(metrics, partial(coverage.coverage, self.settings))
         #: one probe runs at a time, because each does nothing once another one has succeeded
         self._probe_lock = asyncio.Lock()
-        context = RelayContext(
-            failover, events, stalls.latency, stalls.detector, self.modes, self.settings, args.max_redirects
-        )
+        context = RelayContext(failover, events, stalls.latency, stalls.detector, self.modes, self.settings)
         self._make_attempt = partial(RelayAttempt, context)
         #: for a graceful shutdown
         self.responses = RelayedResponses()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from sglang_kevlar.router.shared.stop_patterns import StopPatterns
 
@@ -11,12 +11,28 @@ from sglang_kevlar.router.shared.stop_patterns import StopPatterns
 REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
 #: A character has at most four bytes, and so at most four tokens.
 MAX_TOKENS_PER_CHARACTER = 4
-#: Earlier tokens that are decoded again with new ones, because some decoders treat the first token specially.
-_CONTEXT_TOKENS = 5
+#: Earlier tokens that are decoded again with new ones, as in SGLang: some decoders treat the first token specially.
+CONTEXT_TOKENS = 5
 #: After this many tokens without a complete character, the bytes are treated as invalid text.
 _MAX_SEARCH_TOKENS = 256
 
 Decode = Callable[[Sequence[int]], str]
+SequenceT = TypeVar("SequenceT", str, list[int])
+
+
+def common_start(sequences: Sequence[SequenceT]) -> SequenceT:
+    """``sequences``: at least one."""
+    low, high = min(sequences), max(sequences)
+    return low[: next((at for at, (one, other) in enumerate(zip(low, high)) if one != other), len(low))]  # noqa: B905
+
+
+def overlap(text: str, string: str) -> int:
+    """The length of the longest end of ``text`` that is a proper prefix of ``string``."""
+    tail = text[max(0, len(text) - len(string) + 1) :]
+    at = tail.find(string[0])
+    while at >= 0 and not string.startswith(tail[at:]):
+        at = tail.find(string[0], at + 1)
+    return 0 if at < 0 else len(tail) - at
 
 
 def complete(tokens: Sequence[int], decode: Decode) -> int:
@@ -76,7 +92,7 @@ class ResumedDecoder:
     def __init__(self, tokens: Sequence[int], end: int, decode: Decode) -> None:
         """``tokens``: all existing tokens. ``end``: the length of their prefix that ends with a complete character."""
         self._decode = decode
-        begin = _character_begin(tokens, max(0, end - _CONTEXT_TOKENS), decode)
+        begin = _character_begin(tokens, max(0, end - CONTEXT_TOKENS), decode)
         self._tokens = list(tokens[begin:])
         self._decoded = end - begin
 
@@ -100,6 +116,6 @@ class ResumedDecoder:
         new = self._decode(self._tokens)[len(before) :]
         if reason is None and new.endswith(REPLACEMENT_CHARACTER):
             return ""
-        del self._tokens[: _character_begin(self._tokens, max(0, self._decoded - _CONTEXT_TOKENS), self._decode)]
+        del self._tokens[: _character_begin(self._tokens, max(0, self._decoded - CONTEXT_TOKENS), self._decode)]
         self._decoded = len(self._tokens)
         return new.partition(matched)[0] if isinstance(matched, str) and matched else new

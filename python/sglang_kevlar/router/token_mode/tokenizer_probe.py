@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import closing
 from importlib.metadata import version
 from typing import Any
 
@@ -67,8 +68,7 @@ def of_application(app: Any) -> Tokenize:
 
 
 def _fields_here(app: Any) -> Fields:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # SGLang's application has several endpoints with one name
+    with warnings.catch_warnings(action="ignore"):  # SGLang's application has several endpoints with one name
         return fields_of(app.openapi())
 
 
@@ -90,8 +90,7 @@ async def with_server(unread: Unparsed, app: Any, server: WorkerAddress) -> tupl
         tokens = response.get("tokens") if status == 200 and isinstance(response, dict) else None
         return tokens if isinstance(tokens, list) else None
 
-    http = WorkerHttp(server.url, server.key)
-    try:
+    with closing(WorkerHttp(server.url, server.key)) as http:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             unread = await compare(unread, of_application(app), theirs)
             _, load = await http.ask("/v1/loads?include=core")
@@ -100,5 +99,3 @@ async def with_server(unread: Unparsed, app: Any, server: WorkerAddress) -> tupl
             _, schema = await http.ask("/openapi.json")
         known = fields_of(schema)
         return unread, only_theirs(_fields_here(app), known) if known else {}
-    finally:
-        http.close()

@@ -13,6 +13,7 @@ import re
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeAlias
@@ -130,12 +131,13 @@ class FirstWorkerProbe:
         """
         return self._found.result()
 
-    def first(self) -> ServerInfo | None:
-        """The first worker's info, if the probe has already succeeded."""
+    def poll(self, timeout_s: float) -> Mapping[str, Any] | None:
+        """The first worker's `init_info`, if the probe has succeeded by then (`server.plugin.StartupWatch`)."""
+        time.sleep(timeout_s)  # the probe runs in a thread
         found = self._found.done() and self._found.exception() is None
-        return next(iter(self._found.result().values())) if found else None
+        return init_info(next(iter(self._found.result().values()))) if found else None
 
-    def stop(self) -> None:
+    def close(self) -> None:
         self._stopped = True
 
     def _run(self) -> None:

@@ -299,9 +299,7 @@ class ExternalWorkers(GroupSource):
                 for watch in done:
                     self.act(self.table.ends(g, lifecycle.epoch, watch.result(), clock.monotonic()))
         finally:
-            for watch in watches:
-                watch.cancel()
-            for task in subscriptions:
+            for task in (*watches, *subscriptions):
                 task.cancel()
             _stop_probe(state)
         if lifecycle.kill is not None:  # the worker is alive, but was fenced
@@ -395,10 +393,10 @@ class ExternalWorkers(GroupSource):
         waiting = sum(load.prefill_backlog for load in channel.loads)
         # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
         # clients' prompts are unknown.
-        longest = max(channel.prompts, default=0)
+        longest = max(channel.prompt_tokens.values(), default=0)
         if g.lifecycle.foreign_requests:
             longest = channel.server.info.get("max_req_input_len") or waiting
-        prompts = min(max(waiting, sum(channel.prompts)), longest + PREFILL_BATCH_TOKENS)
+        prompts = min(max(waiting, sum(channel.prompt_tokens.values())), longest + PREFILL_BATCH_TOKENS)
         return WorkerPoll(
             channel.running - len(channel.paused),
             channel.tokens,

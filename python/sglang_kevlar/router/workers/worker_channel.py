@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -135,11 +135,6 @@ class WorkerChannel(QueuedChannel):
     @property
     def running(self) -> int:
         return len(self._runs)
-
-    @property
-    def prompts(self) -> Collection[int]:
-        """Tokens to prefill for each request that has produced no output yet."""
-        return self.prompt_tokens.values()
 
     def set_loads(self, report: Any) -> None:
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from sglang_kevlar.router.relay.resume.tool_parsers import Others, Strings, ToolParser
 from sglang_kevlar.router.shared.errors import CannotResumeError
+from sglang_kevlar.router.shared.text import common_start
 
 #: Stand-ins for the key and the value of two string arguments, from whose rendering `argument_pattern` learns.
 SAMPLE_ARGUMENTS = {"k1846203957": "7351902846", "k2937465018": "8462013957"}
@@ -55,16 +56,12 @@ def argument_pattern(rendering: str) -> re.Pattern[str] | None:
     if to_value.endswith(('"', "'")):
         return None
     between = between.partition(other_key)[0]
-    opening = _common_start(before[::-1], between[::-1])[::-1]
-    closing = _common_start(between, after.replace(other_key, key))
+    opening = common_start([before[::-1], between[::-1]])[::-1]
+    closing = common_start([between, after.replace(other_key, key)])
     opening, closing = opening[max(opening.find("<"), 0) :], closing[: closing.rfind(">") + 1 or None]
     # Whitespace beside the value is exact, because any more of it belongs to the value.
     opening, to_value, closing = (_spaced(text).replace(key, "(?P=key)") for text in (opening, to_value, closing))
     return re.compile(rf'{opening}(?P<key>[^<>"/\n]+?){to_value}(?P<text>.*?)(?={closing})', re.DOTALL)
-
-
-def _common_start(one: str, other: str) -> str:
-    return one[: next((at for at, pair in enumerate(zip(one, other, strict=False)) if len({*pair}) > 1), len(other))]
 
 
 def _spaced(text: str) -> str:

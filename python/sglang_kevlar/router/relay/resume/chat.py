@@ -50,23 +50,8 @@ class ChatStream(RelayedStream):
         return "field" if chat_request.lost_parameter(self.request) else "replay" if self._needs_luck else None
 
     @property
-    def is_verbatim(self) -> bool:
-        return self._hold is None
-
-    def forward(self, events: bytes) -> bytes:
-        if self._hold is not None and not (events := self._hold.release(events)):
-            return events
-        self.transcript.append(events)
-        return events
-
-    @property
     def is_complete(self) -> bool:
         return _ends_stream(self.transcript.last)
-
-    def close(self) -> None:
-        if self._hold is not None:
-            self._hold.discard()
-        super().close()
 
     async def resume(self, worker: Worker, client: Client) -> None:
         def write(event: Event) -> bool:
@@ -74,8 +59,7 @@ class ChatStream(RelayedStream):
                 client.write(events)
             return bool(events)
 
-        if self._hold is not None:
-            self._hold.discard()
+        self.discard_held()
         if parameter := chat_request.lost_parameter(self.request):
             raise CannotResumeError(f"{parameter}: its state was lost with the worker")
         history = await read_history(self.transcript, int(self.request.get("n") or 1))

@@ -21,7 +21,7 @@ from sglang_kevlar.router.relay.resume.partial_json import JsonReplayFilter
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError, ReplayFilter
 from sglang_kevlar.router.relay.resume.sampling import Stops
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
-from sglang_kevlar.router.relay.resume.usage import wants_continuous_usage, with_counts
+from sglang_kevlar.router.relay.resume.usage import reasoning_count, wants_continuous_usage, with_counts
 
 Event = dict[str, Any]
 
@@ -261,7 +261,7 @@ def whole_usage(usage: Event, prefix: ChatPrefix) -> Event:
     reasoning = prefix.reasoning_tokens
     if reasoning is None:
         # SGLang 0.5 counts one reasoning token in an empty response.
-        reasoning = min(_reasoning_tokens(usage), usage["completion_tokens"])
+        reasoning = min(reasoning_count(usage), usage["completion_tokens"])
         reasoning += prefix.completion_tokens if reasoning or prefix.last_kind == REASONING else 0
     prompt = usage["prompt_tokens"] - prefix.tokens
     completion = usage["completion_tokens"] + prefix.completion_tokens
@@ -274,13 +274,7 @@ def whole_usage(usage: Event, prefix: ChatPrefix) -> Event:
 def total_usage(usages: Sequence[Event]) -> Event:
     """The usage of a response whose choices were requested one by one."""
     completion = sum(usage["completion_tokens"] for usage in usages)
-    return _with_reasoning_counts(
-        usages[0], usages[0]["prompt_tokens"], completion, sum(map(_reasoning_tokens, usages))
-    )
-
-
-def _reasoning_tokens(usage: Event) -> int:
-    return usage.get("reasoning_tokens") or (usage.get("completion_tokens_details") or {}).get("reasoning_tokens") or 0
+    return _with_reasoning_counts(usages[0], usages[0]["prompt_tokens"], completion, sum(map(reasoning_count, usages)))
 
 
 def _with_reasoning_counts(usage: Event, prompt: int, completion: int, reasoning: int) -> Event:

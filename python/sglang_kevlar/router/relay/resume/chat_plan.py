@@ -65,17 +65,6 @@ def continues_by_chat_route(request: Request, facts: ServerFacts, settings: Resu
     return knows_markers and may_continue(request, facts, settings)
 
 
-def may_continue_by_generate(request: Request, facts: ServerFacts, settings: ResumeSettings) -> bool:
-    """That also takes an `OutputFormat`, which a resume learns if the probe has not."""
-    return (
-        may_continue(request, facts, settings)
-        and facts.info.get("frontend") != "rust"  # which has no routes for its parsers
-        and chat_request.has_only_text(request)
-        and not (request.get("logprobs") or request.get("continue_final_message"))
-        and (chat_request.value_schema(request) is not None or not chat_request.has_response_format(request))
-    )
-
-
 class Place(Enum):
     """Where a stream is cut."""
 
@@ -110,7 +99,15 @@ class _Chat:
         return continues_by_chat_route(self.request, self.facts, self.settings)
 
     def may_use_generate(self) -> bool:
-        return may_continue_by_generate(self.request, self.facts, self.settings)
+        """That also takes an `OutputFormat`, which a resume learns if the probe has not."""
+        request = self.request
+        return (
+            may_continue(request, self.facts, self.settings)
+            and self.facts.info.get("frontend") != "rust"  # which has no routes for its parsers
+            and chat_request.has_only_text(request)
+            and not (request.get("logprobs") or request.get("continue_final_message"))
+            and (chat_request.value_schema(request) is not None or not chat_request.has_response_format(request))
+        )
 
     def may_pin(self) -> bool:
         needs_whole_response = chat_request.needs_whole_response(self.request, self.facts)

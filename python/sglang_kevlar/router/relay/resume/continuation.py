@@ -23,10 +23,8 @@ from sglang_kevlar.router.relay.resume.stream import (
     WorkerRefusedError,
 )
 from sglang_kevlar.router.shared.carry_over import History, carry_over, inexact_fields, thinking_budget
-from sglang_kevlar.router.shared.text import REPLACEMENT_CHARACTER, StopRegexes
+from sglang_kevlar.router.shared.text import CONTEXT_TOKENS, REPLACEMENT_CHARACTER, StopRegexes
 
-#: Earlier tokens that are decoded with new ones, as in SGLang: some decoders treat the first token specially.
-_CONTEXT_TOKENS = 5
 #: The lengths of successive bridges. A fixed length could miss every boundary in a run of equally long characters.
 _BRIDGE_TOKENS = (1, 2, 3, 5, 7)
 #: A worker notices the end of reasoning only if it generates the whole marker, which has at most this many tokens.
@@ -226,7 +224,7 @@ class Continuation:
 
     async def _text_of(self, tokens: list[int]) -> str:
         start, text = self._anchor if self._anchor[0] <= len(tokens) else (0, "")
-        context = [*(await self._prompt_ids())[-_CONTEXT_TOKENS:], *tokens[:start]][-_CONTEXT_TOKENS:]
+        context = [*(await self._prompt_ids())[-CONTEXT_TOKENS:], *tokens[:start]][-CONTEXT_TOKENS:]
         before, after = await self._decode([context, context + tokens[start:]])
         return text + after[len(before) :]
 

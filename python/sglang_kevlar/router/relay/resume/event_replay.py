@@ -107,10 +107,9 @@ class TypedEventStream(RelayedStream):
         return bool(facts.info.get("enable_deterministic_inference"))
 
     def forward(self, events: bytes) -> bytes:
-        self.transcript.append(events)
         if not self._has_output:
             self._has_output = self.output_event.search(events) is not None
-        return events
+        return super().forward(events)
 
     @property
     def has_tokens(self) -> bool:

@@ -16,6 +16,7 @@ from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
 from sglang_kevlar.router.relay.resume.output_format import START, OutputFormat
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings, Worker, WorkerRefusedError
 from sglang_kevlar.router.relay.resume.template_turns import ANY_CALL, STAND_INS, TemplateTurns
+from sglang_kevlar.router.shared.text import common_start
 
 COMMON_MARKERS = (
     ("<think>", "</think>"),
@@ -199,7 +200,7 @@ class _FormatProbe:
     async def _shared_with_prompt(self) -> str:
         """Of a turn with only a call. By tokens, because markers such as <think> and <tool_call> begin alike."""
         turn, prompt = await self._turns.turn([], [ANY_CALL]), await self._turns.prompt()
-        return await self._turns.text_of(template_turns.common_start([turn, prompt]))
+        return await self._turns.text_of(common_start([turn, prompt]))
 
     async def _control_tokens(self) -> dict[str, int]:
         """The special tokens of the renderings, which the detokenizer leaves out on request."""

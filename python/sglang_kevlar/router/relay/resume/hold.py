@@ -20,7 +20,7 @@ _CLOSING_EVENTS = re.compile(rb"(?:event: (?:content_block_stop|response\.[\w.]+
 class EventHold:
     """Holds one event and all later ones. Beyond `MAX_HELD_BYTES` or the budget, they are streamed after all."""
 
-    def __init__(self, budget: TranscriptBudget, starts: Sequence[bytes], is_last: Callable[[bytes], bool]) -> None:
+    def __init__(self, budget: TranscriptBudget, starts: Sequence[bytes], is_last: Callable[[bytes], object]) -> None:
         """``starts``: patterns of the first event to hold. ``is_last``: whether some events end the stream."""
         self._budget, self._is_last = budget, is_last
         self._start = re.compile(b"|".join(starts))

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, Piece
 from sglang_kevlar.router.relay.resume.output_format import OutputFormat
+from sglang_kevlar.router.shared.text import overlap
 
 
 class RawOutput:
@@ -30,9 +31,10 @@ class RawOutput:
                 return
             heads = self._output.heads(self.kind, self._has_tools)
             marker = min((at for head in heads if (at := self.held.find(head)) >= 0), default=None)
-            yield from self._release(_start_of_partial(self.held, heads) if marker is None else marker)
-            if marker is None:
+            if marker is None:  # the end of the text may still become one
+                yield from self._release(len(self.held) - max(overlap(self.held, head) for head in heads))
                 return
+            yield from self._release(marker)
             if self.kind == REASONING and (end := self._output.end_of_reasoning.match(self.held)):
                 self.kind, self.held = CONTENT, self.held[end.end() :]
                 continue
@@ -54,9 +56,3 @@ class RawOutput:
         text, self.held = self.held[:length], self.held[length:]
         if text:
             yield Piece(self.kind, text)
-
-
-def _start_of_partial(text: str, heads: tuple[str, ...]) -> int:
-    """Where the end of ``text`` begins that may become one of ``heads``."""
-    starts = range(max(0, len(text) - max(map(len, heads))), len(text))
-    return next((at for at in starts if any(head.startswith(text[at:]) for head in heads)), len(text))

@@ -12,6 +12,7 @@ from sglang_kevlar.router.relay.resume.event_replay import Event
 from sglang_kevlar.router.relay.resume.partial_json import JsonPrefix, open_string
 from sglang_kevlar.router.relay.resume.responses_as_chat import CUSTOM_INPUT, pack_reasoning
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
+from sglang_kevlar.router.relay.resume.usage import reasoning_count
 from sglang_kevlar.router.relay.resume.via_chat import ChatTranslator, DeliveredOutput
 
 _CHAT_FIELDS = {"reasoning": REASONING, "message": CONTENT}
@@ -91,14 +92,11 @@ class ResponseEvents(ChatTranslator):
     def finish(self, reason: str, usage: Event, mark: Event) -> Iterator[Event]:
         yield from self._close_item()
         cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
-        details = usage.get("completion_tokens_details") or {}
         counts = {
             "input_tokens": usage["prompt_tokens"],
             "input_tokens_details": {"cached_tokens": cached, "cache_write_tokens": 0},
             "output_tokens": usage["completion_tokens"],
-            "output_tokens_details": {
-                "reasoning_tokens": usage.get("reasoning_tokens") or details.get("reasoning_tokens") or 0
-            },
+            "output_tokens_details": {"reasoning_tokens": reasoning_count(usage)},
             "total_tokens": usage["total_tokens"],
         }
         last_call = max((at for at, item in enumerate(self._items) if "call_id" in item), default=0)

@@ -12,6 +12,7 @@ from typing import Any
 
 from sglang_kevlar.router.shared.carry_over import is_greedy as is_greedy
 from sglang_kevlar.router.shared.stop_patterns import StopPatterns
+from sglang_kevlar.router.shared.text import overlap
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 #: From 1.0 on, the seeds of a request's ``n`` samples are this far apart.
@@ -58,7 +59,7 @@ class Stops:
 
     def partial_length(self, text: str) -> int:
         """How many characters at the end of ``text`` may be the beginning of a stop string."""
-        return max((_overlap(text, string) for string in self.strings), default=0)
+        return max((overlap(text, string) for string in self.strings), default=0)
 
     def match(self, text: str, checked: int) -> str | None:
         """The stop string or pattern that ends ``text``, whose first ``checked`` characters did not stop it."""
@@ -77,12 +78,3 @@ class Stops:
 
 def _as_list(value: str | Sequence[str] | None) -> list[str]:
     return [one for one in ([value] if isinstance(value, str) else value or ()) if one]
-
-
-def _overlap(text: str, string: str) -> int:
-    """The length of the longest end of ``text`` that is a proper prefix of ``string``."""
-    tail = text[max(0, len(text) - len(string) + 1) :]
-    at = tail.find(string[0])
-    while at >= 0 and not string.startswith(tail[at:]):
-        at = tail.find(string[0], at + 1)
-    return 0 if at < 0 else len(tail) - at

@@ -10,6 +10,7 @@ import msgspec
 
 from sglang_kevlar.router.relay.resume.transcript import Transcript
 from sglang_kevlar.router.shared.errors import CannotResumeError
+from sglang_kevlar.router.workers.http import parsed
 
 DONE = b"data: [DONE]\n\n"
 
@@ -22,11 +23,7 @@ def decode(events: bytes) -> Iterator[dict[str, Any] | None]:
         if (data := line[5:].strip()) == b"[DONE]":
             yield None
             continue
-        try:
-            event = msgspec.json.decode(data)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            event = None
-        if not isinstance(event, dict):
+        if not isinstance(event := parsed(data), dict):
             raise CannotResumeError("a worker sent an event that is not a JSON object")
         yield event
 

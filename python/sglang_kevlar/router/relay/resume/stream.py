@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
+from sglang_kevlar.router.relay.resume.hold import EventHold
 from sglang_kevlar.router.relay.resume.output_format import OutputFormat
 from sglang_kevlar.router.relay.resume.transcript import Transcript, TranscriptBudget
 from sglang_kevlar.router.shared.errors import CannotResumeError as CannotResumeError
@@ -128,6 +129,9 @@ class RelayedStream(ABC):
         #: the body of the first attempt
         self.first_body = body
         self.transcript = Transcript(settings.budget)
+        self._facts = facts
+        #: None unless a part of the response is held back
+        self._hold: EventHold | None = None
 
     @staticmethod
     @abstractmethod
@@ -146,13 +150,15 @@ class RelayedStream(ABC):
 
         This runs once per token, so it must not parse the events.
         """
+        if self._hold is not None and not (events := self._hold.release(events)):
+            return events
         self.transcript.append(events)
         return events
 
     @property
     def is_verbatim(self) -> bool:
         """Whether `forward` always returns its argument. The relay may then send events before it records them."""
-        return True
+        return self._hold is None
 
     @property
     def has_tokens(self) -> bool:
@@ -182,5 +188,10 @@ class RelayedStream(ABC):
         worker.
         """
 
+    def discard_held(self) -> None:
+        if self._hold is not None:
+            self._hold.discard()
+
     def close(self) -> None:
+        self.discard_held()
         self.transcript.close()

@@ -9,15 +9,14 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from sglang_kevlar.router.relay.resume import worker_text
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, DeliveredCall
 from sglang_kevlar.router.relay.resume.output_format import START, OutputFormat
 from sglang_kevlar.router.relay.resume.partial_json import JsonPrefix
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, Worker, WorkerRefusedError
-
-SequenceT = TypeVar("SequenceT", str, list[int])
+from sglang_kevlar.router.shared.text import common_start
 
 STAND_INS = {REASONING: "4829105736", CONTENT: "6073519482"}
 _QUESTION, TOOL_RESULT = "5917340268", "3160958472"
@@ -28,12 +27,6 @@ _ANY_SCHEMA = {"type": "object", "properties": {"a": {"type": "integer"}}}
 ANY_TOOL = {"type": "function", "function": {"name": ANY_CALL.name, "description": ".", "parameters": _ANY_SCHEMA}}
 _ID_START = "call"
 _OPTIONS = ("chat_template_kwargs", "reasoning_effort", "thinking", "separate_reasoning")
-
-
-def common_start(sequences: Sequence[SequenceT]) -> SequenceT:
-    """``sequences``: at least one."""
-    low, high = min(sequences), max(sequences)
-    return low[: next((at for at, (one, other) in enumerate(zip(low, high)) if one != other), len(low))]  # noqa: B905
 
 
 def options_of(request: Mapping[str, Any]) -> dict[str, Any]:

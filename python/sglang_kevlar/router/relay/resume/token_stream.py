@@ -52,13 +52,8 @@ def params_of_sample(params: Json, sample: int, facts: ServerFacts, seed_field: 
 class TokenStream(RelayedStream):
     """Parses the recorded events at the first failure. From then on the choices hold what the client has."""
 
-    def __init__(
-        self, path: str, body: bytes, request: dict[str, Any], facts: ServerFacts, settings: ResumeSettings
-    ) -> None:
-        super().__init__(path, body, request, facts, settings)
-        self._facts = facts
-        self._choices: list[Choice] | None = None
-        self._is_done = False
+    _choices: list[Choice] | None = None
+    _is_done = False
 
     @abstractmethod
     def _lost_parameter(self) -> str:

@@ -20,6 +20,10 @@ def wants_continuous_usage(request: Mapping[str, Any]) -> bool:
     return bool(_stream_option(request, "continuous_usage_stats"))
 
 
+def reasoning_count(usage: Mapping[str, Any]) -> int:
+    return usage.get("reasoning_tokens") or (usage.get("completion_tokens_details") or {}).get("reasoning_tokens") or 0
+
+
 def with_counts(usage: Mapping[str, Any], prompt_tokens: int, completion_tokens: int) -> dict[str, Any]:
     counts = {"prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens}
     return {**usage, **counts, "total_tokens": prompt_tokens + completion_tokens}

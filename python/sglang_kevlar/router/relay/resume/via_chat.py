@@ -122,8 +122,7 @@ class ChatLikeStream(TypedEventStream):
         super().__init__(path, body, request, facts, settings)
         held = [self.call_start] if settings.holds_tool_calls and request.get("tools") else []
         held += [self.text_start] if settings.holds_structured_output and self.has_output_format() else []
-        is_last = self.last_event.search
-        self._hold = EventHold(settings.budget, held, lambda events: bool(is_last(events))) if held else None
+        self._hold = EventHold(settings.budget, held, self.last_event.search) if held else None
         self._progress = ChatProgress()
 
     @abstractmethod
@@ -142,24 +141,6 @@ class ChatLikeStream(TypedEventStream):
         except (UntranslatableError, AttributeError, LookupError, TypeError, ValueError):  # it is not validated
             return "replay"
         return "replay" if chat_plan.needs_luck(chat, facts, self.settings) else None
-
-    @property
-    def is_verbatim(self) -> bool:
-        return self._hold is None
-
-    def forward(self, events: bytes) -> bytes:
-        if self._hold is None:
-            return super().forward(events)
-        self._has_output = self._has_output or self.output_event.search(events) is not None
-        return (events := self._hold.release(events)) and super().forward(events)
-
-    def discard_held(self) -> None:
-        if self._hold is not None:
-            self._hold.discard()
-
-    def close(self) -> None:
-        self.discard_held()
-        super().close()
 
     async def chats_by_prompt(self, worker: Worker, chats: Iterable[Event]) -> ChatsByPrompt:
         """Those of ``chats``, which come from `chat_requests`, that the worker can continue."""

@@ -85,7 +85,7 @@ def asked(
     ``original``: the client's request, or None. It has the media as the client sent them.
     """
     generates = isinstance(message, TokenizedGenerateReqInput)
-    route, known = ("/generate", _names(GenerateReqInput)) if generates else ("/encode", _names(EmbeddingReqInput))
+    route, request_type = ("/generate", GenerateReqInput) if generates else ("/encode", EmbeddingReqInput)
     body: dict[str, Any] = {}
     kind: type = type(message)
     for name, default in _defaults(kind).items():
@@ -99,7 +99,7 @@ def asked(
             or value in _OMITTED_VALUES.get(name, ())
         ):
             continue
-        if name not in known or name in _NOT_SENT:
+        if name not in request_type.__dataclass_fields__ or name in _NOT_SENT:
             _refuse(name)
         body[name] = msgspec.to_builtins(value)
     if message.lora_id is not None:
@@ -176,11 +176,6 @@ def _unwrapped(value: Any) -> Any:
         if more is not None and name not in _NO_EFFECT:
             _refuse(name)
     return url
-
-
-@cache
-def _names(kind: type) -> frozenset[str]:
-    return frozenset(kind.__dataclass_fields__)  # type: ignore[attr-defined]
 
 
 @cache

@@ -20,8 +20,6 @@ from sglang_kevlar.worker.messages import resume_of
 
 #: The logprob lists in ``meta_info``, without the prefixes "output_" and "input_".
 LOGPROBS = ("token_logprobs", "top_logprobs", "token_ids_logprobs")
-#: Prompt tokens that are decoded with the response, as in SGLang: some decoders treat the first token specially.
-_CONTEXT_TOKENS = 5
 
 
 class DivergedError(Exception):
@@ -81,7 +79,7 @@ class WorkerResponse:
         self._is_text_only = message.stream and not self._logprobs_wanted and not params.stop_regex_strs
         #: Whether the fast path applies: the stream is text-only, and nothing is buffered here.
         self._fast_path = False
-        self._context = model.clamped((message.input_ids or ())[-_CONTEXT_TOKENS:])
+        self._context = model.clamped((message.input_ids or ())[-text.CONTEXT_TOKENS :])
 
     def begin(self, segment: Segment) -> None:
         """Start a new segment."""

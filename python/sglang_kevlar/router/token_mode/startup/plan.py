@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from importlib import resources
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -17,7 +17,7 @@ from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.given_flags import value
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.router.token_mode.startup import worker_flags
-from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, init_info
+from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, served_name
 from sglang_kevlar.runtime.launcher.plugins import Parse
 
 if TYPE_CHECKING:
@@ -29,23 +29,12 @@ logger = logging.getLogger(__name__)
 _PLACEHOLDER_MODEL = resources.files("sglang_kevlar").joinpath("demo", "model")
 
 
-class Frontend(msgspec.Struct, frozen=True):
-    """How a frontend starts in front of external workers."""
-
-    argv: list[str]
-    unread: Unparsed
-    init_info: dict[str, int | str]
-    #: see `worker_flags.Chosen`
-    settings: dict[str, Any]
-    has_own_limits: bool
-
-
 def as_router(argv: Sequence[str], parse: Parse) -> ServerArgs:
     """Parse the operator's flags while the model is still unknown."""
     return parse([*argv, f"--model-path={_PLACEHOLDER_MODEL}"], False)
 
 
-def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], parse: Parse) -> Frontend:
+def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], parse: Parse) -> worker_flags.Frontend:
     """``first`` waits for the first worker. ``argv``: the operator's flags for SGLang. Raises LaunchRefusedError."""
     from sglang.srt.server_args import ServerArgs
 
@@ -63,12 +52,8 @@ def decide(first: Callable[[], Mapping[str, ServerInfo]], argv: Sequence[str], p
         used, unread = _read(used, unread, parse, info, own_template=value(argv, "--chat-template") is not None)
     if unread.all:
         operators = worker_flags.of_operator(as_router(argv, parse))
-        used = [
-            *operators,
-            f"--model-path={_PLACEHOLDER_MODEL}",
-            f"--served-model-name={info.get('served_model_name') or info['model_path']}",
-        ]
-    return Frontend(used, unread, init_info(info), chosen.settings, chosen.has_own_limits)
+        used = [*operators, f"--model-path={_PLACEHOLDER_MODEL}", f"--served-model-name={served_name(info)}"]
+    return msgspec.structs.replace(chosen, argv=used, unread=unread)
 
 
 def _read(

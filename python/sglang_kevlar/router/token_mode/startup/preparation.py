@@ -12,6 +12,7 @@ from sglang_kevlar.config.address_flags import usable_key
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.router.token_mode.startup import plan as frontend_plan
+from sglang_kevlar.router.token_mode.startup.worker_flags import Frontend
 from sglang_kevlar.router.workers import probe, tls
 from sglang_kevlar.router.workers.discovery.kubernetes_api import why_not_in_cluster
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, Parse, PreparationPlugin, ResolvedLaunch
@@ -26,7 +27,7 @@ class RouterPreparation(PreparationPlugin):
         #: None unless a launch that only routes has --worker-urls
         self._probe: probe.FirstWorkerProbe | None = None
         #: set by `choose_argv` for a launch that only routes
-        self._frontend: frontend_plan.Frontend | None = None
+        self._frontend: Frontend | None = None
 
     def check_flags(self, kevlar: KevlarArgs, request: LaunchRequest) -> None:
         key = kevlar.worker_api_key or given_flags.value(request.argv, "--api-key")

@@ -13,7 +13,7 @@ from sglang_kevlar.config.given_flags import given, value
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
 from sglang_kevlar.router.workers import settings
-from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, model_names
+from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, init_info, model_names
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.server_args_flags import flags_for
 
@@ -47,16 +47,19 @@ def differences(servers: Mapping[str, ServerInfo]) -> list[str]:
     return warnings
 
 
-class Chosen(msgspec.Struct, frozen=True):
+class Frontend(msgspec.Struct, frozen=True):
+    """How a frontend starts in front of external workers."""
+
     argv: list[str]
     unread: Unparsed
+    init_info: dict[str, int | str]
     #: the worker's values of the adopted settings, to detect when workers change them
     settings: dict[str, Any]
     #: whether the operator has given one of `settings.LIMITS`
     has_own_limits: bool
 
 
-def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Chosen:
+def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Frontend:
     """The flags for a frontend in front of this worker.
 
     ``argv``: the operator's flags, which take precedence. ``kind``: SGLang's ``ServerArgs``.
@@ -89,7 +92,7 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Cho
             settings.scope_of(name), f"SGLang here does not know the servers' {option(name)} {unknown_value}"
         )
     has_own_limits = any(option(name) in own for name in settings.LIMITS)
-    return Chosen([*flags, *argv], Unparsed(**why), settings.to_compare(info, names), has_own_limits)
+    return Frontend([*flags, *argv], Unparsed(**why), init_info(info), settings.to_compare(info, names), has_own_limits)
 
 
 def of_operator(server_args: ServerArgs) -> list[str]:

@@ -41,7 +41,9 @@ def install(app: FastAPI, registry: WorkerRegistry, add_admin_route: AddAdminRou
                 # SGLang's CORS policy lets any web page call this server, and no page needs to change workers.
                 raise _RefusedError(HTTPStatus.FORBIDDEN, "FORBIDDEN", "workers cannot be changed from a web page")
             if request.method == "POST":
-                return _accepted(_add(registry, _parse_address(registry, request, await request.body())), "addition")
+                address = _parse_address(registry, request, await request.body())
+                registry.register(address)
+                return _accepted(address.url, "addition")
             if "worker_id" not in request.path_params:
                 return JSONResponse(_listed([_describe(registry, each) for each in registry.active_workers()]))
             found = _find(registry, request.path_params["worker_id"])
@@ -51,6 +53,8 @@ def install(app: FastAPI, registry: WorkerRegistry, add_admin_route: AddAdminRou
             return _accepted(found.url, "removal")
         except _RefusedError as refused:
             return refused.response()
+        except TooManyWorkersError as error:
+            return _RefusedError(HTTPStatus.CONFLICT, "TOO_MANY", str(error)).response()
 
     for path, methods in ((PATH, ["GET", "POST"]), (f"{PATH}/{{worker_id}}", ["GET", "DELETE"])):
         add_admin_route(app, path, workers, methods=methods, include_in_schema=False)
@@ -116,14 +120,6 @@ def _parse_address(registry: WorkerRegistry, request: Request, body: bytes) -> W
         return WorkerAddress(worker_url(fields["url"]), key or registry.key)
     except ValueError as error:
         raise _RefusedError(bad, "BAD_REQUEST", f"url: {error}") from None
-
-
-def _add(registry: WorkerRegistry, address: WorkerAddress) -> str:
-    try:
-        registry.register(address)
-    except TooManyWorkersError as error:
-        raise _RefusedError(HTTPStatus.CONFLICT, "TOO_MANY", str(error)) from None
-    return address.url
 
 
 def _accepted(url: str, what: str) -> JSONResponse:
