@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.context_limits import ContextLimits
@@ -27,29 +28,23 @@ from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.routing import RequestRouter
-from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 
+@dataclass(eq=False)
 class ConnectedGroups:
     """Owns the channels, and keeps the request router's view of the serving groups up to date."""
 
-    def __init__(
-        self,
-        groups: WorkerGroups,
-        settings: FailoverSettings,
-        dp_ranks: int,
-        metrics: GroupMetrics,
-        hooks: Sequence[RequestHooks],
-    ) -> None:
-        """``dp_ranks``: attention DP ranks of each group, each with a KV pool of its own."""
-        self._groups = groups
-        self._dp_ranks = dp_ranks
-        self._metrics = metrics
-        self._hooks = hooks
+    worker_groups: WorkerGroups
+    router: RequestRouter
+    #: attention DP ranks of each group, each with a KV pool of its own
+    dp_ranks: int
+    metrics: GroupMetrics
+    hooks: Sequence[RequestHooks]
+
+    def __post_init__(self) -> None:
         #: A group has a channel as soon as it is ready, and serves a little later.
         self.channels: dict[int, Channel] = {}
-        self.router = RequestRouter(settings)
         self.limits = ContextLimits()
         #: whether a group was down or starting at `update_limits`; otherwise the limits change only with an event
         self.limits_may_lapse = False
@@ -61,7 +56,7 @@ class ConnectedGroups:
     def open(self, ready: GroupReady) -> Channel:
         group, epoch = ready.group, ready.epoch
         assert group not in self.channels, f"group {group} is attached twice"
-        channel = self.channels[group] = self._groups.open(ready)
+        channel = self.channels[group] = self.worker_groups.open(ready)
         pool_tokens = int(ready.init_info.get("max_total_num_tokens") or 0)  # type: ignore[call-overload]
         places = int(ready.init_info.get(REQUEST_PLACES) or 0)  # type: ignore[call-overload]
         ready.lifecycle.known.limits = GroupLimits.reported_in(ready.init_info)
@@ -73,19 +68,19 @@ class ConnectedGroups:
             self.queue_rules = QueueRules(*rules)
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
         adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]
-        self.router.add(ready.lifecycle, self._dp_ranks * pool_tokens, self._dp_ranks * places, adapter_slots)
+        self.router.add(ready.lifecycle, self.dp_ranks * pool_tokens, self.dp_ranks * places, adapter_slots)
         if isinstance(share := ready.init_info.get(PROMOTION_SHARE), float):
             self.router.load_of(group).promotion_share = share
         if ready.init_info.get(HAS_HOST_CACHE):
             ready.lifecycle.prompts.capacity_tokens = math.inf
         ready.lifecycle.gpu_name = str(ready.init_info.get(GPU_NAME) or "")
         ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
-        for hook in self._hooks:
+        for hook in self.hooks:
             hook.on_group_connected(channel, ready)
         # The group's counters exist from now on, so that Prometheus sees them rise from zero.
-        self._metrics.group(group, ready=False, epoch=epoch)
+        self.metrics.group(group, ready=False, epoch=epoch)
         if ready.formed is not None:
-            self._metrics.formed(group, ready.formed, ready.formed_s)
+            self.metrics.formed(group, ready.formed, ready.formed_s)
         return channel
 
     def lost(self, channel: Channel) -> None:
@@ -94,12 +89,12 @@ class ConnectedGroups:
         lifecycle.known.lost_at = clock.monotonic()
         # Noted now, because the hooks forget this group at the next change.
         lifecycle.shadow_holder = self.shadow_holder(lifecycle.group)
-        self._metrics.group(lifecycle.group, ready=False, epoch=lifecycle.epoch)
+        self.metrics.group(lifecycle.group, ready=False, epoch=lifecycle.epoch)
 
     def close(self, channel: Channel, left: bool = False) -> None:
         """Fence an epoch: this frontend receives nothing more from it. ``left``: the group left on purpose."""
         if left:
-            self._metrics.left(channel.group)
+            self.metrics.left(channel.group)
         channel.close()
         del self.channels[channel.group]
         self.router.remove(channel.group)
@@ -109,7 +104,7 @@ class ConnectedGroups:
         try:
             channel.send(message)
         except ChannelFullError as full:
-            self._groups.kill(channel.group, channel.epoch, str(full))
+            self.worker_groups.kill(channel.group, channel.epoch, str(full))
             return False
         return True
 
@@ -117,24 +112,24 @@ class ConnectedGroups:
         """Decide again which groups get requests."""
         lifecycles = [channel.lifecycle for _, channel in sorted(self.channels.items())]
         before = {lifecycle: lifecycle.serves for lifecycle in lifecycles}
-        choose_serving(lifecycles, self._groups.active)
+        choose_serving(lifecycles, self.worker_groups.active)
         for lifecycle, served in before.items():
             if lifecycle.is_cordoned:
                 self.router.forget_prefixes(lifecycle.group)  # other groups get these prefixes, and keep them
             if lifecycle.serves != served:
-                self._metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
+                self.metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
         self.notify_hooks()
 
     def update_limits(self, hold_timeout_s: float) -> bool:
         """Returns whether `ContextLimits.steps` have changed."""
         before = self.limits.steps
-        self.limits.update(self._groups.all_known(), clock.monotonic(), hold_timeout_s)
-        self.limits_may_lapse = any(not known.lifecycle.is_ready for known in self._groups.all_known())
+        self.limits.update(self.worker_groups.all_known(), clock.monotonic(), hold_timeout_s)
+        self.limits_may_lapse = any(not known.lifecycle.is_ready for known in self.worker_groups.all_known())
         return self.limits.steps != before
 
     def any_recovers(self) -> bool:
         """Whether a group is down, starting or suspect, and would serve again without an operator."""
-        away = (each.lifecycle for each in self._groups.all_known() if not each.lifecycle.serves)
+        away = (each.lifecycle for each in self.worker_groups.all_known() if not each.lifecycle.serves)
         return any(not each.is_cordoned and (each.suspicions or not each.is_up_to_date) for each in away)
 
     def set_weights(self, channels: Iterable[Channel], weights: WeightsName) -> None:
@@ -150,9 +145,9 @@ class ConnectedGroups:
 
     def shadow_holder(self, group: int) -> int | None:
         """The group that has a replica of this group's KV."""
-        holders = (hook.shadow_holder(group) for hook in self._hooks)
+        holders = (hook.shadow_holder(group) for hook in self.hooks)
         return next((holder for holder in holders if holder is not None), None)
 
     def notify_hooks(self) -> None:
-        for hook in self._hooks:
+        for hook in self.hooks:
             hook.on_groups_changed()

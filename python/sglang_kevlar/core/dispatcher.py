@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
@@ -56,33 +57,25 @@ MAX_MESSAGE_LENGTH = 500
 NOT_SERVED = "the weights that it began with are no longer served"
 
 
+@dataclass(eq=False, repr=False)
 class Dispatcher(Generic[RequestT]):
     """Admits requests, holds those that no group can take, sends them to groups, migrates them, and ends them."""
 
-    def __init__(
-        self,
-        settings: FailoverSettings,
-        journal: Journal,
-        groups: ConnectedGroups,
-        clients: Clients,
-        events: RequestEvents,
-        hooks: Sequence[RequestHooks],
-        make_abort: MakeAbort,
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
-    ) -> None:
-        """See `Failover`, whose `Failover.spawn` is ``spawn``."""
-        self._args = settings
-        self.journal = journal
-        self._groups = groups
-        self._clients = clients
-        self._events = events
-        self._hooks = hooks
-        self._make_abort = make_abort
-        self._spawn = spawn
+    args: FailoverSettings
+    journal: Journal
+    groups: ConnectedGroups
+    clients: Clients
+    events: RequestEvents
+    hooks: Sequence[RequestHooks]
+    make_abort: MakeAbort
+    #: `Failover.spawn`; see `Failover` for the other fields
+    spawn: Callable[[Coroutine[Any, Any, None]], None]
+
+    def __post_init__(self) -> None:
         #: has the same keys as the journal
         self.in_flight: dict[str, RequestT] = {}
-        self.hold = HoldQueue(settings, self._queue_key)
-        self.judge = Judge(settings, journal)
+        self.hold = HoldQueue(self.args, self._queue_key)
+        self.judge = Judge(self.args, self.journal)
         self.trials = SuspectTrials(self.judge)
         self.reservations = Reservations()
         #: when requests were last held back for `reservations` or `trials`; --hold-timeout counts from then
@@ -115,7 +108,7 @@ class Dispatcher(Generic[RequestT]):
         if namesake is not None and namesake.ended:
             self.close(namesake.entry)
         if call is not None and call.weights is None:
-            pinned = None if pinned_group is None else self._groups.router.groups.get(pinned_group)
+            pinned = None if pinned_group is None else self.groups.router.groups.get(pinned_group)
             call.weights = self.journal.weights if pinned is None else pinned.lifecycle.weights
             self.calls.add(call)
         weights = None if call is None else call.weights
@@ -144,7 +137,7 @@ class Dispatcher(Generic[RequestT]):
             self._refuse_soon(request, Failure(500, again, "poison"))
         elif entry.bound_to is not None:
             self._dispatch(request, entry.bound_to)
-        elif pinned_group is not None and pinned_group in self._groups.router.groups:
+        elif pinned_group is not None and pinned_group in self.groups.router.groups:
             self._dispatch(request, pinned_group)
         elif self._is_shed(request):
             self._refuse_soon(request, QUEUE_FULL)
@@ -156,15 +149,15 @@ class Dispatcher(Generic[RequestT]):
 
     def _is_shed(self, request: RequestT) -> bool:
         # Without priorities or waiting streams, requests wait only in the groups' queues, which have their own limits.
-        may_be_held = bool(self._groups.queue_rules.priority_sign or self.reservations)
+        may_be_held = bool(self.groups.queue_rules.priority_sign or self.reservations)
         return may_be_held and request.priority != NEVER_QUEUED and self.sheds(request.priority)
 
     def sheds(self, priority: float, waiting_elsewhere: int = 0) -> bool:
         """Apply --max-queued-requests to all queues together. As in SGLang, a request that finds them full displaces
         the last one of lower priority, or is to be refused. Migrated requests do not count."""
-        if (max_queued := self._groups.queue_rules.max_queued) is None:
+        if (max_queued := self.groups.queue_rules.max_queued) is None:
             return False
-        loads = self._groups.router.groups.values()
+        loads = self.groups.router.groups.values()
         in_groups = sum(max(load.lifecycle.queued_requests, load.requests_without_place) for load in loads)
         if not 0 < (limit := max_queued * len(loads)) <= len(self.hold) + in_groups + waiting_elsewhere:
             return False
@@ -189,7 +182,7 @@ class Dispatcher(Generic[RequestT]):
 
     def _hold_new(self, request: RequestT) -> None:
         """A full hold queue refuses the request, or displaces one of lower priority."""
-        rid, limit = request.entry.rid, self._args.hold_queue
+        rid, limit = request.entry.rid, self.args.hold_queue
         # A batch may have more prompts than the queue has places, and would fail as a whole.
         if len(self.hold) >= limit and not (request.call and request.call.requests):
             displaced = None if request.priority == NEVER_QUEUED else self.hold.displaced_by(request.priority)
@@ -200,7 +193,7 @@ class Dispatcher(Generic[RequestT]):
                 return
             self._release(refused)
         self.hold.hold(rid, clock.monotonic(), redirected=False, priority=request.priority)
-        self._events.held(rid)
+        self.events.held(rid)
 
     def _hold_accepted(self, request: RequestT) -> None:
         """No limit refuses a request that was accepted before. There are never more of those than were in flight."""
@@ -221,7 +214,7 @@ class Dispatcher(Generic[RequestT]):
         return [self.in_flight[entry.rid] for entry in self.journal.running_on(group, epoch)]
 
     def _channel_of(self, request: InFlight) -> Channel:
-        return self._groups.channels[request.attempt.group]
+        return self.groups.channels[request.attempt.group]
 
     def may_migrate(self, request: RequestT) -> bool:
         """Whether a running request may migrate now: its client still waits, and another group can resume it."""
@@ -241,7 +234,7 @@ class Dispatcher(Generic[RequestT]):
         """Those of ``loads`` that could run a request in place of its group."""
         if not loads:
             return []
-        entry, router, source = request.entry, self._groups.router, self._channel_of(request)
+        entry, router, source = request.entry, self.groups.router, self._channel_of(request)
         able = router.in_role(entry, router.with_weights(self.weights_for(entry)))
         if self.journal.other_weights is not None and self.may_switch_weights(request):
             able |= router.in_role(entry, router.with_weights(self.journal.weights))
@@ -253,7 +246,7 @@ class Dispatcher(Generic[RequestT]):
             for load in loads
             if load.lifecycle.group in able
             and load.lifecycle.known.exact >= source.lifecycle.known.exact
-            and self._groups.channels[load.lifecycle.group].remote <= source.remote
+            and self.groups.channels[load.lifecycle.group].remote <= source.remote
         ]
 
     # ---- suspects ------------------------------------------------------------------------------------------------
@@ -263,7 +256,7 @@ class Dispatcher(Generic[RequestT]):
         request, failure = self.in_flight[conviction.request.entry.rid], conviction.failure
         digest = request.digest()
         self.poison_cache.add(digest, failure.message, clock.monotonic())
-        for hook in self._hooks:
+        for hook in self.hooks:
             hook.on_poison(digest, failure.message, conviction.epochs)
         self.refuse(request, failure)
 
@@ -277,7 +270,7 @@ class Dispatcher(Generic[RequestT]):
         if len(loads) > 1 or not loads[0].all_requests:
             return False
         is_overdue = now - (entry.strikes[-1].incident.lost_at or now) >= self.hold.timeout_s
-        return not is_overdue and self._groups.any_recovers()
+        return not is_overdue and self.groups.any_recovers()
 
     # ---- the weights that a request needs ------------------------------------------------------------------------
 
@@ -287,7 +280,7 @@ class Dispatcher(Generic[RequestT]):
 
     def candidates(self, entry: Entry) -> dict[int, GroupLoad]:
         """The serving groups that have the weights for this request, and fit it (`core.context_limits`)."""
-        limits, loads = self._groups.limits, self._groups.router.with_weights(self.weights_for(entry))
+        limits, loads = self.groups.limits, self.groups.router.with_weights(self.weights_for(entry))
         return limits.candidates(self._context_need(self.in_flight[entry.rid]), loads) if limits.steps else loads
 
     def supporting(self, request: RequestT, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
@@ -297,22 +290,22 @@ class Dispatcher(Generic[RequestT]):
             return {}
         if request.refused_by:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
-        if not self._groups.limits.steps:
+        if not self.groups.limits.steps:
             return loads
         source = self._channel_of(request).lifecycle
         return with_context(min(self._context_need(request).preferred, source.max_context_tokens), loads)
 
     def _context_need(self, request: RequestT) -> ContextNeed:
-        least, preferred = request.context_need(self._groups.limits.full.max_req_input_len)
+        least, preferred = request.context_need(self.groups.limits.full.max_req_input_len)
         return ContextNeed(max(least, request.min_context_tokens), max(preferred, request.min_context_tokens))
 
     def candidates_in_role(self, entry: Entry) -> dict[int, GroupLoad]:
-        return self._groups.router.in_role(entry, self.candidates(entry))
+        return self.groups.router.in_role(entry, self.candidates(entry))
 
     def is_served(self, entry: Entry) -> bool:
-        if self._groups.limits.steps:
+        if self.groups.limits.steps:
             return bool(self.candidates(entry))
-        return self._groups.router.any_serves(self.weights_for(entry))
+        return self.groups.router.any_serves(self.weights_for(entry))
 
     def may_switch_weights(self, request: RequestT) -> bool:
         """Whether a queued request may begin with the current weights instead. The requests of a batch share theirs."""
@@ -342,12 +335,12 @@ class Dispatcher(Generic[RequestT]):
         return request.entry.weights, self._size_class(request), self.trials.standing(rid)
 
     def _size_class(self, request: RequestT) -> Hashable:
-        limits = self._groups.limits
+        limits = self.groups.limits
         return limits.size_class(self._context_need(request)) if limits.steps else None
 
     def follow_limits(self) -> None:
         """Find out which contexts the groups support now, and queue the held requests accordingly."""
-        if self._groups.update_limits(self.hold.timeout_s):
+        if self.groups.update_limits(self.hold.timeout_s):
             self.hold.queue_key_changed([held.rid for held in self.hold])
 
     def _is_next(self, request: RequestT) -> bool:
@@ -379,7 +372,7 @@ class Dispatcher(Generic[RequestT]):
 
     def _has_hold_capacity(self, places: int) -> bool:
         """Priorities may take half of the hold queue, so that no request is refused which SGLang would queue."""
-        return len(self.hold) + places <= self._args.hold_queue // 2
+        return len(self.hold) + places <= self.args.hold_queue // 2
 
     def must_give_way(self, request: RequestT, load: GroupLoad) -> bool:
         """Whether a request should leave this group's queue, where it might get a place that is due to another."""
@@ -399,7 +392,7 @@ class Dispatcher(Generic[RequestT]):
             self.follow_verdicts()
         if len(self.hold) and not self._pumping and self._pump_some():
             self._pumping = True
-            self._spawn(self._pump_rest())
+            self.spawn(self._pump_rest())
 
     async def _pump_rest(self) -> None:
         # This needs no lock: each portion is one step, and what is left is held like any other request.
@@ -433,7 +426,7 @@ class Dispatcher(Generic[RequestT]):
 
         while budget > 0:
             served.clear()
-            held = self.hold.first(can_dispatch) if self._groups.router.any_serves() else None
+            held = self.hold.first(can_dispatch) if self.groups.router.any_serves() else None
             if held is None:
                 return False
             request = self.in_flight[held.rid]
@@ -468,12 +461,12 @@ class Dispatcher(Generic[RequestT]):
         """Refuse the requests that were held for too long. Waiting behind a stream or a trial does not count."""
         self.trials.poll(clock.monotonic())
         self.follow_verdicts()
-        if self._groups.limits_may_lapse:
+        if self.groups.limits_may_lapse:
             self.follow_limits()
         self.pump()
         now = clock.monotonic()
         # A scheduler's own timer begins again with each move, and does not run in the hold queue.
-        for request in [*self.in_flight.values()] if (timeout_s := self._args.waiting_timeout) > 0 else ():
+        for request in [*self.in_flight.values()] if (timeout_s := self.args.waiting_timeout) > 0 else ():
             if now - (request.waits_since or now) > timeout_s and self._is_queued(request):
                 self.refuse(request, WAITING_TIMEOUT, aborts=True)
         if self._pumping or now - self._held_back_at < max(self.hold.timeout_s, MIN_HELD_BACK_GRACE_S):
@@ -481,7 +474,7 @@ class Dispatcher(Generic[RequestT]):
         for held in self.hold.expired(now):
             self.trials.remove(held.rid)
             waited = f"waited {self.hold.timeout_s:g} s for a worker group to serve it"
-            if self._groups.limits.steps and self._groups.router.any_serves():
+            if self.groups.limits.steps and self.groups.router.any_serves():
                 waited += "; those with a KV cache large enough for it are starting or drained"
             failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
             self._endings.enter(partial(self.refuse, self.in_flight[held.rid], failure))
@@ -502,13 +495,13 @@ class Dispatcher(Generic[RequestT]):
             role_for(entry),
             self._needs_exact_group(request),
             request.preferred_group,
-            self._groups.shadow_holder(entry.attempt.group) if entry.attempt and is_replicated else request.kv_holder,
+            self.groups.shadow_holder(entry.attempt.group) if entry.attempt and is_replicated else request.kv_holder,
             brings_kv=cause is Cause.HANDOFF,
         )
 
     def ranking(self, request: InFlight, cause: Cause, loads: Iterable[GroupLoad]) -> Iterator[GroupLoad]:
         """These groups, the best for the request first."""
-        return self._groups.router.ranking(self.demand(request, cause), loads)
+        return self.groups.router.ranking(self.demand(request, cause), loads)
 
     def target_for(self, request: RequestT, cause: Cause, loads: Sequence[GroupLoad]) -> GroupLoad | None:
         """The best of those groups that are `able_to_take` the request."""
@@ -520,12 +513,12 @@ class Dispatcher(Generic[RequestT]):
         if request.cause is Cause.RETRY and request.preferred_group in candidates:
             return request.preferred_group
         demand = self.demand(request, Cause.FAILOVER if request.entry.redirects else Cause.ARRIVAL)
-        group = self._groups.router.choose(demand, candidates.values() if admitting is None else admitting)
+        group = self.groups.router.choose(demand, candidates.values() if admitting is None else admitting)
         assert group is not None, "asked only while a group serves"
         return group
 
     def _needs_exact_group(self, request: InFlight) -> bool:
-        return not request.is_relayed and any(hook.needs_exact_group(request) for hook in self._hooks)
+        return not request.is_relayed and any(hook.needs_exact_group(request) for hook in self.hooks)
 
     def relocate(self, request: RequestT, cause: Cause, group: int | None = None) -> None:
         """Take a request off its group, unless the fence has, and send it to ``group``.
@@ -545,10 +538,10 @@ class Dispatcher(Generic[RequestT]):
             if request.budget is not None:
                 request.budget.forget_refusals()
             self._hold_accepted(request)
-            return self._events.held(entry.rid)
-        channel = self._groups.channels[group]
+            return self.events.held(entry.rid)
+        channel = self.groups.channels[group]
         if source is not None and cause in (Cause.QUEUE_MOVE, Cause.RETRACTION):
-            self._events.moved(entry.rid, from_group=source.group, group=group, epoch=channel.epoch)
+            self.events.moved(entry.rid, from_group=source.group, group=group, epoch=channel.epoch)
         if request.call is not None:  # during a rolling update, a request without output may get newer weights
             request.call.weights = channel.lifecycle.weights
         (self._send if cause is Cause.QUEUE_MOVE else self._dispatch)(request, group)
@@ -564,21 +557,21 @@ class Dispatcher(Generic[RequestT]):
     def _uncount(self, request: RequestT, has_ended: bool = False) -> None:
         entry, attempt = request.entry, request.attempt
         unused_tokens = 0 if entry.started else entry.context_tokens - request.cached_tokens_on_group
-        self._groups.router.finished(
+        self.groups.router.finished(
             attempt.group, attempt.epoch, attempt.reserved_tokens, request.adapter, unused_tokens, has_ended
         )
 
     def _hold_migrating(self, request: RequestT) -> None:
         entry = request.entry
         if request.abort_requested:
-            return self.end_aborted(request, self._make_abort(rid=entry.rid))
+            return self.end_aborted(request, self.make_abort(rid=entry.rid))
         # While a group serves, `_pump_some` checks for refusals instead, because it splits that work into portions.
         if not (is_served := self.is_served(entry)) and (refusal := self.journal.refusal(entry)) is not None:
             return self.refuse(request, refusal)
         self.trials.hold(request)
         self._hold_accepted(request)
         if not is_served:
-            self._events.held(entry.rid)
+            self.events.held(entry.rid)
 
     def try_elsewhere(self, request: RequestT, needs_tokens: int = 0, may_wait: bool = False) -> bool:
         """The request's group has refused it. Returns whether it goes to another group, or back to its origin.
@@ -622,27 +615,27 @@ class Dispatcher(Generic[RequestT]):
         entry = request.entry
         if entry.redirects:
             self.redirected.add(entry.rid)
-            epoch = self._groups.channels[group].epoch
-            self._events.redirected(entry.rid, group=group, epoch=epoch, delivered_tokens=request.delivered_tokens)
+            epoch = self.groups.channels[group].epoch
+            self.events.redirected(entry.rid, group=group, epoch=epoch, delivered_tokens=request.delivered_tokens)
         elif not entry.handoffs:
-            self._events.dispatched(entry.rid)
+            self.events.dispatched(entry.rid)
         self._send(request, group)
 
     def _send(self, request: RequestT, group: int) -> None:
-        entry, channel, router = request.entry, self._groups.channels[group], self._groups.router
+        entry, channel, router = request.entry, self.groups.channels[group], self.groups.router
         if request.call is not None:
             request.call.begun = True
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
         request.found_group_full = router.load_of(group).is_full
-        prefill_tokens = router.started(group, self.demand(request, request.cause), self._groups.shadow_holder(group))
+        prefill_tokens = router.started(group, self.demand(request, request.cause), self.groups.shadow_holder(group))
         request.cached_tokens_on_group = entry.context_tokens - int(prefill_tokens)
         if entry.redirects and request.delivered_tokens and not channel.reports_progress:
             self.reservations.stream_waits(channel.lifecycle, request.priority)
         try:
             message = request.for_attempt(attempt, channel.remote)
-            for hook in () if request.is_relayed else self._hooks:
+            for hook in () if request.is_relayed else self.hooks:
                 hook.on_dispatch(request, message)
-            self._groups.send(channel, message)
+            self.groups.send(channel, message)
         except CannotSendError as reason:
             if self.try_elsewhere(request):
                 return
@@ -657,8 +650,8 @@ class Dispatcher(Generic[RequestT]):
     def abort(self, abort: Abort) -> None:
         """Abort one request, or all. A request that is on no group ends here, the others when their group says so."""
         if abort.abort_all:
-            for channel in [channel for channel in self._groups.channels.values() if channel.lifecycle.is_up_to_date]:
-                self._groups.send(channel, self.abort_of_all(abort))
+            for channel in [channel for channel in self.groups.channels.values() if channel.lifecycle.is_up_to_date]:
+                self.groups.send(channel, self.abort_of_all(abort))
             targets = list(self.in_flight.values())
         else:
             target = self.in_flight.get(abort.rid or "")
@@ -671,14 +664,14 @@ class Dispatcher(Generic[RequestT]):
                 end = partial(self._end_held, request, abort)
                 asyncio.get_running_loop().call_soon(self._endings.enter, end)
             elif not abort.abort_all:
-                self._groups.send(self._channel_of(request), self._abort_for(attempt.wire_rid, abort))
+                self.groups.send(self._channel_of(request), self._abort_for(attempt.wire_rid, abort))
 
     def abort_of_all(self, abort: Abort) -> Abort:
         """The abort of all requests of this frontend and of its predecessors, but not of other frontends."""
         return self._abort_for(self.journal.mark, abort) if self.journal.mark else abort
 
     def _abort_for(self, rid: str, abort: Abort) -> Abort:
-        return self._make_abort(rid=rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message)
+        return self.make_abort(rid=rid, finished_reason=abort.finished_reason, abort_message=abort.abort_message)
 
     def abort_attempt(self, request: RequestT) -> None:
         """Tell the group to stop a request. The caller ends the attempt in the journal, which fences its outputs."""
@@ -686,7 +679,7 @@ class Dispatcher(Generic[RequestT]):
         has_accepted = request.origin is None or request.entry.had_token
         if has_accepted and channel.lifecycle not in request.refused_by and not request.is_on_retry:
             request.origin = channel.lifecycle
-        self._groups.send(channel, self._make_abort(rid=request.attempt.wire_rid))
+        self.groups.send(channel, self.make_abort(rid=request.attempt.wire_rid))
 
     def _end_held(self, request: RequestT, abort: Abort) -> None:
         self.end_aborted(request, abort)
@@ -695,7 +688,7 @@ class Dispatcher(Generic[RequestT]):
     def end_aborted(self, request: RequestT, abort: Abort) -> None:
         """End a request that is on no group, as its client asked."""
         if self.in_flight.get(request.entry.rid) is request:
-            self._clients.finish_aborted(self._abort_for(request.entry.rid, abort))
+            self.clients.finish_aborted(self._abort_for(request.entry.rid, abort))
             self.close(request.entry)
 
     def _refuse_soon(self, request: RequestT, failure: Failure) -> None:
@@ -710,14 +703,14 @@ class Dispatcher(Generic[RequestT]):
             return
         if aborts and request.entry.attempt is not None:
             self.abort_attempt(request)
-        self._events.refused(rid, failure.kind, failure.message)
+        self.events.refused(rid, failure.kind, failure.message)
         self.close(request.entry, is_refused=True)
         if request.outcome is not None and request.outcome.fail(failure):
             # One sub-request of a batch or of n > 1 failed, so the HTTP request failed, and the others are not needed.
             for sibling in list(request.outcome.rids):
-                self._endings.enter(partial(self.abort, self._make_abort(rid=sibling)))
+                self._endings.enter(partial(self.abort, self.make_abort(rid=sibling)))
         reason = {"type": "abort", "status_code": failure.status, "message": failure.message, "err_type": failure.kind}
-        self._clients.finish_aborted(self._make_abort(rid=rid, finished_reason=reason))
+        self.clients.finish_aborted(self.make_abort(rid=rid, finished_reason=reason))
 
     def fail(self, rid: str, error: Exception) -> None:
         """End a request because handling its output has raised ``error`` in this process."""
@@ -743,4 +736,4 @@ class Dispatcher(Generic[RequestT]):
         if request.outcome is not None:
             request.outcome.rids.pop(entry.rid, None)
         self.redirected.discard(entry.rid)
-        self._events.gone(entry.rid)
+        self.events.gone(entry.rid)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.core import clock
@@ -29,30 +30,23 @@ _DRAIN_CAUSES: dict[DrainOwner, str] = {
 }
 
 
+@dataclass(eq=False)
 class Drainer:
-    def __init__(
-        self,
-        worker_groups: WorkerGroups,
-        groups: ConnectedGroups,
-        dispatcher: Dispatcher[Any],
-        events: RequestEvents,
-        lock: asyncio.Lock,
-        hang_timeout: float,
-    ) -> None:
-        """``lock``: `Failover.lock`. ``hang_timeout``: how long a held-up group keeps requests that cannot migrate."""
-        self._worker_groups = worker_groups
-        self._groups = groups
-        self._dispatcher = dispatcher
-        self._events = events
-        self._lock = lock
-        self._hang_timeout = hang_timeout
-        #: for each draining group: when migration was last tried, how many messages had come, and when the last one did
-        self._tried: dict[Channel, tuple[float, int, float]] = {}
+    worker_groups: WorkerGroups
+    groups: ConnectedGroups
+    dispatcher: Dispatcher[Any]
+    events: RequestEvents
+    #: `Failover.lock`
+    lock: asyncio.Lock
+    #: how long a held-up group keeps requests that cannot migrate
+    hang_timeout: float
+    #: for each draining group: when migration was last tried, how many messages had come, and when the last one did
+    _tried: dict[Channel, tuple[float, int, float]] = field(default_factory=dict, init=False)
 
     async def poll(self) -> None:
         """Migrate the requests of draining groups, now or as soon as another group serves."""
         before, self._tried = self._tried, {}
-        for channel in list(self._groups.channels.values()):
+        for channel in list(self.groups.channels.values()):
             now = clock.monotonic()
             if not _drain_cause(channel.lifecycle):
                 if channel.lifecycle.is_stalled:
@@ -66,10 +60,10 @@ class Drainer:
                 heard_at = now
             self._tried[channel] = now, channel.received, heard_at
             # A request that cannot be resumed waits no longer than for a group that hangs.
-            hangs = channel.lifecycle.held_up and now - heard_at > self._hang_timeout
+            hangs = channel.lifecycle.held_up and now - heard_at > self.hang_timeout
             left = await self.migrate_away(channel.group, as_lost=hangs)
             if channel.lifecycle.is_exiting and not left and channel.lifecycle.is_ready:
-                self._worker_groups.release(channel.group)
+                self.worker_groups.release(channel.group)
 
     async def migrate_away(self, group: int, *, as_lost: bool = False) -> int:
         """Migrate the requests of a draining group. Returns how many stay.
@@ -77,11 +71,11 @@ class Drainer:
         A request that cannot be resumed stays and finishes there, or is refused if ``as_lost``. So does a request
         that fits no other serving group, whatever ``as_lost`` says.
         """
-        async with self._lock:
-            channel = self._groups.channels.get(group)
+        async with self.lock:
+            channel = self.groups.channels.get(group)
             if channel is None or not (cause := _drain_cause(channel.lifecycle)):
                 return 0
-            requests = self._dispatcher.requests_on(group, channel.epoch)
+            requests = self.dispatcher.requests_on(group, channel.epoch)
             if channel.lifecycle.serves:
                 return len(requests)  # no other group serves, so they would come back
             going = [each for each in requests if self._has_target(each) and (as_lost or self._can_migrate(each))]
@@ -96,13 +90,13 @@ class Drainer:
         """Whether a stream that has left the group has not resumed yet, so that its target may still refuse it."""
         return any(
             request.origin is lifecycle and request.delivered_tokens and not request.entry.had_token
-            for request in self._dispatcher.in_flight.values()
+            for request in self.dispatcher.in_flight.values()
         )
 
     async def _relieve(self, channel: Channel) -> None:
         """Migrate what other groups have capacity for. The stalled group may only be compiling a kernel."""
-        dispatcher = self._dispatcher
-        async with self._lock:
+        dispatcher = self.dispatcher
+        async with self.lock:
             if channel.closed or channel.lifecycle.serves or dispatcher.hold.has_accepted():
                 return
             requests = filter(self._can_migrate, dispatcher.requests_on(channel.group, channel.epoch))
@@ -112,34 +106,32 @@ class Drainer:
 
     def _targets(self, requests: list[InFlight]) -> dict[InFlight, int | None]:
         """A group for each of these requests that a healthy group would run at once. Streams get theirs first."""
-        loads = self._groups.router.groups.values()
+        loads = self.groups.router.groups.values()
         free = [copy.copy(load) for load in loads if load.has_place and not load.lifecycle.suspicions]
         targets: dict[InFlight, int | None] = {}
         for request in sorted(requests, key=lambda each: (not each.entry.delivered, -each.entry.context_tokens)):
             able = [load for load in free if load.can_run(request.entry.reserved_tokens, request.adapter)]
-            if (target := self._dispatcher.target_for(request, Cause.FAILOVER, able)) is not None:
+            if (target := self.dispatcher.target_for(request, Cause.FAILOVER, able)) is not None:
                 targets[request] = target.lifecycle.group
                 target.add(request.entry.reserved_tokens, request.adapter)
         return targets
 
     def _migrate(self, channel: Channel, targets: dict[InFlight, int | None], cause: str, kind: LossKind) -> None:
-        dispatcher = self._dispatcher
+        dispatcher = self.dispatcher
         leavers = sorted(targets, key=lambda each: -each.entry.context_tokens)  # the longest go first, as after a loss
         if channel.lifecycle.is_stalled:
             dispatcher.judge.on_relief(channel.group, channel.epoch, leavers, clock.monotonic())
         rids = [request.entry.rid for request in leavers]
-        self._events.failover(
-            group=channel.group, epoch=channel.epoch, cause=cause, kind=kind, detect_ms=0.0, rids=rids
-        )
+        self.events.failover(group=channel.group, epoch=channel.epoch, cause=cause, kind=kind, detect_ms=0.0, rids=rids)
         for request in leavers:
             dispatcher.relocate(request, Cause.FAILOVER, targets[request])
         dispatcher.pump()
 
     def _has_target(self, request: InFlight) -> bool:
-        return bool(self._dispatcher.supporting(request, self._dispatcher.candidates(request.entry)))
+        return bool(self.dispatcher.supporting(request, self.dispatcher.candidates(request.entry)))
 
     def _can_migrate(self, request: InFlight) -> bool:
-        return request.migrates_without_loss and self._dispatcher.may_migrate(request)
+        return request.migrates_without_loss and self.dispatcher.may_migrate(request)
 
 
 def _has_time_left(lifecycle: GroupLifecycle) -> bool:

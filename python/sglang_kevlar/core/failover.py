@@ -40,6 +40,7 @@ from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.rebalance import Rebalancer
 from sglang_kevlar.core.request_slots import RequestSlots
 from sglang_kevlar.core.retry import Retries
+from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.slow_groups import SlowGroups
 from sglang_kevlar.core.ticks import until_next
@@ -95,7 +96,7 @@ class Failover(ABC, Generic[RequestT]):
         self._first_group_serves = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self.outages = Outages()
-        self.groups = ConnectedGroups(groups, settings, dp_ranks, metrics, self.hooks)
+        self.groups = ConnectedGroups(groups, RequestRouter(settings), dp_ranks, metrics, self.hooks)
         self.dispatcher: Dispatcher[RequestT] = Dispatcher(
             settings, journal, self.groups, clients, events, self.hooks, make_abort, self.spawn
         )
@@ -320,8 +321,6 @@ class Failover(ABC, Generic[RequestT]):
 
     async def first_group(self) -> None:
         """Wait until a first group serves, but only briefly: the frontend may have just started."""
-        if self._first_group_serves.is_set():
-            return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_GROUP_TIMEOUT_S):
                 await self._first_group_serves.wait()

@@ -180,7 +180,6 @@ class EpochWatch:
         self.suspicions: tuple[str, ...] = ()
         #: what the suspicions mean for the group's requests
         self.symptoms: frozenset[Symptom] = frozenset()
-        self._symptoms_elsewhere: frozenset[Symptom] = frozenset()
         self.activity = ActivityLog()
 
     def on_report(self, busy_elsewhere: bool = False, suspicions_elsewhere: Sequence[str] = ()) -> None:
@@ -189,7 +188,6 @@ class EpochWatch:
         self._silence = 0.0
         self._busy_elsewhere = busy_elsewhere
         self._suspicions_elsewhere = suspicions_elsewhere
-        self._symptoms_elsewhere = decode_symptoms(suspicions_elsewhere)
 
     def adopt(self, suspicions: Sequence[str]) -> None:
         """Take the suspicions of the host that observes the group's processes."""
@@ -236,15 +234,13 @@ class EpochWatch:
         loss = self._observe_stopped(obs, tick, now, suspicions)
         self._observe_held_up(obs.stopped | obs.traced, tick)
         suspicions += [*self.held_up, *self._suspicions_elsewhere]
-        self.symptoms = self._symptoms_elsewhere | ({Symptom.HELD_UP} if self._held_up else set())
+        self.symptoms = decode_symptoms(self._suspicions_elsewhere) | ({Symptom.HELD_UP} if self._held_up else set())
         hang = self._observe_phases(obs, tick, now, suspicions)
         hung_device = self._observe_passes(obs, tick, now, suspicions)
         self.suspicions = tuple(suspicions)
         return loss or hang or hung_device
 
     def _observe_stopped(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
-        if not obs.stopped and not self._stopped:
-            return None
         loss = None
         seen: dict[str, tuple[float, float, int]] = {}
         for name in sorted(obs.stopped):

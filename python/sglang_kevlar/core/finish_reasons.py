@@ -21,11 +21,8 @@ Reason = dict[str, Any] | None
 
 def is_internal_error(reason: Reason) -> bool:
     """Whether the error counts against the group, which is restarted after too many of them."""
-    return (
-        _aborted(reason, HTTPStatus.INTERNAL_SERVER_ERROR)
-        and reason is not None
-        and not is_out_of_memory(str(reason.get("message", "")))
-    )
+    message = str((reason or {}).get("message", ""))
+    return _aborted(reason, HTTPStatus.INTERNAL_SERVER_ERROR) and not is_out_of_memory(message)
 
 
 def is_out_of_memory(message: str) -> bool:

@@ -84,17 +84,9 @@ def _has_more_than_a_budget(value: Any) -> bool:
 
 def _asks_for_watermark(value: Any) -> bool:
     """``value``: a JSON object, or SGLang's struct."""
-    return value is not None and _watermark_setting(value) is not False
-
-
-def _watermark_setting(value: Any) -> Any:
-    return (
-        value.get("enabled")
-        if isinstance(value, dict)
-        else value.enabled
-        if hasattr(value, "__struct_fields__")
-        else None
-    )
+    if hasattr(value, "__struct_fields__"):
+        return value.enabled is not False
+    return value.get("enabled") is not False if isinstance(value, dict) else value is not None
 
 
 FIELDS: Mapping[str, Field] = {
@@ -203,7 +195,6 @@ FIELDS: Mapping[str, Field] = {
 }
 
 _NAMES = {effect: tuple(name for name, row in FIELDS.items() if row.effect is effect) for effect in Effect}
-_COUNTING = {counts: tuple(name for name, row in FIELDS.items() if row.counts is counts) for counts in Counts}
 _SERVER_ERRORS = {name: row for name, row in FIELDS.items() if row.server_error}
 
 GRAMMARS = _NAMES[Effect.GRAMMAR]
@@ -223,7 +214,7 @@ def lookup_in(message: Any) -> Lookup:
 
 def counting(counts: Counts) -> tuple[str, ...]:
     """The names of the fields for which a worker counts this."""
-    return _COUNTING[counts]
+    return tuple(name for name, row in FIELDS.items() if row.counts is counts)
 
 
 def first_used(value_of: Lookup, *effects: Effect, in_token_mode: bool = False) -> str:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 from array import array
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from http import HTTPStatus
 from typing import Any
 
@@ -33,14 +33,12 @@ from sglang_kevlar.core.placement import Cause
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class Retries:
-    def __init__(
-        self, worker_groups: WorkerGroups, groups: ConnectedGroups, dispatcher: Dispatcher[Any], discards: KvDiscards
-    ) -> None:
-        self._worker_groups = worker_groups
-        self._groups = groups
-        self._dispatcher = dispatcher
-        self._discards = discards
+    worker_groups: WorkerGroups
+    groups: ConnectedGroups
+    dispatcher: Dispatcher[Any]
+    discards: KvDiscards
 
     def intercept(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         """Inspect an output. Returns True if it is a failure after which the request is retried, so that the client
@@ -63,7 +61,7 @@ class Retries:
 
     def on_fault(self, request: InFlight, fault: Fault) -> Step:
         """Decide what follows a fault of the request's attempt. Ends the attempt unless it continues."""
-        dispatcher, entry, attempt = self._dispatcher, request.entry, request.attempt
+        dispatcher, entry, attempt = self.dispatcher, request.entry, request.attempt
         if fault.kind is FaultKind.TOO_LONG:
             return self._on_too_long(request, attempt.group, fault)
         if fault.kind is FaultKind.NOT_RESUMED:
@@ -90,14 +88,14 @@ class Retries:
 
     def _on_too_long(self, request: InFlight, group: int, fault: Fault) -> Step:
         """Try a larger worker, or wait for one. Without any, serve what fits, unless no worker ever took more."""
-        limits, total = self._groups.channels[group].lifecycle.known.limits, fault.prompt_tokens + fault.max_new_tokens
-        if not self._groups.limits.is_short(limits):
+        limits, total = self.groups.channels[group].lifecycle.known.limits, fault.prompt_tokens + fault.max_new_tokens
+        if not self.groups.limits.is_short(limits):
             return Step.PASS_ON
         needs = total - PROMPT_MARGIN_TOKENS if fault.max_new_tokens else total
         prompt_fits = 0 < fault.prompt_tokens <= limits.max_req_input_len
-        may_shorten = prompt_fits and total <= self._groups.limits.full.max_req_len
+        may_shorten = prompt_fits and total <= self.groups.limits.full.max_req_len
         may_wait = not (may_shorten and request.entry.delivered)  # see `InFlight.context_need`
-        if self._dispatcher.try_elsewhere(request, max(needs, limits.max_req_input_len + 1), may_wait):
+        if self.dispatcher.try_elsewhere(request, max(needs, limits.max_req_input_len + 1), may_wait):
             return Step.END
         return Step.SHORTEN if may_shorten else Step.PASS_ON
 
@@ -107,21 +105,21 @@ class Retries:
         # A first token says enough only if the first group had none. Otherwise a later one may fail again.
         if pending is not None and not pending.settled and (has_ended or pending.before_first_token):
             pending.settled = True
-            self._worker_groups.on_internal_error(pending.attempt.group, pending.attempt.epoch, request.fingerprint)
+            self.worker_groups.on_internal_error(pending.attempt.group, pending.attempt.epoch, request.fingerprint)
 
     def other_groups(self, request: InFlight, group: int) -> list[int]:
         """The groups but ``group`` that could serve the request, the best first."""
-        others = (load for other, load in self._dispatcher.candidates(request.entry).items() if other != group)
-        return [load.lifecycle.group for load in self._dispatcher.ranking(request, Cause.RETRY, others)]
+        others = (load for other, load in self.dispatcher.candidates(request.entry).items() if other != group)
+        return [load.lifecycle.group for load in self.dispatcher.ranking(request, Cause.RETRY, others)]
 
     def _situation(self, request: InFlight, group: int, fault: Fault) -> Situation:
-        dispatcher, entry = self._dispatcher, request.entry
+        dispatcher, entry = self.dispatcher, request.entry
         may_migrate = not request.is_probe and dispatcher.may_migrate(request)
         why_final = entry.non_resumable_reason if entry.has_begun or entry.delivered else None
         has_run = entry.redirects > entry.uncounted_migrations or entry.resends or request.delivered_tokens
         others = self.other_groups(request, group) if may_migrate else []
         if fault.kind is FaultKind.QUEUE_FULL and not request.delivered_tokens:
-            loads = self._groups.router.groups
+            loads = self.groups.router.groups
             others = [
                 other for other in others if dispatcher.reservations.spares_streams(loads[other], request.priority)
             ]
@@ -137,7 +135,7 @@ class Retries:
         )
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
-        if request.is_probe or not self._dispatcher.journal.is_migratable(request.entry):
+        if request.is_probe or not self.dispatcher.journal.is_migratable(request.entry):
             return False
         if request.budget is not None and request.budget.has_passed_on:
             return False
@@ -149,7 +147,7 @@ class Retries:
         target = others[0] if others else request.attempt.group
         _log_retry(request, target, reason and reason.get("message"), " without cached KV" if is_nan else "")
         _note_failure(request, reason, tokens)
-        self._dispatcher.relocate(request, Cause.RETRY, target)
+        self.dispatcher.relocate(request, Cause.RETRY, target)
         return True
 
     def _judge(self, request: InFlight, pending: PendingRetry, tokens: array[int], reason: Reason) -> None:
@@ -167,10 +165,10 @@ class Retries:
         if (entry.delivered + tokens)[:position] != pending.output_ids:
             return  # the retry sampled other tokens, so it proves nothing; a client could flush caches this way
         group = pending.attempt.group
-        if self._discards.recurs(pending.failed_at) and request.attempt.group != group:
-            self._worker_groups.on_internal_error(group, pending.attempt.epoch, request.fingerprint)
+        if self.discards.recurs(pending.failed_at) and request.attempt.group != group:
+            self.worker_groups.on_internal_error(group, pending.attempt.epoch, request.fingerprint)
         evidence = f"Request {entry.rid!r} got NaN logits on worker group {group}, and none without cached KV"
-        self._discards.request(pending.failed_at, evidence)
+        self.discards.request(pending.failed_at, evidence)
 
 
 def _note_failure(request: InFlight, reason: Reason, tokens: array[int], is_settled: bool = False) -> None:

@@ -67,21 +67,19 @@ class _Speed:
         return self.ratios[-1] if self.ratios else 1.0
 
 
+@dataclass(eq=False)
 class SlowGroups:
-    def __init__(
-        self, groups: ConnectedGroups, dispatcher: Dispatcher[Any], events: RequestEvents, lock: asyncio.Lock
-    ) -> None:
-        """``lock``: `Failover.lock`."""
-        self._groups = groups
-        self._dispatcher = dispatcher
-        self._events = events
-        self._lock = lock
-        self._speeds: dict[GroupLifecycle, _Speed] = {}
+    groups: ConnectedGroups
+    dispatcher: Dispatcher[Any]
+    events: RequestEvents
+    #: `Failover.lock`
+    lock: asyncio.Lock
+    _speeds: dict[GroupLifecycle, _Speed] = field(default_factory=dict, init=False)
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
-            now, channels = clock.monotonic(), [*self._groups.channels.values()]
+            now, channels = clock.monotonic(), [*self.groups.channels.values()]
             if len(channels) < 2:  # a lone group has none to be compared with
                 self._track([])
                 continue
@@ -91,9 +89,9 @@ class SlowGroups:
                 self._sample(channel, contexts[channel.group], now)
                 if number % GROUPS_PER_ITERATION == 0:
                     await asyncio.sleep(0)
-            for speed in self._groups.router.speeds.values():
+            for speed in self.groups.router.speeds.values():
                 speed.fit_steps()
-            async with self._lock:
+            async with self.lock:
                 self._judge(now)
 
     def _track(self, lifecycles: list[GroupLifecycle]) -> None:
@@ -105,7 +103,7 @@ class SlowGroups:
         """The context of each group's running requests. SGLang counts a shared prefix once, but each request reads
         it."""
         contexts: Counter[int] = Counter()
-        for request in self._dispatcher.in_flight.values():
+        for request in self.dispatcher.in_flight.values():
             if (entry := request.entry).had_token and entry.attempt is not None:
                 contexts[entry.attempt.group] += entry.prompt_tokens + request.delivered_tokens
         return contexts
@@ -114,7 +112,7 @@ class SlowGroups:
         lifecycle, speed = channel.lifecycle, self._speeds[channel.lifecycle]
         if not lifecycle.hardware or (counters := channel.step_counters()) is None:
             return
-        usual = self._groups.router.speeds[lifecycle.hardware]
+        usual = self.groups.router.speeds[lifecycle.hardware]
         counters = counters._replace(context_tokens=max(counters.context_tokens, context_tokens))
         if speed.counters is None or counters.decode_steps < speed.counters.decode_steps:
             speed.counters = counters
@@ -134,7 +132,7 @@ class SlowGroups:
         for lifecycle in self._speeds:
             if lifecycle.is_cordoned:  # a drained group gives no samples, so its alert would never end
                 self._set_slowdown(lifecycle, 1.0)
-        loads = [load for load in self._groups.router.groups.values() if load.lifecycle in self._speeds]
+        loads = [load for load in self.groups.router.groups.values() if load.lifecycle in self._speeds]
         for load in loads:
             self._check_arrivals(load.lifecycle, now)
         speeds = [self._speeds[load.lifecycle] for load in loads]
@@ -171,10 +169,10 @@ class SlowGroups:
     def _set_slowdown(self, lifecycle: GroupLifecycle, slowdown: float) -> None:
         was_slow, lifecycle.slowdown = lifecycle.is_slow, slowdown
         if was_slow or lifecycle.is_slow:
-            self._events.slowdown(lifecycle.group, lifecycle.epoch, slowdown, was_slow != lifecycle.is_slow)
+            self.events.slowdown(lifecycle.group, lifecycle.epoch, slowdown, was_slow != lifecycle.is_slow)
 
     def _streams_on(self, lifecycle: GroupLifecycle) -> list[InFlight]:
-        return [each for each in self._dispatcher.requests_on(lifecycle.group, lifecycle.epoch) if each.entry.had_token]
+        return [each for each in self.dispatcher.requests_on(lifecycle.group, lifecycle.epoch) if each.entry.had_token]
 
     def _check_arrivals(self, lifecycle: GroupLifecycle, now: float) -> None:
         """Find out whether the streams that have come from a slow group have brought the slowness along."""
@@ -183,7 +181,7 @@ class SlowGroups:
             return
         speed.early_samples -= 1
         if speed.latest >= SLOW_FACTOR:
-            if speed.relieved in self._speeds and not self._groups.router.requests_on(speed.relieved.group):
+            if speed.relieved in self._speeds and not self.groups.router.requests_on(speed.relieved.group):
                 self._speeds[speed.relieved].ratios.clear()  # that group is idle, so no sample would ever clear it
         elif speed.early_samples < 0:
             for request in self._streams_on(lifecycle):
@@ -191,7 +189,7 @@ class SlowGroups:
             speed.relieved = None
 
     def _migrate_streams(self, source: GroupLoad, loads: list[GroupLoad], limit: int) -> None:
-        dispatcher = self._dispatcher
+        dispatcher = self.dispatcher
         streams = [request for request in self._streams_on(source.lifecycle) if dispatcher.migrates_safely(request)]
         has_carriers = any(request.may_carry_slowness for request in streams)
         # A group whose last sample was slow gets no more streams, although it is not marked as slow yet.
@@ -209,7 +207,7 @@ class SlowGroups:
                 request.may_carry_slowness |= not has_carriers
                 self._speeds[target].relieved, self._speeds[target].early_samples = source.lifecycle, EARLY_SAMPLES
                 dispatcher.relocate(request, Cause.RELIEF, target.group)
-                self._events.left_slow_group(request.entry.rid, from_group=source.lifecycle.group, group=target.group)
+                self.events.left_slow_group(request.entry.rid, from_group=source.lifecycle.group, group=target.group)
                 limit -= 1
 
 
