@@ -15,7 +15,7 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_cpu import cgroups
-from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.core.failure import RETRY_AFTER_S, RefusedError
 from sglang_kevlar.server.outcome import SCOPE_KEY
 
 #: default size limit of one body (--max-payload-size)
@@ -24,8 +24,6 @@ MAX_BODY_BYTES = 512 << 20
 LARGE_BODY_BYTES = 16 << 20
 #: budget for all large bodies together
 LARGE_BODIES_BUDGET_BYTES = 4 << 30
-#: Retry-After for a request that exceeds the shared budget
-RETRY_AFTER_S = 5
 #: A router holds a body as bytes, parsed, and again as the request to a worker.
 BODY_COPIES = 4
 #: What Python adds for each parsed JSON value, and for each array or object. Token ids take ten times their JSON.

@@ -80,10 +80,6 @@ class HealthCheck:
         them."""
         return not self._source.gracefully_exit and self._source.server_status != ServerStatus.Starting
 
-    def serving(self) -> bool:
-        """Whether this frontend takes requests and a group serves."""
-        return self.takes_requests() and self._source.serves()
-
     async def generates(self) -> bool:
         """Whether any group generates a token within the timeout.
 
@@ -131,7 +127,8 @@ def install(app: FastAPI, source: HealthApi, health_timeout: float, groups: Call
             warn_of_liveness_probe(request.url.path)
         generate = request.url.path.endswith("/health_generate") or envs.SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION.get()
         generate = generate and not envs.SGLANG_DIAG_BYPASS_HEALTH_GENERATE.get()
-        return admin_routes.status_response(check.serving() and (not generate or await check.generates()))
+        serves = check.takes_requests() and source.serves()
+        return admin_routes.status_response(serves and (not generate or await check.generates()))
 
     for path in ("/health", "/health_generate"):
         app.add_api_route(path, health, methods=["GET"])
@@ -143,12 +140,7 @@ def patch_server_info(app: FastAPI, ranks: Callable[[], int], limits: ContextLim
     SGLang reports all flags, including the admin key, to any client that may call the route. Trainers size their
     process group for weight updates by ``num_gpus``; without that field they would count the ranks of only one group.
     """
-    for path, name in _SERVER_INFO_ROUTES.items():
-        endpoint = next(
-            (getattr(route, "endpoint", None) for route in app.routes if getattr(route, "path", "") == path), None
-        )
-        remove_routes(app, {path: name})
-        app.add_api_route(path, _redacting(endpoint, ranks, limits), methods=["GET"])
+    wrap_routes(app, _SERVER_INFO_ROUTES, lambda endpoint: _redacting(endpoint, ranks, limits))
 
 
 def _redacting(endpoint: Any, ranks: Callable[[], int], limits: ContextLimits) -> Callable[..., Awaitable[Any]]:
@@ -181,8 +173,14 @@ def _redacted(info: Any, keys: list[str]) -> Any:
     return result
 
 
-def remove_routes(app: FastAPI, endpoints: Mapping[str, str]) -> None:
-    """Remove the routes ``path -> name of the endpoint function`` from the app.
+def wrap_routes(app: FastAPI, endpoints: Mapping[str, str], wrap: Callable[[Any], Callable[..., Any]]) -> None:
+    """Serve these GET routes (see `remove_routes`) by what ``wrap`` makes of their endpoint functions."""
+    for route in remove_routes(app, endpoints):
+        app.add_api_route(route.path, wrap(route.endpoint), methods=["GET"])
+
+
+def remove_routes(app: FastAPI, endpoints: Mapping[str, str]) -> list[Any]:
+    """Remove the routes ``path -> name of the endpoint function`` from the app, and return them.
 
     Raises RuntimeError, and removes nothing, unless each of them is there exactly once.
     """
@@ -196,3 +194,4 @@ def remove_routes(app: FastAPI, endpoints: Mapping[str, str]) -> None:
         found += matching
     for route in found:
         routes.remove(route)
+    return found

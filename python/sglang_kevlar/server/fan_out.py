@@ -159,10 +159,8 @@ class GroupCommunicator:
     def _result(self, request: Any, replies: dict[GroupEpoch, Any], timed_out: list[GroupEpoch]) -> list[Any]:
         """Compare the replies of the surviving groups. ``timed_out``: those that did not reply in time."""
         succeeded = {member: reply for member, reply in replies.items() if messages_api.succeeded(reply)}
-        failed = [reply for member, reply in replies.items() if member not in succeeded]
-        why = {
-            member: messages_api.error_message(reply) for member, reply in replies.items() if member not in succeeded
-        }
+        failed = {member: reply for member, reply in replies.items() if member not in succeeded}
+        why = {member: messages_api.error_message(reply) for member, reply in failed.items()}
         within = f"within {self._control.timeout:g} s"
         # A group that timed out counts as failed, because its late reply is never compared with the others.
         why |= dict.fromkeys(timed_out, f"no answer {within}")  # callers match `control_requests.NO_REPLY_MARKER`
@@ -172,18 +170,17 @@ class GroupCommunicator:
             note = "; ".join(
                 f"worker group {group} failed and is restarting: {reason}" for (group, _), reason in why.items()
             )
-            return _with_note([*succeeded.values()], note)
+            messages_api.append_note(next(iter(succeeded.values())), note)
+            return [*succeeded.values()]
         if timed_out:
             missing = ", ".join(str(group) for group, _ in timed_out)
-            raise HTTPException(
-                504, f"{self._name}: worker group {missing} did not reply within {self._control.timeout:g} s"
-            )
+            raise HTTPException(504, f"{self._name}: worker group {missing} did not reply {within}")
         if not replies:
             raise HTTPException(503, f"{self._name}: the worker groups were lost before they replied")
-        if refused := [messages_api.error_message(reply) for reply in failed if isinstance(reply, RefusedReqOutput)]:
+        if refused := [why[member] for member, reply in failed.items() if isinstance(reply, RefusedReqOutput)]:
             # SGLang's callers cannot handle a `RefusedReqOutput`, so they get an exception.
             raise RefusedCallError(self._name, refused[0])
-        return _as_one_engine([*failed, *succeeded.values()])
+        return _as_one_engine([*failed.values(), *succeeded.values()])
 
     def on_answer(self, member: GroupEpoch, reply: Any) -> None:
         if self._late_replies[member]:
@@ -206,9 +203,3 @@ def _as_one_engine(replies: list[Any]) -> list[Any]:
     differ still give a checksum that matches no model."""
     agree = isinstance(replies[0], CheckWeightsReqOutput) and all(reply == replies[0] for reply in replies)
     return replies[:1] if agree else replies
-
-
-def _with_note(replies: list[Any], note: str) -> list[Any]:
-    for reply in replies[:1]:
-        messages_api.append_note(reply, note)
-    return replies

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.failure import Failure, InvalidRequestError
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, InvalidRequestError
 from sglang_kevlar.runtime.processes.shutdown import DrainDeadline
 from sglang_kevlar.server import connections
 from sglang_kevlar.server.midstream_errors import RelayedResponses
@@ -25,8 +26,6 @@ logger = logging.getLogger(__name__)
 
 #: how long to wait after the last response for a further request on an open connection
 _LINGER_S = 1.0
-#: Retry-After during shutdown; by then another server may have replaced this one
-RETRY_AFTER_S = 5
 SHUTTING_DOWN = Failure(503, "this server is shutting down", "shutdown", RETRY_AFTER_S)
 
 
@@ -40,48 +39,41 @@ def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None) -> None
     raise InvalidRequestError(SHUTTING_DOWN.message)
 
 
+@dataclass(eq=False)
 class GracefulShutdown:
     """Drains the requests of a frontend that was told to shut down."""
 
-    def __init__(
-        self,
-        failover: Failover[Any],
-        plugins: Sequence[ServerPlugin],
-        generating: Callable[[], int],
-        seconds: float | None,
-        relayed: Sequence[RelayedResponses] = (),
-        is_paused: Callable[[], bool] = lambda: False,
-        paths: Paths | None = None,
-    ) -> None:
-        """``generating`` returns how many calls are in flight, without those that ``plugins`` count.
-        ``seconds``: --drain-timeout. ``relayed``: the responses that other processes write. ``is_paused``: whether an
-        operator has paused generation. ``paths``: of the launcher that waits for this frontend, if there is one."""
-        self._failover = failover
-        self._plugins = plugins
-        self._relayed = relayed
-        self._generating = generating
-        self._seconds = seconds
-        self._is_paused = is_paused
-        self._paths = paths
-        self._unread_bytes: list[int] = []
-        #: ids of the requests that other frontends resume
-        self._handed_over: set[str] = set()
+    failover: Failover[Any]
+    plugins: Sequence[ServerPlugin]
+    #: returns how many calls are in flight, without those that ``plugins`` count
+    generating: Callable[[], int]
+    #: --drain-timeout
+    seconds: float | None
+    #: the responses that other processes write
+    relayed: Sequence[RelayedResponses] = ()
+    #: whether an operator has paused generation
+    is_paused: Callable[[], bool] = lambda: False
+    #: of the launcher that waits for this frontend, if there is one
+    paths: Paths | None = None
+    _unread_bytes: list[int] = field(default_factory=list, init=False)
+    #: ids of the requests that other frontends resume
+    _handed_over: set[str] = field(default_factory=set, init=False)
 
     async def end(self, is_cut: Callable[[], bool] = lambda: False) -> None:
         """Return once all requests have finished. Those that exceed the drain timeout fail with an error that says so.
 
         ``is_cut``: whether the operator has ended the drain, which has the same effect.
         """
-        for plugin in self._plugins:
+        for plugin in self.plugins:
             plugin.begin_drain()
         connections.close_after_next()
-        for relayed in self._relayed:
+        for relayed in self.relayed:
             relayed.refuse(SHUTTING_DOWN)
-        if not await self._ended_before(DrainDeadline(self._seconds, self._paths), is_cut):
-            await self._cut("in time" if is_cut() or self._seconds is None else f"within {self._seconds:g} s")
+        if not await self._ended_before(DrainDeadline(self.seconds, self.paths), is_cut):
+            await self._cut("in time" if is_cut() or self.seconds is None else f"within {self.seconds:g} s")
             await self._ended_before(DrainDeadline(FINAL_RESPONSES_TIMEOUT_S / 2))
         self._hand_over()
-        for plugin in self._plugins:
+        for plugin in self.plugins:
             await plugin.end_drain()
 
     def notify_clients(self) -> None:
@@ -89,15 +81,15 @@ class GracefulShutdown:
 
         Call once the other frontends know of this shutdown, and the groups no longer send to this frontend.
         """
-        for plugin in self._plugins:
+        for plugin in self.plugins:
             plugin.on_stopped()
 
     async def _ended_before(self, deadline: DrainDeadline, is_cut: Callable[[], bool] = lambda: False) -> bool:
         logged, last_seen = 0, -_LINGER_S
         while True:
             now = clock.monotonic()
-            requests = self._generating() + sum(map(len, self._relayed))
-            requests += sum(plugin.count_draining() for plugin in self._plugins)
+            requests = self.generating() + sum(map(len, self.relayed))
+            requests += sum(plugin.count_draining() for plugin in self.plugins)
             if requests:
                 last_seen = now
             elif not connections.are_open() or now - last_seen >= _LINGER_S:
@@ -114,20 +106,20 @@ class GracefulShutdown:
         over, and a held one has --hold-timeout. Only a pause, or a client that does not read, can last forever."""
         before, self._unread_bytes = self._unread_bytes, connections.unread_bytes()
         has_reader = requests > len(self._unread_bytes) or before != self._unread_bytes
-        is_generating = len(self._failover.journal) > 0 or any(self._relayed)
-        return is_generating and has_reader and not self._is_paused()
+        is_generating = len(self.failover.journal) > 0 or any(self.relayed)
+        return is_generating and has_reader and not self.is_paused()
 
     async def _cut(self, when: str) -> None:
         self._hand_over()
         why = f"the server was shut down, and the response did not finish {when}: ask again"
         failure = Failure(503, why, "shutdown", RETRY_AFTER_S)
-        for relayed in self._relayed:
+        for relayed in self.relayed:
             relayed.cut(failure)
-        await self._failover.refuse_running(lambda entry: entry.rid not in self._handed_over, failure)
+        await self.failover.refuse_running(lambda entry: entry.rid not in self._handed_over, failure)
 
     def _hand_over(self) -> None:
         """Stop computing the requests that other frontends resume."""
-        for plugin in self._plugins:
+        for plugin in self.plugins:
             for rid in plugin.hand_over():
-                self._failover.abort(self._failover.make_abort(rid=rid))
+                self.failover.abort(self.failover.make_abort(rid=rid))
                 self._handed_over.add(rid)

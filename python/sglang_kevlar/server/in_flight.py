@@ -29,11 +29,6 @@ class TextMismatchError(Exception):
     """The new group decoded a request's earlier tokens to another text, so the text cannot resume exactly."""
 
 
-def _has_stop_texts(message: TokenizedRequest) -> bool:
-    params = message.sampling_params
-    return bool(params.stop_strs or params.stop_regex_strs)
-
-
 class MetaInfoSource(Protocol):
     def add_to(self, meta_info: dict[str, Any]) -> None:
         """Complete the ``meta_info`` of an output."""
@@ -61,7 +56,7 @@ class SglangRequest(InFlight):
         self.begun_at = 0.0
         #: whether the client gets tokens before the end. `message` is a stream for most other requests too.
         self.is_streamed = isinstance(message, TokenizedGenerateReqInput) and bool(message.stream)
-        self.has_stop_strings = _has_stop_texts(message)
+        self.has_stop_strings = bool(message.sampling_params.stop_strs or message.sampling_params.stop_regex_strs)
         #: how many tokens the current group recomputed
         self.recomputed_now = 0
         #: why the response has ended early (`server.truncation_mark`); empty if it has not

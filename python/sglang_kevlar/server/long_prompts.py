@@ -13,13 +13,10 @@ from typing import Any
 
 import fastapi
 
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, TokenizerBusyError, TokenizerThreads
 from sglang_kevlar.upstream.adapter import frontend_api
-
-#: Retry-After for a request that is rejected because the threads are overloaded
-RETRY_AFTER_S = 5
 
 #: Whether the text that is tokenized now is a whole prompt. Otherwise its length cannot be checked: the processor of a
 #: multimodal model adds tokens to the text.

@@ -34,9 +34,8 @@ from sglang.srt.environ import envs
 from sglang.srt.managers.mm_utils import ShmPointerMMData
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.runtime.processes.run_dir import remove_shared_memory
-from sglang_kevlar.server.body_limit import RETRY_AFTER_S
 from sglang_kevlar.server.media_queue import MediaQueue
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.upstream.adapter import flags_api
@@ -342,12 +341,8 @@ def _free(directory: str) -> int:
 
 
 def _write(path: str, data: memoryview) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        while data:  # a call writes 2 GiB at most
-            data = data[os.write(descriptor, data) :]
-    finally:
-        os.close(descriptor)
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(data)
 
 
 def _mib(size: int) -> int:

@@ -31,7 +31,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.server import client_errors, truncation_mark
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import (
@@ -55,8 +55,6 @@ HOLD_MESSAGES = 64
 #: How much longer a stream with a grammar is buffered, so that an invalid grammar gets 400.
 GRAMMAR_WAIT_S = 10.0
 
-#: Retry-After for SGLang's own 503 responses, for example when its queue is full
-BUSY_RETRY_AFTER_S = 5
 #: nginx's status for a request whose client disconnected before the response
 CLIENT_LEFT = 499
 
@@ -297,7 +295,7 @@ def _with_retry_header(start: Message) -> Message:
     if status < 500 or any(name.lower() in (b"retry-after", b"x-should-retry") for name, _ in headers):
         return start
     # SGLang returns 503 while busy or starting. After any other 5xx, a retry would fail again.
-    failure = Failure(status, "", "invalid", BUSY_RETRY_AFTER_S if status == 503 else None)
+    failure = Failure(status, "", "invalid", RETRY_AFTER_S if status == 503 else None)
     name, value = retry_header(failure)
     return {**start, "headers": [*headers, (name.encode(), value.encode())]}
 

@@ -13,13 +13,12 @@ import msgspec
 from fastapi import FastAPI
 from fastapi.encoders import jsonable_encoder
 from fastapi.responses import Response
-from fastapi.routing import APIRoute
 
 from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.server import model_cards
-from sglang_kevlar.server.endpoints import remove_routes
+from sglang_kevlar.server.endpoints import wrap_routes
 
 
 class LengthChecks(RequestHooks):
@@ -37,10 +36,7 @@ class LengthChecks(RequestHooks):
 
 
 def patch_model_cards(app: FastAPI, limits: ContextLimits) -> None:
-    for path, name in model_cards.ROUTES.items():
-        (route,) = (route for route in app.routes if isinstance(route, APIRoute) and route.path == path)
-        remove_routes(app, {path: name})
-        app.add_api_route(path, _with_present_limit(route.endpoint, limits))
+    wrap_routes(app, model_cards.ROUTES, lambda endpoint: _with_present_limit(endpoint, limits))
 
 
 def _with_present_limit(endpoint: Any, limits: ContextLimits) -> Callable[..., Awaitable[Any]]:

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 import uvloop
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics
 from sglang_kevlar.router.relay.standalone.app import application
 from sglang_kevlar.router.relay.standalone.flags import Settings
@@ -26,7 +26,7 @@ from sglang_kevlar.runtime.launcher.output import passing
 from sglang_kevlar.runtime.launcher.signals import is_ignored
 from sglang_kevlar.runtime.processes.shutdown import HOW_TO_CUT, Interrupts
 from sglang_kevlar.server.garbage import CollectAfterFailover
-from sglang_kevlar.server.graceful_shutdown import RETRY_AFTER_S, GracefulShutdown
+from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
 
 logger = logging.getLogger(__name__)
 
