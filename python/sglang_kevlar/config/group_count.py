@@ -99,11 +99,8 @@ def _directory(model_path: str, revision: str | None) -> Path:
 def size_of_weights(directory: Path) -> int:
     """Bytes of a model's weights on disk. If the directory has them in two formats, only the larger one counts."""
     try:
-        return int(
-            json.loads((directory / "model.safetensors.index.json").read_text(encoding="utf-8"))["metadata"][
-                "total_size"
-            ]
-        )
+        index = json.loads((directory / "model.safetensors.index.json").read_text(encoding="utf-8"))
+        return int(index["metadata"]["total_size"])
     except (OSError, ValueError, KeyError, TypeError):
         formats = ("*.safetensors", "*.bin", "*.pt")
         return max(sum(file.stat().st_size for file in directory.glob(files)) for files in formats)

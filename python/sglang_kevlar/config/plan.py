@@ -268,6 +268,14 @@ class Paths:
         self.device_report = f"{run_dir}/devices.report"
         self.device_orders = f"{run_dir}/devices.orders"
         self.device_faults = f"{run_dir}/devices.faults"
+        #: See `server.saved_drains`.
+        self.drains = f"{run_dir}/drains.json"
+        #: See `integrity.memory`.
+        self.audits = f"{run_dir}/audits.msgpack"
+        #: Locked by the frontend that is trying a suspected poison request.
+        self.trial_lock = f"{run_dir}/trial.lock"
+        #: Directory with a link to the memory of each KV pool and of each rank's weights.
+        self.pools = f"{run_dir}/pools"
         #: Glob pattern for `trainer_members`.
         self.all_trainer_members = f"{glob.escape(run_dir)}/trainer.*"
 
@@ -284,21 +292,6 @@ class Paths:
     def group_health(self, group: int) -> str:
         """Where the supervisor tells the device agent how the group fares."""
         return f"{self.run_dir}/g{group}.health"
-
-    @property
-    def drains(self) -> str:
-        """See `server.saved_drains`."""
-        return f"{self.run_dir}/drains.json"
-
-    @property
-    def audits(self) -> str:
-        """See `integrity.memory`."""
-        return f"{self.run_dir}/audits.msgpack"
-
-    @property
-    def trial_lock(self) -> str:
-        """Locked by the frontend that is trying a suspected poison request."""
-        return f"{self.run_dir}/trial.lock"
 
     def switches(self, group: int) -> str:
         """Directory with the state of the group's optional features (`runtime.switch_files`)."""
@@ -337,11 +330,6 @@ class Paths:
     def disk_load_seconds(self, rank: int) -> str:
         """Records how many seconds a rank with this number took to load the model from disk."""
         return f"{self.run_dir}/rank{rank}.files"
-
-    @property
-    def pools(self) -> str:
-        """Directory with a link to the memory of each KV pool and of each rank's weights."""
-        return f"{self.run_dir}/pools"
 
     def shared_weights(self, group: int, rank: int) -> str:
         return f"{self.pools}/{weights_name(group, rank)}"

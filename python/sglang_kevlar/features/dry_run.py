@@ -39,14 +39,6 @@ def outlook(flags: Sequence[str]) -> list[str]:
         return [f"What this command would get is unknown, because this host cannot serve so: {refusal}"]
 
 
-def prepared(argv: list[str]) -> tuple[LaunchPlan, ResolvedLaunch]:
-    """Raises LaunchRefusedError."""
-    witness = _Witness()
-    with tempfile.TemporaryDirectory() as run_dir:
-        plan = _prepare(Paths(run_dir), argv, witness)
-    return plan, witness.launch
-
-
 class _Witness(PreparationPlugin):
     launch: ResolvedLaunch
 
@@ -55,7 +47,8 @@ class _Witness(PreparationPlugin):
         return plan
 
 
-def _prepare(paths: Paths, argv: list[str], witness: _Witness) -> LaunchPlan:
+def prepared(argv: list[str]) -> tuple[LaunchPlan, ResolvedLaunch]:
+    """Raises LaunchRefusedError."""
     node = join = None
     if is_installed("cluster"):
         from sglang_kevlar.cluster.multinode import launch
@@ -70,11 +63,13 @@ def _prepare(paths: Paths, argv: list[str], witness: _Witness) -> LaunchPlan:
     upstream_check.load()
     logging.disable(logging.WARNING)
     environment = dict(os.environ)
+    witness = _Witness()
     plugins = [*preparation.plugins(), witness]
-    plan = prepare.prepare(paths, "0" * 8, kevlar, theirs, False, join, left_open, plugins=plugins)
+    with tempfile.TemporaryDirectory() as run_dir:
+        plan = prepare.prepare(Paths(run_dir), "0" * 8, kevlar, theirs, False, join, left_open, plugins=plugins)
     os.environ.clear()  # SGLang has set variables for the configured layout
     os.environ.update(environment)
-    return plan
+    return plan, witness.launch
 
 
 def _replicas(plan: LaunchPlan, launch: ResolvedLaunch) -> str:

@@ -78,10 +78,10 @@ class MultiNodeLauncher(Protocol):
 class _Role:
     """A slot for one process, which the launcher restarts whenever it exits."""
 
-    def __init__(self, name: str, group: int | None, backoff: Backoff) -> None:
+    def __init__(self, name: str, group: int | None, kevlar: KevlarArgs) -> None:
         self.name = name
         self.group = group
-        self.backoff = backoff
+        self.backoff = Backoff(kevlar.restart_backoff, kevlar.restart_backoff_max)
         self.child: Child | None = None
         self.status: StatusReader | None = None
         #: only for a frontend or gateway; a supervisor makes its own output non-blocking
@@ -184,12 +184,10 @@ class Launcher:
 
     def _roles_of(self, count: int, frontends: int) -> list[_Role]:
         os.environ[SERVERS_ENV] = str(max(1, count))  # groups divide the cores as separate servers do
-        groups: list[tuple[str, int | None]] = [(f"g{g}.supervisor", g) for g in range(count)]
         fronts = [] if self._internal.groups_only else [self._internal.front]
         fronts += [f"{front}{number}" for front in fronts for number in range(1, frontends)]
-        frontend: list[tuple[str, int | None]] = [(name, None) for name in fronts]
-        backoff = (self._kevlar.restart_backoff, self._kevlar.restart_backoff_max)
-        return [_Role(name, group, Backoff(*backoff)) for name, group in frontend + groups]
+        groups = [_Role(f"g{group}.supervisor", group, self._kevlar) for group in range(count)]
+        return [_Role(name, None, self._kevlar) for name in fronts] + groups
 
     def _prepare(self) -> int | None:
         """Run the preparation, which writes the plan. Returns an exit status if the launch must stop, else None."""
@@ -290,8 +288,7 @@ class Launcher:
 
     def _may_hang(self) -> list[Child]:
         """The processes that only the launcher monitors. None while the groups stop, which has its own deadline."""
-        running = [] if self._ending == "groups" else self._running(frontend=not self._follows)
-        return [role.child for role in running if role.child is not None]
+        return [] if self._ending == "groups" else self._running(frontend=not self._follows)
 
     def _check_health(self) -> None:
         now = clock.monotonic()
@@ -321,8 +318,8 @@ class Launcher:
             late = [role for role in late if role.group is None]
         return [role.name if role.group is None else f"worker group {role.group}" for role in late]
 
-    def _running(self, frontend: bool) -> list[_Role]:
-        return [role for role in self._roles if role.child is not None and (role.group is None) is frontend]
+    def _running(self, frontend: bool) -> list[Child]:
+        return [role.child for role in self._roles if role.child is not None and (role.group is None) is frontend]
 
     def _finished(self) -> bool:
         return self._ending is not None and not any(role.child for role in self._roles)
@@ -414,7 +411,7 @@ class Launcher:
             else:
                 role.child.kill()  # the group is down, and after SIGTERM the frontends would forget it
         if name is not None:
-            gateway = _Role(GATEWAY, None, Backoff(self._kevlar.restart_backoff, self._kevlar.restart_backoff_max))
+            gateway = _Role(GATEWAY, None, self._kevlar)
             gateway.due, gateway.was_ready = 0.0, True
             self._roles.insert(0, gateway)
 
@@ -437,10 +434,9 @@ class Launcher:
         self._deadline = clock.monotonic() + self._drain_s + FINAL_RESPONSES_TIMEOUT_S
         self._cancel_restarts()
         running = self._running(frontend=True)
-        for role in running:
-            assert role.child is not None
-            role.child.signal(signal.SIGTERM)
-            role.child.signal(signal.SIGCONT)
+        for child in running:
+            child.signal(signal.SIGTERM)
+            child.signal(signal.SIGCONT)
         if not running:
             self._end_groups()
 
@@ -452,10 +448,9 @@ class Launcher:
             self._deadline += self._drain_s
         else:
             Stage.STOP.begin(self._paths)
-        for role in self._running(frontend=False):
-            assert role.child is not None
-            role.child.signal(signal.SIGTERM)
-            role.child.signal(signal.SIGCONT)
+        for child in self._running(frontend=False):
+            child.signal(signal.SIGTERM)
+            child.signal(signal.SIGCONT)
 
     def _cancel_restarts(self) -> None:
         for role in self._roles:

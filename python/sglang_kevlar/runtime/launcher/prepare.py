@@ -117,12 +117,14 @@ def prepare(
     node = None if join is None else join.node
     kevlar = _complete_flags(kevlar, request, plugins)
     environment, search_path = dict(os.environ), list(sys.path)
-    _check_flags(kevlar, request, plugins)
+    for plugin in plugins:
+        plugin.check_flags(kevlar, request)
     upstream_check.load()
     contract.set_switched_off(kevlar.disable_features)
 
     # Parse SGLang's flags, and take over those that start processes.
-    argv = _choose_argv(argv, plugins)
+    for plugin in plugins:
+        argv = plugin.choose_argv(argv, _parsed)
     server_args = _parse(argv)
     why_no_gpu = _why_no_gpu(kevlar, server_args.device, left_open, joins=join is not None)
     _check_supported(server_args, node)
@@ -158,7 +160,7 @@ def prepare(
     _share_host_memory(kevlar, server_args, capacity)
 
     # Make the plan, and write it.
-    plan = _plan(paths, launch_id, kevlar, server_args, node, capacity.devices, _count_flag(kevlar, replicas))
+    plan = _plan(paths, launch_id, kevlar, server_args, node, capacity.devices, replicas)
     launch = ResolvedLaunch(
         server_args=server_args,
         view=_decided(server_args),
@@ -169,7 +171,8 @@ def prepare(
         why_no_more_groups=why_no_more_groups,
         why_no_kv_reuse=why_no_kv_reuse,
     )
-    plan = _extend_plan(plan, launch, plugins)
+    for plugin in plugins:
+        plan = plugin.extend_plan(plan, launch)
     why_no_standby = _why_no_standby(plan, launch, node, plugins)
     plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
     plan = msgspec.structs.replace(plan, why_approximate=why_approximate(used))
@@ -214,17 +217,6 @@ def _complete_flags(kevlar: KevlarArgs, request: LaunchRequest, plugins: Sequenc
         kevlar = plugin.complete_flags(kevlar, request)
     checks.cluster_key(kevlar)
     return kevlar
-
-
-def _check_flags(kevlar: KevlarArgs, request: LaunchRequest, plugins: Sequence[PreparationPlugin]) -> None:
-    for plugin in plugins:
-        plugin.check_flags(kevlar, request)
-
-
-def _choose_argv(argv: list[str], plugins: Sequence[PreparationPlugin]) -> list[str]:
-    for plugin in plugins:
-        argv = plugin.choose_argv(argv, _parsed)
-    return argv
 
 
 def _turn_off_weight_daemons(server_args: ServerArgs) -> None:
@@ -320,17 +312,6 @@ def _check_weights(kevlar: KevlarArgs, server_args: ServerArgs, join: JoinArgs |
 def _share_host_memory(kevlar: KevlarArgs, server_args: ServerArgs, host: group_count.HostCapacity) -> None:
     if warning := group_count.share(server_args, _decided(server_args), kevlar.worker_groups, host.memory):
         logger.warning("%s.", warning)
-
-
-def _count_flag(kevlar: KevlarArgs, replicas: int) -> str:
-    """The flag that sets the number of worker groups, for error messages."""
-    return f"--dp-size {replicas}" if replicas > 1 else f"--worker-groups {kevlar.worker_groups}"
-
-
-def _extend_plan(plan: LaunchPlan, launch: ResolvedLaunch, plugins: Sequence[PreparationPlugin]) -> LaunchPlan:
-    for plugin in plugins:
-        plan = plugin.extend_plan(plan, launch)
-    return plan
 
 
 def _why_no_standby(
@@ -581,9 +562,9 @@ def _plan(
     server_args: ServerArgs,
     node: NodeArgs | None,
     available: int | None,
-    count_flag: str,
+    replicas: int,
 ) -> LaunchPlan:
-    """``available``: the number of GPUs; None on a CPU. ``count_flag``: the flag that sets the number of groups."""
+    """``available``: the number of GPUs; None on a CPU. ``replicas``: SGLang's --dp-size, for error messages."""
     from importlib.metadata import version
 
     view = _decided(server_args)
@@ -596,7 +577,7 @@ def _plan(
         base=view.base_gpu_id,
         step=view.gpu_id_step,
         available=available,
-        count_flag=count_flag,
+        count_flag=f"--dp-size {replicas}" if replicas > 1 else "",
     )
     one_socket = view.weight_cache_mode != "off" and view.weight_cache_socket is not None
     if one_socket and (ranks > 1 or len({*itertools.chain(*devices)}) > 1):

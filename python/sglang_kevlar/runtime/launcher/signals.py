@@ -29,9 +29,7 @@ def _has_terminal() -> bool:
     return True
 
 
-@functools.cache
-def _began_at_terminal() -> bool:
-    return _has_terminal()
+_began_at_terminal = functools.cache(_has_terminal)
 
 
 def is_ignored(number: int) -> bool:
