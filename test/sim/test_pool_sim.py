@@ -78,7 +78,7 @@ def test_a_hash_before_its_tokens_is_noticed(monkeypatch):
     keep = PageHashTable.keep
 
     def hashes_first(table, written, allocations):
-        ours = table._allocated[written.pages] <= allocations
+        ours = table.allocated[written.pages] <= allocations
         found = hashes_behind(written.before, written.tokens)
         table._hashes[written.pages[ours]] = words_of(found)[ours]
         keep(table, written, allocations)
@@ -118,7 +118,7 @@ def test_a_page_number_written_after_the_kv_is_noticed(monkeypatch):
 
 def test_a_stale_hash_with_a_new_page_number_is_noticed(monkeypatch):
     def begin_without_clearing(table, pages, numbers):
-        table._allocated[pages] = numbers
+        table.allocated[pages] = numbers
 
     monkeypatch.setattr(PageHashTable, "begin", begin_without_clearing)
     assert_bug_is_detected(device_pool_world.simulate, "has not the KV|trees differ")

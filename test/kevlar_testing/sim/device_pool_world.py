@@ -63,7 +63,7 @@ class DeviceRank(Rank):
         self.table.compare(self.numbers[:: self._page])
 
     def after_agreement(self) -> None:
-        self.numbers[:: self._page] = self._later[:: self._page] = self.table.given_out
+        self.numbers[:: self._page] = self._later[:: self._page] = self.table.allocated
 
     def _give_out(self, slots: np.ndarray) -> None:
         self._given_out += 1
@@ -89,7 +89,7 @@ class DeviceRank(Rank):
         return told.slots[id(sequence)]
 
     def _hash_of(self, page: int, told: _Told) -> bytes | None:
-        return self.table.hash_of(page) if self.table.given_out[page] == told.numbers[page] else None
+        return self.table.hash_of(page) if self.table.allocated[page] == told.numbers[page] else None
 
     def _keep(self, written: list[Written], told: _Told) -> None:
         for sequence in written:

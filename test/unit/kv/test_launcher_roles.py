@@ -13,6 +13,7 @@ from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv import transport
 from sglang_kevlar.kv.disaggregation import launch as roles
+from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch
 
 MOONCAKE = "--disaggregation-transfer-backend=mooncake"
 
@@ -32,7 +33,10 @@ def decided(
 ) -> bool:
     args = Args(**fields)
     launch = msgspec.structs.replace(plan(KevlarArgs(worker_groups=2, prefill_groups=prefill)), on_device=device)
-    return roles.decided(launch, args, args, argv, copies=copies, few="", others=others).transfers_kv
+    resolved = ResolvedLaunch(
+        args, args, list(argv), None, others, can_copy_kv=copies, why_no_more_groups="", why_no_kv_reuse=""
+    )
+    return roles.decided(launch, resolved).transfers_kv
 
 
 @pytest.fixture(autouse=True)

@@ -14,12 +14,12 @@ from sglang_kevlar.upstream.adapter import kv_api
 
 
 def insert_copies(
-    tree: Any, allocator: Any, key: RadixKey, cached: int, copy: Callable[[int, torch.Tensor], int]
+    tree: Any, allocator: Any, key: RadixKey, cached: int, copy: Callable[[int, torch.Tensor], None]
 ) -> int:
     """Copy the part of the KV for ``key`` that the radix tree lacks. Returns the number of tokens added.
 
     All ranks call this in the same step. ``cached`` is the prefix length that the first rank's tree had.
-    ``copy(start, slots)`` writes the KV from token ``start`` on to ``slots``, and returns the number of tokens written.
+    ``copy(start, slots)`` writes the KV from token ``start`` on to ``slots``.
     """
     match = tree.match_prefix(MatchPrefixParams(key=key))
     matched = kv_api.matched_slots(tree, match)
@@ -36,16 +36,13 @@ def insert_copies(
         if slots is None:
             return 0  # the group's own requests need the capacity
         try:
-            copied = copy(have, slots)
+            copy(have, slots)
         except BaseException:
             allocator.free(slots)
             raise
-        if copied < wanted:
-            allocator.free(slots[copied:])
-        if copied:
-            value = torch.cat([matched.to(slots.dtype), slots[:copied]])
-            tree.insert(InsertParams(key=key[: have + copied], value=value, prev_prefix_len=have))
-        return copied
+        value = torch.cat([matched.to(slots.dtype), slots])
+        tree.insert(InsertParams(key=key, value=value, prev_prefix_len=have))
+        return wanted
     finally:
         tree.dec_lock_ref(match.last_device_node, lock.to_dec_params())
 

@@ -47,7 +47,7 @@ def root_key(content: str, extra_key: str | None, cache_salt: str | None) -> byt
     return digest.digest()
 
 
-def _key_of(parent_and_tokens: bytes) -> bytes:
+def key_of(parent_and_tokens: bytes) -> bytes:
     digest = _EMPTY_DIGEST.copy()  # faster than a new one
     digest.update(parent_and_tokens)
     return digest.digest()
@@ -57,7 +57,7 @@ def keys_behind(key: bytes, tokens: bytes, width: int) -> list[bytes]:
     """The keys of the blocks that follow block ``key``. Each block covers ``width`` bytes of ``tokens``."""
     keys = []
     for start in range(0, len(tokens), width):
-        key = _key_of(key + tokens[start : start + width])
+        key = key_of(key + tokens[start : start + width])
         keys.append(key)
     return keys
 
@@ -69,7 +69,7 @@ def belong(keys: Sequence[bytes], parents: Sequence[bytes | None], tokens: bytes
     """
     width = len(tokens) // len(keys)
     for key, parent, start in zip(keys, parents, range(0, len(tokens), width), strict=True):
-        if parent is not None and key != _key_of(parent + tokens[start : start + width]):
+        if parent is not None and key != key_of(parent + tokens[start : start + width]):
             return False
     return True
 

@@ -43,9 +43,12 @@ def is_found_by_tokens(req: Req) -> bool:
         return False
     if req.beam_group is not None or req.skip_radix_cache_insert or req.session is not None:
         return False
-    if not kv_api.is_keyed_by_tokens(req):
-        return False
-    custom = req.sampling_params.custom_params
+    return kv_api.is_keyed_by_tokens(req) and shares_kv(req.sampling_params)
+
+
+def shares_kv(sampling_params: Any) -> bool:
+    """Whether the client lets other groups find the KV of its request."""
+    custom = sampling_params.custom_params
     return not (isinstance(custom, dict) and custom.get("kevlar_shadow") is False)
 
 

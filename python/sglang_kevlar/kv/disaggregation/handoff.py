@@ -22,7 +22,7 @@ from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.weights_name import WeightsName
-from sglang_kevlar.kv.common.request_context import context_of
+from sglang_kevlar.kv.common.request_context import context_of, shares_kv
 from sglang_kevlar.kv.disaggregation.role_hooks import PdRoles
 from sglang_kevlar.kv.disaggregation.roles import MAX_MISSING_TOKENS, handoff_targets
 from sglang_kevlar.kv.disaggregation.transfer_paths import KvPath
@@ -203,7 +203,7 @@ class Handoffs(RequestHooks):
 
     def _may_migrate(self, request: SglangRequest) -> bool:
         # During a flush the request's KV may predate the flush, which the decode group may have completed already.
-        finds_kv = _shares_kv(request) and not self._groups.flushing
+        finds_kv = shares_kv(request.message.sampling_params) and not self._groups.flushing
         return finds_kv and self._requests.may_migrate(request)
 
     def _retry_later(self, copy: _Copy, now: float) -> None:
@@ -216,12 +216,6 @@ class Handoffs(RequestHooks):
         progress = self._progress[request]
         progress.source, progress.last_token_at = request.attempt.group, request.waits_since or clock.monotonic()
         self._requests.relocate(request, Cause.HANDOFF, group)
-
-
-def _shares_kv(request: SglangRequest) -> bool:
-    """Whether the client lets other groups find the KV of this request."""
-    custom = request.message.sampling_params.custom_params
-    return not (isinstance(custom, dict) and custom.get("kevlar_shadow") is False)
 
 
 def _copy_request(

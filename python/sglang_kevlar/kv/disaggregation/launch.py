@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
 from importlib.util import find_spec
 from typing import Any
 
@@ -13,6 +12,7 @@ from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.given_flags import given
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.kv import transport
+from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import flags_api
 
@@ -21,35 +21,30 @@ logger = logging.getLogger(__name__)
 FLAG = "--disaggregation-transfer-backend"
 #: the Python module that each backend needs; Mooncake has a check of its own
 _MODULES = {"nixl": "nixl", "mori": "mori"}
+_CANNOT_COPY = "these flags or this model spread KV over the ranks, or keep it there"
 
 
-def decided(
-    plan: LaunchPlan, server_args: Any, view: Any, argv: Sequence[str], *, copies: bool, few: str, others: bool
-) -> LaunchPlan:
+def decided(plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
     """Return the plan with ``transfers_kv``: whether SGLang's KV transfer moves KV from prefill to decode groups.
 
-    Without it, KV cache replication brings the KV.
-
-    ``view``: the values in effect. ``copies``: whether KV can be copied at all. ``few``: why there are no more groups.
-    ``others``: whether groups of other launches may serve too. Raises LaunchRefusedError if the flags ask for something
-    impossible.
+    Without it, KV cache replication brings the KV. Raises LaunchRefusedError if the flags ask for something impossible.
     """
-    kevlar = plan.kevlar
+    kevlar, server_args, others = plan.kevlar, launch.server_args, launch.has_remote_groups
     if not kevlar.prefill_groups and not others:
         return plan
     active = kevlar.worker_groups - kevlar.standby_groups
     if kevlar.prefill_groups > active or (kevlar.prefill_groups == active and not others):
-        why = f", because {few}" if few else ""
+        why = f", because {launch.why_no_more_groups}" if launch.why_no_more_groups else ""
         raise LaunchRefusedError(
             f"--prefill-groups {kevlar.prefill_groups}: leaves no group for decoding, because {active} of "
             f"--worker-groups serve{why}; give more --worker-groups"
         )
     backend = server_args.disaggregation_transfer_backend
     default = type(server_args)(model_path=server_args.model_path).disaggregation_transfer_backend
-    asked = backend != default or FLAG in given(argv)
+    asked = backend != default or FLAG in given(launch.argv)
     if not asked and not (plan.on_device and kevlar.prefill_groups):
         return plan
-    reason = _why_not(plan, view) if copies else "these flags or this model spread KV over the ranks, or keep it there"
+    reason = _why_not(plan, launch.view) if launch.can_copy_kv else _CANNOT_COPY
     if reason is None:
         logger.info("Prefill groups send KV to decode groups by SGLang's KV transfer (%s).", backend)
         return msgspec.structs.replace(plan, transfers_kv=True)

@@ -71,7 +71,7 @@ class DevicePool(PersistentPool):
         super()._agree()
         # The previous ranks may have been killed at different steps. From here on, all ranks count alike.
         self._given_out = -int(self._least(np.array([-self._given_out]))[0])
-        first.copy_(torch.from_numpy(self._hashes.given_out.astype(np.int64)))
+        first.copy_(torch.from_numpy(self._hashes.allocated.astype(np.int64)))
 
     def _slots_of(self, pages: np.ndarray) -> torch.Tensor:
         return super()._slots_of(pages).to(self._numbers.device)
@@ -105,7 +105,7 @@ class DevicePool(PersistentPool):
         begun.arrived.synchronize()
         slots, numbers = begun.slots.numpy()
         pages, numbers, ended = slots // self.page, numbers.view(np.uint64), self._ended(self._given_out)
-        reallocated = self._hashes.given_out[pages] != numbers
+        reallocated = self._hashes.allocated[pages] != numbers
         self._hashes.begin(pages[reallocated], numbers[reallocated])
         if batch.forward_mode.is_decode():
             self._hasher.hash_next_pages(ended, batch.reqs, pages)

@@ -98,7 +98,7 @@ class PoolMemory:
 
     def take(self, size: int, what: str) -> mmap.mmap:
         """Map the next piece, which is either zeroed or has the predecessor's data."""
-        space = _aligned(size)
+        space = -(-size // mmap.ALLOCATIONGRANULARITY) * mmap.ALLOCATIONGRANULARITY
         if os.fstat(self._file).st_size < self._end + space:
             os.ftruncate(self._file, self._end + space)
         piece = mmap.mmap(self._file, size, offset=self._end)
@@ -158,7 +158,3 @@ class PoolMemory:
     def prove(self, proven: bool) -> None:
         """Record whether the rank has served since its restore. If it crashes before, its successor starts empty."""
         self._header[_UNPROVEN] = not proven
-
-
-def _aligned(size: int) -> int:
-    return -(-size // mmap.ALLOCATIONGRANULARITY) * mmap.ALLOCATIONGRANULARITY

@@ -11,12 +11,11 @@ a forward pass writes KV. After the pass, the tokens and the parent hash are wri
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from sglang_kevlar.kv.common.keys import KEY_BYTES, keys_behind
+from sglang_kevlar.kv.common.keys import KEY_BYTES, key_of, keys_behind
 from sglang_kevlar.kv.persistent.page_paths import PagePaths, Runs
 
 HASH_BYTES = KEY_BYTES
@@ -59,11 +58,6 @@ class Written(NamedTuple):
     #: index of the page with the hash ``before``; 0 if unknown
     page_before: int = 0
 
-    @property
-    def pages_before(self) -> np.ndarray:
-        """The index of each page's parent."""
-        return np.append(self.page_before, self.pages[:-1])
-
 
 class PageHashTable:
     def __init__(self, take: Callable[[int, str], Any], pages: int, page_tokens: int, ahead: int = 0) -> None:
@@ -83,9 +77,9 @@ class PageHashTable:
         self._first, self._second = self._hashes.T
         self._whole_before, self._rows = map(_elements, (self._before, self._tokens))
         self._page_tokens = page_tokens
-        #: number of each page's latest allocation
-        self._allocated = array("allocations", np.uint64, pages)
-        self.allocations = int(self._allocated.max(initial=0))
+        #: the number of each page's latest allocation, as far as this table knows
+        self.allocated = array("allocations", np.uint64, pages)
+        self.allocations = int(self.allocated.max(initial=0))
 
     def __len__(self) -> int:
         """How many pages have a hash."""
@@ -101,21 +95,16 @@ class PageHashTable:
         """Record a new allocation of these pages, and clear their hashes before they are overwritten."""
         self._first[pages] = 0
         self.allocations += 1
-        self._allocated[pages] = self.allocations
-
-    @property
-    def given_out(self) -> np.ndarray:
-        """The number of each page's latest allocation, as far as this table knows."""
-        return self._allocated
+        self.allocated[pages] = self.allocations
 
     def begin(self, pages: np.ndarray, allocations: np.ndarray) -> None:
         """Like `allocate`, for pages that a forward pass may have written to already."""
         self._first[pages] = 0
-        self._allocated[pages] = allocations
+        self.allocated[pages] = allocations
 
     def compare(self, given_out: np.ndarray) -> None:
         """Clear the hashes of reallocated pages. ``given_out`` has each page's allocation stamp from the device."""
-        self.forget(np.flatnonzero(self._allocated != given_out))
+        self.forget(np.flatnonzero(self.allocated != given_out))
 
     def have_hashes(self, pages: np.ndarray) -> np.ndarray:
         return self._first[pages] != 0
@@ -130,9 +119,8 @@ class PageHashTable:
         """
         hashes = hashes_behind(written.before, written.tokens)
         before, tokens = _joined([written.before, *hashes[:-1]]), _elements(written.tokens)
-        self._store_unless_reallocated(
-            allocations, written.pages, written.pages_before, tokens, before, _joined(hashes)
-        )
+        pages_before = np.append(written.page_before, written.pages[:-1])
+        self._store_unless_reallocated(allocations, written.pages, pages_before, tokens, before, _joined(hashes))
 
     def keep_next(
         self,
@@ -146,16 +134,14 @@ class PageHashTable:
 
         ``tokens`` has the int64 tokens of each page. Returns the new hashes.
         """
-        hashes = [
-            blake2b(parent + own, digest_size=HASH_BYTES).digest() for parent, own in zip(before, tokens, strict=True)
-        ]
+        hashes = [key_of(parent + own) for parent, own in zip(before, tokens, strict=True)]
         rows = np.frombuffer(b"".join(tokens), self._rows.dtype)
         self._store_unless_reallocated(allocations, pages, pages_before, rows, _joined(before), _joined(hashes))
         return hashes
 
     def _store_unless_reallocated(self, allocations: int, *written: np.ndarray) -> None:
         """Like `_keep`, but skips pages that were reallocated after allocation number ``allocations``."""
-        ours = self._allocated[written[0]] <= allocations
+        ours = self.allocated[written[0]] <= allocations
         if np.count_nonzero(ours) < len(ours):
             written = tuple(each[ours] for each in written)
         self._keep(*written)
@@ -192,16 +178,16 @@ class PageHashTable:
     def agree(self, least: Callable[[np.ndarray], np.ndarray]) -> None:
         """Clear each hash on which the ranks disagree. ``least`` is an all-reduce (minimum) over int64 arrays."""
         # Ranks differ only in what their last passes wrote, so most pages are compared by checksums over ranges.
-        count = len(self._allocated)
-        words = self._first ^ self._allocated * _MIXER ^ self._page_before.astype(np.uint64)
+        count = len(self.allocated)
+        words = self._first ^ self.allocated * _MIXER ^ self._page_before.astype(np.uint64)
         words *= np.arange(1, 2 * count, 2, dtype=np.uint64)
         sums = np.add.reduceat(words, np.arange(0, count, _PAGES_PER_CHECKSUM))
         pages = np.flatnonzero(np.repeat(~same_everywhere(sums, least), _PAGES_PER_CHECKSUM)[:count])
         same = same_everywhere(self._hashes[pages], least).all(axis=1)
         # Decisions based on these numbers, such as the eviction order, must be the same on all ranks.
-        allocated = least(self._allocated[pages].view(np.int64)).view(np.uint64)
+        allocated = least(self.allocated[pages].view(np.int64)).view(np.uint64)
         self.allocations = -int(least(np.array([-self.allocations]))[0])
-        self._allocated[pages] = allocated
+        self.allocated[pages] = allocated
         # A page may have been hashed twice, after different parents with the same KV, but only once on some rank.
         self._page_before[pages] = least(self._page_before[pages].astype(np.int64))
         self._hashes[pages[~same], 0] = 0
@@ -214,7 +200,7 @@ class PageHashTable:
 
     def age(self, page: int) -> tuple[int, int]:
         """A sort key: pages that were allocated earlier come first."""
-        return int(self._allocated[page]), page
+        return int(self.allocated[page]), page
 
     def paths(self, namespaces: Sequence[bytes]) -> PagePaths:
         """All paths in the namespaces with these hashes. Pages that have lost an ancestor are in no path.

@@ -41,15 +41,11 @@ class PagePaths:
             path: list[np.ndarray] = []
             while todo:
                 head, depth = todo.pop()
-                del path[depth:]
-                while True:
-                    path.append(self._runs.pages(head))
-                    after = self._runs.after(head)
-                    if not after:
-                        break
-                    todo += [(other, len(path)) for other in after[1:]]
-                    head = after[0]
-                yield Path(namespace, [*path])
+                path[depth:] = [self._runs.pages(head)]
+                if after := self._runs.after(head):
+                    todo += [(child, len(path)) for child in (*after[1:], after[0])]
+                else:
+                    yield Path(namespace, [*path])
 
     def pages_behind(self, namespace: bytes) -> np.ndarray:
         """All pages in the namespace."""

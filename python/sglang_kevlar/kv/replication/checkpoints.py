@@ -160,8 +160,7 @@ class Checkpoints:
         # Before the first token, only the overlap schedule has launched a decode pass, and that has a second slot.
         if req.output_ids and req.seqlen + self._lookahead_tokens >= next_snapshot:
             return None  # a pass may have written the next snapshot to this slot, and SGLang not yet recorded that
-        slot: torch.Tensor = kv.mamba_ping_pong_track_buffer.narrow(0, kv.mamba_last_track_idx, 1)
-        return slot
+        return kv.mamba_ping_pong_track_buffer.narrow(0, kv.mamba_last_track_idx, 1)
 
     def _holds_window(self, req: Req, begin: int) -> bool:
         """Whether the tokens from ``begin`` on still have their slots in the window's pool."""
@@ -171,12 +170,10 @@ class Checkpoints:
         return bool((begin >= in_tree or is_locked) and freed_until <= max(begin, in_tree))
 
     def _window_slots(self, full: torch.Tensor) -> torch.Tensor:
-        slots: torch.Tensor = self._allocator.full_to_swa_index_mapping[full]
-        return slots
+        return self._allocator.full_to_swa_index_mapping[full]
 
     def _state_of(self, node: Any) -> torch.Tensor | None:
-        slot: torch.Tensor | None = self._tree.tree_core.get_component_device_value(node, ComponentType.MAMBA)
-        return slot
+        return self._tree.tree_core.get_component_device_value(node, ComponentType.MAMBA)
 
     # -- the radix tree; all ranks make the same calls in the same step
 
@@ -202,7 +199,7 @@ class Checkpoints:
         return slots
 
     def insert(
-        self, key: RadixKey, cached: int, copy: Callable[[int, torch.Tensor], int], blocks: torch.Tensor | None
+        self, key: RadixKey, cached: int, copy: Callable[[int, torch.Tensor], None], blocks: torch.Tensor | None
     ) -> int:
         """Like `insertion.insert_copies`. ``blocks``: the checkpoint at the end of ``key``, as uint8 (blocks, bytes).
 

@@ -30,7 +30,8 @@ class ShadowPlans:
         self._ranks = plan.tp_size * plan.pp_size
         self._uses_ipc = plan.kevlar.shadow_transport != "tcp"
         self._paths = paths
-        self._sent: dict[tuple[int, int], ShadowPlanReq] = {}
+        #: by group and epoch: the content, target and flushing of the latest plan
+        self._sent: dict[tuple[int, int], object] = {}
         #: each group's replication target in the latest plan
         self.targets: dict[int, int] = {}
         #: of each connected group that has reported one: its `KV_IDENTITY`
@@ -61,7 +62,7 @@ class ShadowPlans:
             if channel.lifecycle.features_off.isdisjoint(("kv-replication", "kv-promotion"))
         }
         self.targets = partners(places, draining, self.targets)
-        wanted: dict[tuple[int, int], ShadowPlanReq] = {}
+        wanted: dict[tuple[int, int], object] = {}
         news = []
         for group, channel in up.items():
             if not channel.assigns_shadow():
@@ -72,13 +73,8 @@ class ShadowPlans:
             plan = ShadowPlanReq(
                 content=named, target=shadow_target, flushing=self.flushing, last_flush=self._last_flush
             )
-            wanted[channel.group, channel.epoch] = plan
-            before = self._sent.get((channel.group, channel.epoch))
-            if before is None or (before.content, before.target, before.flushing) != (
-                named,
-                shadow_target,
-                self.flushing,
-            ):
+            wanted[group, channel.epoch] = plan.content, plan.target, plan.flushing
+            if self._sent.get((group, channel.epoch)) != wanted[group, channel.epoch]:
                 news.append((channel, plan))
         self._sent = wanted
         return news

@@ -243,7 +243,7 @@ class Promoter:
         """
         cached = promote.first * self._block
 
-        def write(have: int, slots: torch.Tensor) -> int:
+        def write(have: int, slots: torch.Tensor) -> None:
             # The tree may have got some of these tokens since the lookup.
             skip, at = have - cached, 0
             for piece in pieces:
@@ -253,7 +253,6 @@ class Promoter:
                     at += count
                 skip = max(0, skip - len(piece) * self._block)
             assert at == len(slots)
-            return at
 
         key = promote.key[: cached + blocks * self._block if checkpoint is None else promote.checkpoints[0]]
         if self.checkpoints is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -25,19 +26,12 @@ class ShadowReader:
     def by_rank(self, group: int, epoch: int) -> dict[int, ShadowCounters]:
         found = {}
         for rank in range(self._ranks):
-            if (counters := _read(self._paths.shadow_counters(group, epoch, rank))) is not None:
-                found[rank] = counters
+            with suppress(OSError, msgspec.DecodeError):
+                found[rank] = read_json(self._paths.shadow_counters(group, epoch, rank), ShadowCounters)
         return found
 
     def status(self, group: int, epoch: int) -> dict[str, Any] | None:
         return summary(self.read(group, epoch), self._ranks)
-
-
-def _read(path: str) -> ShadowCounters | None:
-    try:
-        return read_json(path, ShadowCounters)
-    except (OSError, msgspec.DecodeError):
-        return None
 
 
 def summary(ranks: list[ShadowCounters], count: int) -> dict[str, Any] | None:

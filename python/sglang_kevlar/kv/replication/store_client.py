@@ -25,9 +25,9 @@ from typing import Any, TypeVar
 import msgspec
 import numpy as np
 
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.common.keys import Origin
-from sglang_kevlar.kv.replication.counters import CountersFile
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.store import Pinned, Store
 from sglang_kevlar.kv.replication.store_service import StoreMemory, StoreSpec
@@ -55,7 +55,8 @@ class StoreClient(Store):
         the file ``counters_path``."""
         self._spec, self._address, port = spec, address, spec.tcp_port
         self._close_port = (lambda: None) if port is None else weakref.finalize(self, os.close, port.descriptor)
-        self._counters, self._report = counters, CountersFile(counters_path, counters)
+        self._counters, self._counters_path = counters, counters_path
+        self._published = b""
         #: held for a whole call; guards the next five fields
         self._lock = threading.RLock()
         #: None unless a process is attached
@@ -162,14 +163,13 @@ class StoreClient(Store):
             if self._channel is None:
                 return when_empty
             try:
-                result: _T = _exchange(self._channel, (method, arguments))
+                return _exchange(self._channel, (method, arguments))
             except _CHANNEL_ERRORS as error:
                 self._give_up(error)
                 return when_empty
             except BaseException:
                 self._channel = None  # a signal has ended the epoch, and the next call would take the reply to this one
                 raise
-            return result
 
     def _give_up(self, error: Exception) -> None:
         """The launcher replaces a process that has exited."""
@@ -184,7 +184,7 @@ class StoreClient(Store):
 
     def _run(self) -> None:
         while True:
-            self._report.write()
+            self._publish_counters()
             if not self._pinned_blocks:
                 # Without a process, the connection is refused. Closing a channel sends what a failed call has left.
                 with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
@@ -234,11 +234,22 @@ class StoreClient(Store):
             ours.evicted_tokens = before.evicted_tokens + theirs.evicted_tokens
             ours.rejected_frames = before.rejected_frames + theirs.rejected_frames
             for _ in range(POLLS_PER_FETCH):
-                self._report.write()
+                self._publish_counters()
                 if self._stopping.wait(POLL_INTERVAL_S):
                     return
         ours.store_tokens = 0
         logger.error("The process of the KV replica store has failed. Its KV is lost; the launcher starts another.")
+
+    def _publish_counters(self) -> None:
+        """Write the counters, for other processes to read, if they have changed."""
+        data = msgspec.json.encode(self._counters)
+        if data == self._published:
+            return
+        self._published = data
+        try:
+            write_atomically(self._counters_path, data)
+        except OSError as error:
+            logger.warning("Cannot write the KV replication counters: %s", error)
 
 
 def _exchange(channel: BufferedRWPair, message: object) -> Any:

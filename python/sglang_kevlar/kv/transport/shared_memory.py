@@ -9,6 +9,7 @@ from __future__ import annotations
 import mmap
 import os
 import re
+from contextlib import ExitStack
 
 import numpy as np
 
@@ -57,21 +58,17 @@ def _open_memfd(path: str, name: str) -> int:
 
 class OutgoingWindow(Outgoing):
     def __init__(self, name: str, size: int) -> None:
-        self._file = -1
+        self._cleanup = ExitStack()
         try:
-            self._file = os.memfd_create(name, os.MFD_CLOEXEC)
-            os.ftruncate(self._file, size)
-            super().__init__(np.frombuffer(mmap.mmap(self._file, size), dtype=np.uint8))
+            file = os.memfd_create(name, os.MFD_CLOEXEC)
+            self._cleanup.callback(os.close, file)
+            os.ftruncate(file, size)
+            super().__init__(np.frombuffer(mmap.mmap(file, size), dtype=np.uint8))
         except OSError as error:
-            self._close_file()
+            self._cleanup.close()
             raise TransportError(f"{size} bytes of shared memory: {error}") from None
-        self.descriptor = f"/proc/{os.getpid()}/fd/{self._file}:{name}"
+        self.descriptor = f"/proc/{os.getpid()}/fd/{file}:{name}"
 
     def close(self) -> None:
-        self._close_file()
+        self._cleanup.close()
         super().close()
-
-    def _close_file(self) -> None:
-        if self._file != -1:
-            os.close(self._file)
-            self._file = -1
