@@ -2,38 +2,59 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal, Protocol
 
 Policy = Literal["cache_aware", "manual", "power_of_two", "random", "round_robin", "session_aware"]
 
 
-@dataclass(frozen=True)  # makes the members read-only, so that a frozen struct or a property matches them
 class FailoverSettings(Protocol):
     # membership
-    worker_groups: int
-    standby_groups: int
+    @property
+    def worker_groups(self) -> int: ...
+    @property
+    def standby_groups(self) -> int: ...
     # failure detection
-    stop_grace: float
-    hang_timeout: float
-    hang_per_ktoken: float
-    control_timeout: float
-    error_budget: int
-    error_window: float
-    detects_slow_groups: bool
-    measures_deadlines: bool
+    @property
+    def stop_grace(self) -> float: ...
+    @property
+    def hang_timeout(self) -> float: ...
+    @property
+    def hang_per_ktoken(self) -> float: ...
+    @property
+    def control_timeout(self) -> float: ...
+    @property
+    def error_budget(self) -> int: ...
+    @property
+    def error_window(self) -> float: ...
+    @property
+    def detects_slow_groups(self) -> bool: ...
+    @property
+    def measures_deadlines(self) -> bool: ...
     # admission and failover
-    hold_timeout: float
-    hold_queue: int
-    waiting_timeout: float
-    max_concurrent_requests: int
-    queue_size: int
-    max_redirects: int
-    poison_deaths: int
+    @property
+    def hold_timeout(self) -> float: ...
+    @property
+    def hold_queue(self) -> int: ...
+    @property
+    def waiting_timeout(self) -> float: ...
+    @property
+    def max_concurrent_requests(self) -> int: ...
+    @property
+    def queue_size(self) -> int: ...
+    @property
+    def max_redirects(self) -> int: ...
+    @property
+    def poison_deaths(self) -> int: ...
     # routing
-    policy: Policy
-    prefill_policy: Policy | None
-    decode_policy: Policy | None
-    cache_threshold: float | None
-    balance_abs_threshold: int | None
-    balance_rel_threshold: float | None
+    @property
+    def policy(self) -> Policy: ...
+    @property
+    def prefill_policy(self) -> Policy | None: ...
+    @property
+    def decode_policy(self) -> Policy | None: ...
+    @property
+    def cache_threshold(self) -> float | None: ...
+    @property
+    def balance_abs_threshold(self) -> int | None: ...
+    @property
+    def balance_rel_threshold(self) -> float | None: ...
