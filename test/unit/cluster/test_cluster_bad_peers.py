@@ -266,8 +266,45 @@ def foreign_sockets() -> Iterator[contextlib.ExitStack]:
         yield stack
 
 
+def open_half(world: World, foreign_sockets: contextlib.ExitStack, says: str) -> list[tcp.socket]:
+    """500 connections that never finish their handshake, to a listener that allows 100."""
+    held: list[tcp.socket] = []
+    for number in range(500):
+        stranger = foreign_sockets.enter_context(connect(world))
+        held.append(stranger)
+        if says != "nothing":
+            with contextlib.suppress(OSError):
+                stranger.send(b"\xff")
+        if number % 20 == 0:
+            world.listener.poll(0.0)
+            world.good.poll(0.0)
+            assert world.listener.connections <= 100
+    world.is_served()
+    return held
+
+
 @pytest.mark.parametrize("says", ["nothing", "a byte at a time"])
-def test_half_open_connections_are_bounded_and_time_out(
+def test_half_open_connections_are_bounded(
+    monkeypatch: pytest.MonkeyPatch, foreign_sockets: contextlib.ExitStack, says: str
+) -> None:
+    """No timeout expires here, so only the limit closes connections."""
+    monkeypatch.setattr(keys, "_HANDSHAKE_TIMEOUT_MS", 3_600_000)
+    monkeypatch.setattr(server_socket, "UNJOINED_TIMEOUT_S", 3_600)
+    monkeypatch.setattr(server_socket, "MAX_CONNECTIONS", 100)
+    key = made_key()
+    with listening(key) as (listener, heard):
+        world = World(listener, heard, key)
+        with dialling(listener.address, key, "good") as (world.good, world.at_good):
+            world.turn(lambda: world.at_good.of(WelcomeMessage))
+            before = open_files()
+            held = open_half(world, foreign_sockets, says)
+            # The foreign peers' own sockets are in this process too. ZMQ's thread closes the others when it has a core.
+            world.turn(lambda: open_files() - before - len(held) < 150)
+            world.is_served()
+
+
+@pytest.mark.parametrize("says", ["nothing", "a byte at a time"])
+def test_half_open_connections_time_out(
     monkeypatch: pytest.MonkeyPatch, foreign_sockets: contextlib.ExitStack, says: str
 ) -> None:
     monkeypatch.setattr(keys, "_HANDSHAKE_TIMEOUT_MS", 1_500)
@@ -277,21 +314,7 @@ def test_half_open_connections_are_bounded_and_time_out(
         world = World(listener, heard, key)
         with dialling(listener.address, key, "good") as (world.good, world.at_good):
             world.turn(lambda: world.at_good.of(WelcomeMessage))
-            before = open_files()
-            held: list[tcp.socket] = []
-            for number in range(500):
-                stranger = foreign_sockets.enter_context(connect(world))
-                held.append(stranger)
-                if says != "nothing":
-                    with contextlib.suppress(OSError):
-                        stranger.send(b"\xff"[:1])
-                if number % 20 == 0:
-                    world.listener.poll(0.0)
-                    world.good.poll(0.0)
-                    assert listener.connections <= 100
-            world.is_served()
-            # The foreign peers' own sockets are in this process too.
-            assert open_files() - before - len(held) < 150
+            held = open_half(world, foreign_sockets, says)
             with dialling(listener.address, key, "another") as (another, at_another):
                 turn(listener, world.good, another, until=lambda: at_another.of(WelcomeMessage))
                 end = time.monotonic() + TIMEOUT_S
