@@ -18,6 +18,8 @@ import numpy as np
 from sglang_kevlar.verify import hardware
 
 RESULTS = Path(os.environ.get("KEVLAR_BENCHMARK_RESULTS", Path(__file__).resolve().parent / "results"))
+#: Student's t at 97.5 %, by degrees of freedom. More than these take the last one, which widens an interval a little.
+T_QUANTILES = dict(enumerate((12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228), 1))
 
 
 def milliseconds(seconds: Sequence[float]) -> str:
@@ -37,9 +39,8 @@ def ratio_over_starts(values: Sequence[float], baseline: Sequence[float]) -> str
     logs = np.log(np.divide(values, baseline))
     if len(logs) < 2:
         return f"{np.exp(logs[0]):.3f}"
-    from scipy import stats  # slow to import
-
-    mean, margin = logs.mean(), stats.t.ppf(0.975, len(logs) - 1) * stats.sem(logs)
+    quantile = T_QUANTILES[min(len(logs) - 1, len(T_QUANTILES))]
+    mean, margin = logs.mean(), quantile * logs.std(ddof=1) / np.sqrt(len(logs))
     return f"{np.exp(mean):.3f} ({np.exp(mean - margin):.3f}-{np.exp(mean + margin):.3f})"
 
 
