@@ -62,11 +62,6 @@ def first_token_seconds(stream: Stream) -> float:
     return stream.times[0] - stream.sent
 
 
-def seconds_per_token(stream: Stream) -> float:
-    """The mean ITL."""
-    return (stream.times[-1] - stream.times[0]) / (len(stream.times) - 1)
-
-
 def first_token_seconds_of_batch(stream: Stream) -> dict[int, float]:
     """The TTFT of every prompt of a batch, by its index."""
     first: dict[int, float] = {}
