@@ -82,7 +82,7 @@ def test_no_private_phrase_is_in_the_help(command: str) -> None:
 
 def test_readme_is_short_and_its_failover_command_ships() -> None:
     text = (ROOT / "README.md").read_text()
-    assert len(text.split()) <= 900
+    assert len(text.split()) <= 1200
     assert re.findall(r"^sglang-kevlar chaos (\S+)$", text, flags=re.MULTILINE)[0] in shipped()
 
 

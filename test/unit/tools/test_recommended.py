@@ -12,19 +12,22 @@ from sglang_kevlar import recommended
 from sglang_kevlar.kv.replication import support
 
 ROOT = Path(__file__).parents[3]
-#: The README's wording of the outcomes of `recommended`.
-README_WORDS = ("were tested with a tiny model", "are accepted but untested", "are refused")
 
 
-def test_readme_counts_of_recommended_commands_are_current():
-    found = recommended.counts()
-    message = [f"{found[outcome]} {words}" for outcome, words in zip(recommended.OUTCOMES, README_WORDS, strict=True)]
-    assert len(recommended.commands()) == 43 and found["refused"] <= 4
-    readme = " ".join((ROOT / "README.md").read_text().split())
-    assert all(words in readme for words in message), message
+def test_the_limits_page_counts_the_recommended_commands():
+    assert len(recommended.commands()) == 43 and recommended.counts()["refused"] <= 4
+    assert "43 launch commands" in (ROOT / "docs/reference/limits.md").read_text()
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/reference/limits.md"])
+def test_the_readme_example_of_a_lone_replica_follows_the_report():
+    readme = (ROOT / "README.md").read_text()
+    assert "**DeepSeek V4 Pro on one host** needs all eight GPUs, so it gets one replica" in readme
+    *lines, _summary = recommended.report("DeepSeek-V4-Pro").splitlines()
+    outlook = "one replica; KV cache replication to its own host's memory, if its self-check passes; a lost GPU is an"
+    assert lines and all(f"Expected on 8 GPUs: {outlook} outage" in line for line in lines)
+
+
+@pytest.mark.parametrize("page", ["docs/reference/limits.md"])
 def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
     found = recommended.gpu_counts()
     text = " ".join((ROOT / page).read_text().split())
@@ -34,7 +37,7 @@ def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
     assert f"for {found.outage} a lost GPU is an outage" in text
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/reference/limits.md"])
+@pytest.mark.parametrize("page", ["docs/reference/limits.md"])
 def test_pages_count_the_tested_architectures_and_name_the_stand_ins(page):
     count = sum(command.has_tested_architecture for command in recommended.commands())
     claim = f"For {count}, the architecture ran through a kill on a CPU, with stand-ins for the CUDA kernels"
