@@ -149,7 +149,7 @@ def start(kind: str, deployment: Deployment, args: argparse.Namespace) -> System
 def describe_overruns(name: str, passes: int, overruns: int) -> str:
     is_valid = passes > 0 and overruns <= MAX_OVERRUN_SHARE * passes
     verdict = "" if is_valid else " THIS RUN IS INVALID: use CPUs, and raise the slowdown of --paced."
-    return f"Simulated GPUs, {name}: {overruns} of {passes} passes overran.{verdict}"
+    return f"Simulated GPUs, {name}: {overruns} of {passes} forward passes took longer than simulated.{verdict}"
 
 
 def _progress(text: str) -> None:

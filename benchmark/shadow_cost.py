@@ -178,13 +178,13 @@ def table(results: dict[int, list[dict[str, Any]]]) -> str:
         columns.append(
             {
                 "steps": ours.steps,
-                "unmodified SGLang's loop, µs": f"{stock.per_step(SGLANG):.0f}" if stock.steps else "-",
+                "SGLang's loop in an unmodified server, µs": f"{stock.per_step(SGLANG):.0f}" if stock.steps else "-",
                 "SGLang's loop in our rank, µs": f"{ours.per_step(SGLANG):.0f}",
                 "our scheduler and guards, µs": f"{ours.per_step(OURS):.0f}",
-                "our KV connectors, µs": f"{ours.per_step(REPLICATION):.0f}",
+                "our KV replication code, µs": f"{ours.per_step(REPLICATION):.0f}",
                 "**our code / SGLang's loop**": share(OURS, REPLICATION),
                 "other Python threads / SGLang's loop": share(THREADS),
-                "**their hold of the interpreter lock / SGLang's loop**": share(LOCK) if ours.per_step(LOCK) else "-",
+                "**time that they hold the GIL / SGLang's loop**": share(LOCK) if ours.per_step(LOCK) else "-",
                 "the store's process / SGLang's loop": share(STORE),
             }
         )

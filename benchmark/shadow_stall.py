@@ -83,7 +83,8 @@ def main() -> None:
             rows.append([f"{100 * load:.0f} %", f"{stall:.2f}", f"{plain_stall:.2f}", *(f"{r:.3f}" for r in ratios)])
     head = ["load", "p99 stall, s", "without replication", "ratio", "recomputed, ratio", "failure-free tokens/s, ratio"]
     print(f"{report.describe(machine)}\n\n{report.markdown(head, rows)}\n")
-    print("Simulated GPUs: {1} of {0} passes overran. Logs: {2}".format(*pacing.count_passes(folder), folder))
+    passes, overruns = pacing.count_passes(folder)
+    print(f"Simulated GPUs: {overruns} of {passes} forward passes took longer than simulated. Logs: {folder}")
 
 
 if __name__ == "__main__":

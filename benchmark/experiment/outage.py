@@ -66,14 +66,14 @@ def figures(runs: Sequence[SystemResult], replicas: int, places: int | None) -> 
     def ttfts(arrived: Callable[[float, float], bool]) -> list[float | None]:
         return [each.ttft for run in runs for each in run.requests if arrived(each.arrived, _recovered(run))]
 
-    column = {"streams that had begun and were lost": float(sum(map(_was_cut, requests)))}
+    column = {"streams lost after their first token": float(sum(map(_was_cut, requests)))}
     for name, values in {
         "latency": [each.tokens[-1] - each.arrived if each.is_complete else None for each in requests],
         "TTFT": ttfts(lambda at, back: True),
-        "TTFT before the kill": ttfts(lambda at, back: at < 0),
-        "TTFT during the outage": ttfts(lambda at, back: 0 <= at < back),
-        "TTFT once the replica is back": ttfts(lambda at, back: at >= back),
-        "the same, with the requests still queued": [
+        "TTFT of arrivals before the kill": ttfts(lambda at, back: at < 0),
+        "TTFT of arrivals during the outage": ttfts(lambda at, back: 0 <= at < back),
+        "TTFT of arrivals after the outage": ttfts(lambda at, back: at >= back),
+        "TTFT of first tokens after the outage": [
             each.ttft for run in runs for each in run.requests if min(each.tokens, default=math.inf) >= _recovered(run)
         ],
     }.items():
@@ -82,10 +82,10 @@ def figures(runs: Sequence[SystemResult], replicas: int, places: int | None) -> 
     column["longest stall, s"] = max(stalls, default=0.0)
     if places is not None:
         waits = [longest_wait_beside_free_place(run, replicas, places) for run in runs]
-        column["longest stall beside a free place, s"] = max(waits)
+        column["longest stall while a replica had a free batch slot, s"] = max(waits)
     outages = [_recovered(run) for run in runs]
     column["tokens/s generated during the outage"] = sum(run.outage_tokens for run in runs) / sum(outages)
-    column["outage, mean, s"] = float(np.mean(outages))
+    column["duration of the outage, mean, s"] = float(np.mean(outages))
     return column
 
 

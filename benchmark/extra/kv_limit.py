@@ -238,12 +238,12 @@ def measure(args: argparse.Namespace, logs: Path) -> dict[str, object]:
         "first error": next((each.error for each in (*saturating, *requests) if each.error), "-"),
         "cache hit rate": round(hit_rate(requests), 3),
         "mean latency, s": round(sum(each.ended - each.arrived for each in requests) / len(requests), 2),
-        "longest wait beside capacity, s": round(waits[-1], 2),
-        "waits beside capacity of more than 1 s": sum(wait > 1 for wait in waits),
+        "longest wait while a replica had capacity, s": round(waits[-1], 2),
+        "waits above 1 s while a replica had capacity": sum(wait > 1 for wait in waits),
         "retractions": logged.count("Retract requests"),
         "moves": log.count('"event":"queue_move"'),
         "outages, s": " and ".join(f"{end - begin:.0f}" for begin, end in replicas.outages) or "-",
-        "passes that overran": f"{overruns} of {passes}",
+        "forward passes that took longer than simulated": f"{overruns} of {passes}",
     }
 
 

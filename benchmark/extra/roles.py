@@ -219,7 +219,7 @@ async def measure(name: str, way: Groups | StockPair, args: argparse.Namespace, 
 
 def tables(values: dict[str, Any]) -> str:
     head = ["ms, p50 / p99 / max", "ITL of a chat", "TTFT of a chat", "TTFT of a long prompt"]
-    head += ["TTFT of a long prompt alone", "its max ITL", "cores"]
+    head += ["TTFT of a long prompt alone", "max ITL of a long prompt alone", "cores"]
     rows: list[list[object]] = []
     for way, found in values.items():
         shown = [found["chats"]["gaps"], found["chats"]["first"], found["longs"]["first"]]

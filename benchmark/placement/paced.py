@@ -123,7 +123,7 @@ def main() -> None:
             lines.append([name, *summarize(load.records)])
             notes.append(describe_overruns(name, *pacing.count_passes(logs)))
             print(*lines[-1], notes[-1], file=sys.stderr, flush=True)
-    head = ["", "mean latency, s", "mean TTFT, s", "p99 TTFT, s", "cached"]
+    head = ["", "mean latency, s", "mean TTFT, s", "p99 TTFT, s", "prefix cache hit rate"]
     print(report.describe(machine), report.markdown(head, lines), *notes, sep="\n\n")
 
 

@@ -28,7 +28,7 @@ METRICS = {"latency_s": "mean latency", "ttft_s": "mean TTFT", "ttft_p99_s": "p9
 #: eight replicas at the trace's own rate, and at twice that rate with larger caches
 FIXED_SETTINGS = {
     "8, recorded rate": Setting(8, 1, POOL_TOKENS),
-    "8, twice that, pools of 2M": Setting(8, 2, 2_000_000),
+    "8, twice the recorded rate, KV pools of 2M tokens": Setting(8, 2, 2_000_000),
 }
 
 Results = dict[str, dict[str, Result]]
@@ -51,7 +51,7 @@ def table(results: Results) -> str:
         best = map(min, zip(*(values for rule, values in seconds.items() if rule != OURS), strict=True))
         ratios = [ours / theirs for ours, theirs in zip(seconds[OURS], best, strict=True)]
         lines.append([name, *(" / ".join(f"{value:.2f}" for value in cell) for cell in [*seconds.values(), ratios])])
-    return report.markdown(["replicas, load", *RULES, "ours over the best baseline"], lines)
+    return report.markdown(["replicas, load", *RULES, "ours / best baseline"], lines)
 
 
 def plot(results: Results, path: Path) -> None:

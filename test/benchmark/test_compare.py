@@ -197,11 +197,11 @@ def test_a_stall_counts_against_a_system_only_while_a_replica_has_a_free_place(b
     migrated, late = request(-3, [-1, 13, 14], ["truncated"], 0.1, True), request(11, [15, 16], [], None, True)
     run = timeline.SystemResult("system", -3, 10, [survivor, migrated, late], outage_tokens=100)
     expected = {
-        "streams that had begun and were lost": 2,
+        "streams lost after their first token": 2,
         "longest stall, s": 14,
-        "longest stall beside a free place, s": 3,
-        "TTFT before the kill, mean, s": 1.5,
-        "TTFT once the replica is back, p99, s": 4,
+        "longest stall while a replica had a free batch slot, s": 3,
+        "TTFT of arrivals before the kill, mean, s": 1.5,
+        "TTFT of arrivals after the outage, p99, s": 4,
         "tokens/s generated during the outage": 10,
     }
     assert expected.items() <= bench.outage.figures([run, run], replicas=2, places=1).items()
