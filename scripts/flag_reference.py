@@ -30,8 +30,11 @@ _INTRODUCTION = """# Flags
 `python scripts/flag_reference.py` generates this page from the commands' parsers, so it matches their help.
 `--help` of a server, router or worker group shows the common flags, and `--help-all` the rest.
 [Run a server](../guides/run-a-server.md) shows how to use the flags.
-The YAML file of `--config` can hold both SGLang's flags and ours.
-[Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the names *worker group* and *shadow*.
+The YAML file of `--config` can contain the flags of both SGLang and SGLang-Kevlar.
+
+A *worker group* is one replica of the model, and a *rank* is one of its scheduler processes. The *frontend* is the
+process that serves the HTTP API and routes requests. Flags that begin with `--shadow` configure KV cache replication.
+[Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the other names.
 """
 
 
@@ -47,6 +50,10 @@ _ROUTER = """## launch_router
 It accepts the flags of `launch_server` that do not concern worker groups, and
 [sglang-router's flags](../guides/migrate-from-sglang-router.md), which may be abbreviated.
 `--check` reports how each flag in your command is handled, and exits.
+
+In the table, *obeyed* means that the flag works as it does in sglang-router. If another flag follows that word, the
+router translates sglang-router's flag into it. *Different* means that the flag is accepted, but the router behaves as
+described instead. A flag *without effect* is accepted and ignored. A *refused* flag stops the start with an error.
 """
 
 _SGLANG = """## SGLang's flags
@@ -54,8 +61,8 @@ _SGLANG = """## SGLang's flags
 A version in parentheses means that only that SGLang version has the flag. The first table lists refused flags. The
 second shows what happens to in-flight requests when their worker group fails:
 
-* **continued exactly**: the client gets the same response as without the failure. In half precision this requires the
-  failed group's KV cache; see `--dtype`.
+* **continued exactly**: the client gets the same response as without the failure. In half precision this holds only if
+  the request resumes from a copy of the failed group's KV cache; see `--dtype`.
 * **continued by recomputation**: the response resumes after the last delivered token. KV cache is recomputed rather
   than copied between groups, so in half precision a near-tie between tokens may be decided differently.
 * **continued, marked approximate**: the response resumes after the last delivered token, and may differ by more than
@@ -63,11 +70,13 @@ second shows what happens to in-flight requests when their worker group fails:
 * **ends with a clear error**: a request that has already delivered output fails with an error that gives the reason.
   Other requests are retried from the start.
 
-"Tested by" names a test that ran with the feature. Without one, the outcome is **expected** from reading the code, and
-not known. At startup, the server logs one warning about untested features.
+"Tested by" names a test that ran with the flag. For an untested flag, the outcome is marked **expected**: it was
+concluded from reading the code. At startup, the server logs one warning that lists the untested flags in use.
 
-Models with sparse attention, DFLASH and DSPARK were tested only with stand-ins for their CUDA kernels. Sparse attention
-gets [KV cache replication](../guides/tuning.md#kv-cache-replication) only if the self-check proves its result.
+Models with sparse attention, and the speculative algorithms DFLASH and DSPARK, were tested only on CPUs, with
+substitutes for their CUDA kernels. For sparse attention,
+[KV cache replication](../guides/tuning.md#kv-cache-replication) turns on only if a check at startup shows that
+replicated KV gives the right output.
 """
 
 #: The documented commands, by section heading.
@@ -90,8 +99,8 @@ COMMANDS = {
     ),
     "verify": Command(
         lambda argv: verify.make_parser().parse_args(argv),
-        "[compares a server with unmodified SGLang](../guides/verify.md) through a kill and a hang. It also takes the "
-        "arguments of `serve`. With `--worker-urls` it "
+        "[compares a server with unmodified SGLang](../guides/verify.md) while one replica is killed, and while one "
+        "hangs. It also takes the arguments of `serve`. With `--worker-urls` it "
         "[tests running workers](../guides/verify.md#verify-running-workers) instead.",
     ),
     "chaos": Command(
@@ -107,8 +116,8 @@ COMMANDS = {
     ),
     "cluster.serving": Command(
         serving.main,
-        "exits with status 0 if a frontend is routing requests to the group, for "
-        "[readiness probes](../guides/kubernetes.md). It reads the server's `--api-key` from `SGLANG_KEVLAR_API_KEY`.",
+        "is a [readiness probe](../guides/kubernetes.md) for a remote worker group: it exits with status 0 if a "
+        "frontend is routing requests to that group. It reads the server's `--api-key` from `SGLANG_KEVLAR_API_KEY`.",
     ),
 }
 #: Matches the description of the default at the end of a help text.

@@ -1,6 +1,6 @@
 """Parses and validates the addresses, URLs and names in flags.
 
-Each ``usable_*`` function returns an error message for an invalid value, and None for a valid or absent one.
+Each ``usable_*`` function returns an error message for an invalid value, and None for a valid one.
 """
 
 from __future__ import annotations
@@ -50,21 +50,19 @@ def peer_addresses(text: str) -> dict[str, str]:
     return addresses
 
 
-def usable_peers(value: str | None) -> str | None:
+def usable_peers(value: str) -> str | None:
+    if peer_service(value) is not None:
+        return usable_address(value)
     try:
-        if value is not None and peer_service(value) is not None:
-            address(value)
-        elif value is not None:
-            peer_addresses(value)
+        peer_addresses(value)
     except ValueError as error:
         return str(error)
     return None
 
 
-def usable_address(value: str | None) -> str | None:
+def usable_address(value: str) -> str | None:
     try:
-        if value is not None:
-            address(value)
+        address(value)
     except ValueError as error:
         return str(error)
     return None

@@ -226,7 +226,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
 def bad_value(values: Mapping[str, Any]) -> str | None:
     """The error message for the first invalid value, or None. The keys are fields of ``KevlarArgs``."""
     for field, value in values.items():
-        if message := FLAGS[field].check(value):
+        if value is not None and (message := FLAGS[field].check(value)):
             return f"argument {option(field)}: {message}"
     return None
 

@@ -32,7 +32,7 @@ class Flag(msgspec.Struct, frozen=True):
     """What the parsers need to know about a flag, beyond the type and default of its field."""
 
     help: str
-    #: Returns an error message for an invalid value, otherwise None. The parser has already checked the type.
+    #: Returns an error message for an invalid value, otherwise None. It gets only values that are set.
     check: Callable[[Any], str | None] = lambda _: None
     metavar: str = ""
     #: The default as --help shows it. Empty: the field's default.
@@ -54,9 +54,8 @@ def _positive_seconds(value: float) -> str | None:
     return None if 0 < value < float("inf") else f"must be a positive number of seconds, got {value}"
 
 
-def _non_negative_seconds(value: float | None) -> str | None:
-    is_valid = value is None or 0 <= value < float("inf")
-    return None if is_valid else f"must be a non-negative number of seconds, got {value}"
+def _non_negative_seconds(value: float) -> str | None:
+    return None if 0 <= value < float("inf") else f"must be a non-negative number of seconds, got {value}"
 
 
 def _non_negative_number(value: float) -> str | None:
@@ -67,8 +66,8 @@ def _labels(values: Sequence[str]) -> str | None:
     return next((f"must be KEY=VALUE, got {each!r}" for each in values if "=" not in each), None)
 
 
-def _fraction(value: float | None) -> str | None:
-    return None if value is None or 0 <= value <= 1 else f"must be between 0 and 1, got {value}"
+def _fraction(value: float) -> str | None:
+    return None if 0 <= value <= 1 else f"must be between 0 and 1, got {value}"
 
 
 def _lease_seconds(value: float) -> str | None:
@@ -83,7 +82,7 @@ def _bind_address(value: str) -> str | None:
     return None if value else "must not be empty; use 0.0.0.0 to listen on all interfaces"
 
 
-def _not_empty(value: str | None) -> str | None:
+def _not_empty(value: str) -> str | None:
     return "must not be empty" if value == "" else None
 
 
@@ -91,12 +90,12 @@ def port(value: int) -> str | None:
     return None if 0 <= value < 65536 else f"must be 0 to 65535, got {value}"
 
 
-def _directory(value: str | None) -> str | None:
-    return None if value is None or os.path.isdir(value) else f"{value!r} is not a directory"
+def _directory(value: str) -> str | None:
+    return None if os.path.isdir(value) else f"{value!r} is not a directory"
 
 
-def _readable(value: str | None) -> str | None:
-    return None if value is None or os.access(value, os.R_OK) else f"cannot read {value!r}"
+def _readable(value: str) -> str | None:
+    return None if os.access(value, os.R_OK) else f"cannot read {value!r}"
 
 
 def _features(names: Sequence[str]) -> str | None:
@@ -127,8 +126,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Number of model replicas (worker groups) on this host, including standbys. Each uses --tp-size x "
-            "--pp-size devices. With 1, requests wait for the group to restart after a crash. 0 runs no local replica "
-            "and requires --listen or --worker-urls.",
+            "--pp-size devices. With a single group, requests wait for its restart after a crash. 0 runs no replica on "
+            "this host, and requires --listen or --worker-urls.",
             at_least(0),
             default_text="as many as fit, at most 2",
             relay_mode=True,
@@ -137,7 +136,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     standby_groups: Annotated[
         int,
         Flag(
-            "How many of the worker groups are standbys. A standby receives requests when another group fails.",
+            "Number of worker groups that stay idle as standbys, and get requests only if another group fails.",
             at_least(0),
         ),
     ] = 0
@@ -145,9 +144,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     prefill_groups: Annotated[
         int,
         Flag(
-            "How many of the worker groups are prefill workers (PD disaggregation). The others receive the KV cache "
-            "from them and decode. If all groups of one role fail, the remaining groups take over that role. 0: every "
-            "group does both prefill and decode.",
+            "How many of the worker groups are prefill workers (PD disaggregation). The other groups receive the KV "
+            "cache from them and decode. If all prefill groups or all decode groups fail, the remaining groups do both "
+            "jobs. 0: every group does both prefill and decode.",
             at_least(0),
         ),
     ] = 0
@@ -175,7 +174,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     stop_grace: Annotated[
         float,
         Flag(
-            "Fail a worker group when one of its processes has been stopped (SIGSTOP) for this long.",
+            "Treat a worker group as failed when one of its processes has been stopped (SIGSTOP) for this long.",
             _positive_seconds,
             remote="inherited",
         ),
@@ -183,11 +182,12 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     hang_timeout: Annotated[
         float,
         Flag(
-            "Fail a worker group when a forward pass takes longer than this plus --hang-per-ktoken per 1,000 tokens "
-            "in the batch, or when the loop of an idle rank or of the detokenizer stalls for this long. A frontend "
-            "whose event loop stalls for this long (at least 10 s) is replaced. A process that is using or waiting "
-            "for a CPU gets up to four times as long. If both flags have their defaults, a wait for a GPU ends after "
-            "this plus ten times the measured time of such a batch.",
+            "Treat a worker group as hung when a forward pass takes longer than this plus --hang-per-ktoken per 1,000 "
+            "tokens in the batch, or when the loop of an idle rank or of the detokenizer stalls for this long. A "
+            "frontend whose event loop stalls for this long (at least 10 s) is replaced. A process that is using or "
+            "waiting for a CPU gets up to four times as long. If neither this flag nor --hang-per-ktoken is changed, a "
+            "rank that waits for its GPU counts as hung after this time plus ten times the measured duration of a "
+            "similar batch.",
             _positive_seconds,
             remote="inherited",
             relay_mode=True,
@@ -205,8 +205,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     start_timeout: Annotated[
         float,
         Flag(
-            "Restart a worker group that is not ready after this long. Downloads and compilers do not count while they "
-            "progress.",
+            "Restart a worker group that is not ready this long after its start. Time in which a download or a kernel "
+            "compilation makes progress does not count.",
             _positive_seconds,
             remote="inherited",
         ),
@@ -232,8 +232,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     max_redirects: Annotated[
         int,
         Flag(
-            "Maximum number of failovers per request. Migrations for maintenance do not count, nor do failovers that "
-            "a poison request or an outage of several worker groups has caused.",
+            "Maximum number of failovers per request. Migrations for maintenance do not count. Neither do failovers "
+            "caused by an outage of several worker groups, or by another request that crashes workers (poison "
+            "request).",
             at_least(0),
             relay_mode=True,
         ),
@@ -241,9 +242,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     poison_deaths: Annotated[
         int,
         Flag(
-            "Reject a request as a poison request after this many worker groups crashed while running it, if no token "
-            "was delivered in between and no other request could have caused the last crash. With up to 32 tokens in "
-            "between, it takes one crash more.",
+            "Reject a request as a poison request (one that crashes workers) after it was running in this many worker "
+            "group crashes. This applies if it produced no token between the crashes, and no other request could have "
+            "caused the last crash. A request that produced up to 32 tokens between crashes is rejected one crash "
+            "later.",
             at_least(1),
             relay_mode=True,
         ),
@@ -251,8 +253,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     error_budget: Annotated[
         int,
         Flag(
-            "Fail a worker group after this many requests within --error-window failed on it and then succeeded on "
-            "another group. Requests from the same call, or with the same prompt, count once.",
+            "Treat a worker group as failed after this many requests within --error-window failed on it and then "
+            "succeeded on another group. Requests from the same API call, or with the same prompt, count once.",
             at_least(1),
             relay_mode=True,
         ),
@@ -263,10 +265,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     warm_start: Annotated[
         Literal["auto", "off"],
         Flag(
-            "auto: each worker group keeps a fork server that has already imported SGLang and forks its ranks and "
-            "detokenizer from it, so that restarts skip the imports. The fork server uses about 600 MB, mostly shared "
-            "with the ranks. If forking is not possible, auto falls back to off and logs why. off: every start "
-            "imports SGLang again.",
+            "auto: each worker group forks its ranks and detokenizer from a process that has already imported SGLang, "
+            "so that restarts skip the imports. That process uses about 600 MB, mostly shared with the ranks. If "
+            "forking is not possible, auto falls back to off and logs why. off: every start imports SGLang again.",
             remote="inherited",
         ),
     ] = "auto"
@@ -274,9 +275,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     reform: Annotated[
         Literal["auto", "on", "off"],
         Flag(
-            "GPUs only. on: when a rank crashes, the other ranks of its group keep their processes and weights, and "
-            "the group re-forms around them. Only partly verified. auto, off: the whole group restarts. On CPUs, "
-            "--next-epoch recovers faster.",
+            "GPUs only. on: when a rank crashes, only that rank is replaced, and the other ranks of its group keep "
+            "their processes and weights (only partly verified on GPUs). auto, off: the whole group restarts. On CPUs, "
+            "a warm standby (--next-epoch) recovers faster.",
             remote="inherited",
         ),
     ] = "auto"
@@ -304,15 +305,16 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     device_failover: Annotated[
         Literal["on", "off"],
         Flag(
-            "on: when a GPU or a node is lost for good, quarantine it, and restart its worker group on a spare, on the "
-            "surviving GPUs of other broken groups, or in a smaller layout. off: always restart on the same GPUs.",
+            "on: when a GPU or a node fails permanently, stop using it (quarantine). Its worker group restarts on "
+            "spare GPUs, on the surviving GPUs of other broken groups, or on fewer GPUs. off: always restart on the "
+            "same GPUs.",
             remote="inherited",
         ),
     ] = "on"
     spare_gpus: Annotated[
         tuple[int, ...],
         Flag(
-            "Idle GPUs of this host that may replace quarantined ones, counted like --base-gpu-id.",
+            "Idle GPUs of this host that may replace failed GPUs. They are numbered as for --base-gpu-id.",
             lambda indices: at_least(0)(min(indices, default=0)),
             metavar="INDEX",
             parse_item=int,
@@ -322,9 +324,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     node_grace: Annotated[
         float | None,
         Flag(
-            "How long a multi-node worker group waits for a lost node before it restarts without that node. Default: "
-            "a smaller layout starts after --lease; quarantine and spares wait for the duration of the group's last "
-            "start and at least 60 s, or for --start-timeout before its first start.",
+            "How long a multi-node worker group waits for a lost node before it restarts without that node. Without "
+            "this flag, the group restarts on its remaining nodes after --lease. It then waits as long as its last "
+            "start took (at least 60 s) before it quarantines the lost node and uses a spare node. A group that has "
+            "never started waits for --start-timeout.",
             _non_negative_seconds,
         ),
     ] = None
@@ -333,10 +336,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Literal["auto", "on", "off"],
         Flag(
             "Keep a warm standby for each worker group: replacement processes that start while the group serves, so "
-            "that its requests resume almost immediately after a crash. They share the group's weights, and use a "
-            "few hundred MB of their own. auto: on CPUs only. on: also on GPUs, with --keep-kv on (tested "
-            "on a simulated GPU only). off: replacement processes, including the frontend's, start only after a "
-            "crash.",
+            "that its requests resume almost immediately after a crash. The standby shares the group's weights, and "
+            "uses a few hundred MB more. auto: on CPUs only. on: also on GPUs, with --keep-kv on (tested on a "
+            "simulated GPU only). off: replacement processes, including the frontend's, start only after a crash.",
             remote="inherited",
         ),
     ] = "auto"
@@ -344,18 +346,18 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     keep_kv: Annotated[
         Literal["auto", "on", "off"],
         Flag(
-            "How a rank's KV cache survives a crash. auto: in host memory, to which it is replicated. on: plain KV "
-            "stays in the rank's KV pool, which saves that copy; on GPUs the weights stay too (tested on a simulated "
-            "GPU only). off: a new rank starts with an empty cache.",
+            "How a rank's KV cache survives a crash. auto: the cache is replicated to host memory. on: for models with "
+            "only full attention, the KV pool itself outlives the rank, so nothing has to be copied back; on GPUs the "
+            "weights stay in memory too (tested on a simulated GPU only). off: a new rank starts with an empty cache.",
             remote="inherited",
         ),
     ] = "auto"
     restart_backoff: Annotated[
         float,
         Flag(
-            "Delay before the first restart of a failed worker group. It doubles with each further failure (0 is "
-            "followed by 0.5). A local group that had delivered tokens skips the delay if requests are waiting and no "
-            "other group is serving.",
+            "Delay before the first restart of a failed worker group. The delay doubles with each further failure; a "
+            "delay of 0 is followed by 0.5 s. A group on this host restarts without delay if it had delivered tokens "
+            "before it failed, requests are waiting, and no other group is serving.",
             _non_negative_seconds,
             remote="inherited",
             relay_mode=True,
@@ -394,26 +396,28 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Literal["auto", "on", "off"],
         Flag(
             "Join an RL trainer's process group with dedicated processes instead of the ranks, so that the process "
-            "group survives rank crashes. auto: for Gloo. on: also for NCCL, staged through host memory (never tested "
-            "on a GPU). off: the ranks join the process group themselves."
+            "group survives rank crashes. auto: if the trainer uses Gloo. on: also if it uses NCCL, in which case the "
+            "weights pass through host memory (never tested on a GPU). off: the ranks join the process group "
+            "themselves."
         ),
     ] = "auto"
     journal_interval: Annotated[
         int,
         Flag(
-            "A non-streaming request reports its output to the frontend every this many tokens. Unreported tokens are "
-            "recomputed after a failover.",
+            "For a non-streaming request, the worker group sends new tokens to the frontend in batches of this size. "
+            "Tokens that were not yet sent are recomputed after a failover.",
             at_least(1),
         ),
     ] = 4
     shadow_memory: Annotated[
         float | None,
         Flag(
-            "Maximum host memory per rank, in GiB, for replicated KV cache (the shadow), so that resumed requests need "
-            "no recomputation. Allocated on demand, and given back when memory is short. 0 disables replication. "
-            "Default: as much as the KV pool holds, and for all ranks together at most a quarter of the host memory "
-            "that is free at startup, or what HiCache, offloading and the ranks leave.",
-            lambda gib: None if gib is None else _non_negative_number(gib),
+            "Maximum host memory per rank, in GiB, for replicated KV cache, from which requests resume without "
+            "recomputation. The memory is allocated on demand, and released when the host runs low. 0 disables "
+            "replication. Without this flag, the limit is the size of the KV pool. All ranks together then use at most "
+            "a quarter of the host memory that is free at startup, and less if HiCache, CPU offloading and the ranks "
+            "themselves need that memory.",
+            _non_negative_number,
             metavar="GIB",
             remote="inherited",
         ),
@@ -443,9 +447,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     shadow_audit: Annotated[
         float,
         Flag(
-            "Fraction (0 to 1) of the requests with replicated KV cache for which the KV is also recomputed and "
-            "compared. Results are in the log and in /kevlar/status. Above 0, KV is not copied into a group's pool "
-            "before it is needed, nor from the pool of another group.",
+            "Check KV cache replication: for this fraction (0 to 1) of the requests that resume from replicated KV, "
+            "also recompute the KV and compare the two. Results are in the log and in /kevlar/status. Any value above "
+            "0 also stops a group from loading replicated KV into its pool ahead of a migration.",
             _fraction,
             metavar="SHARE",
             remote="inherited",
@@ -454,8 +458,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     audit_share: Annotated[
         float,
         Flag(
-            "Audits look for corrupt KV cache and weights in running worker groups. They use at most this fraction (0 "
-            "to 1) of the tokens that a group computes for clients. 0 turns them off.",
+            "Budget for audits, the background checks for silently corrupted KV cache and weights. Audits compute at "
+            "most this fraction (0 to 1) of the number of tokens that a worker group computes for clients. 0: no "
+            "audits.",
             _fraction,
             metavar="SHARE",
         ),
@@ -487,17 +492,18 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     early_keep_alive: Annotated[
         bool,
         Flag(
-            "Start a stream that has sent nothing for --stream-keep-alive, as while its new request is held through an "
-            "outage, and send keep-alives. A later refusal then comes as an error event, which SDKs do not retry, "
-            "instead of 503 with Retry-After. For proxies that cut silent requests. Always on for Codex.",
+            "Also send keep-alives before a stream's first token, for proxies that close silent connections. When a "
+            "new request has waited for --stream-keep-alive, for example during an outage, its response starts. If the "
+            "request is rejected later, the client then gets an error event, which SDKs do not retry, instead of 503 "
+            "with Retry-After. This is always on for requests from the Codex client.",
             relay_mode=True,
         ),
     ] = False
     stream_retention: Annotated[
         float,
         Flag(
-            "How long a resumable stream (a request with an Idempotency-Key) is retained after it finishes. A running "
-            "one is aborted when no client has been attached for this long.",
+            "How long a resumable stream (a request with an Idempotency-Key) is retained after it finishes. An "
+            "unfinished resumable stream is aborted when no client has been connected to it for this long.",
             _positive_seconds,
         ),
     ] = 60.0
@@ -586,8 +592,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     worker_admin_api_key: Annotated[
         str | None,
         Flag(
-            "The external workers' --admin-api-key, sent with /flush_cache and /abort_request. Default: the key that "
-            "the workers get with other requests.",
+            "The external workers' --admin-api-key, sent with /flush_cache and /abort_request. Default: the API key "
+            "that is sent to the workers with all other requests.",
             address_flags.usable_key,
             metavar="KEY",
             relay_mode=True,
@@ -644,10 +650,11 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     policy: Annotated[
         Policy,
         Flag(
-            "Routing policy. cache_aware: the worker group that has the request's prefix cached, unless the load is "
-            "imbalanced. manual: the group that served earlier requests with the same X-SMG-Routing-Key. "
-            "power_of_two: the less loaded of two randomly chosen groups. session_aware: the group that served earlier "
-            "requests with the same x-session-id, otherwise as power_of_two.",
+            "Routing policy. cache_aware: prefer the worker group that has the request's prefix cached, unless the "
+            "load is imbalanced. manual: use the group that served earlier requests with the same X-SMG-Routing-Key "
+            "header. power_of_two: use the less loaded of two randomly chosen groups. session_aware: use the group "
+            "that served earlier requests with the same x-session-id header, or power_of_two if there is no such "
+            "group.",
             relay_mode=True,
         ),
     ] = "cache_aware"
@@ -671,8 +678,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     dp_aware: Annotated[
         bool,
         Flag(
-            "Also choose the DP rank on external workers that have several (--dp-size), by the rule with which "
-            "cache_aware chooses a worker.",
+            "On external workers with data parallelism (--dp-size), also choose the DP rank for each request. The rank "
+            "is chosen by cached prefix and load, as the cache_aware policy chooses a worker.",
             relay_mode=True,
         ),
     ] = False
@@ -680,10 +687,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     cache_threshold: Annotated[
         float | None,
         Flag(
-            "With cache_aware: minimum fraction of the prompt that must be cached. Above it, the request goes to the "
-            "group with the longest cached prefix unless the load is imbalanced, and otherwise to the least loaded "
-            "group. Without this flag and --balance-*, a request goes where it suffers and causes the least delay. "
-            "Default: 0.3 if a --balance-* flag is given.",
+            "With cache_aware: if a worker group has more than this fraction of a prompt cached, and the load is not "
+            "imbalanced, the request goes to the group with the longest cached prefix. Otherwise it goes to the least "
+            "loaded group. Without this flag and --balance-*, a request goes to the group with the lowest estimated "
+            "delay for itself and for the requests already there. Default: 0.3 if a --balance-* flag is given.",
             _fraction,
             metavar="SHARE",
             relay_mode=True,
@@ -695,7 +702,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "With cache_aware: the load is imbalanced when a group exceeds the least loaded group by more than this "
             "many requests and also has more than --balance-rel-threshold times as many. Default: 16 if "
             "--cache-threshold or --balance-rel-threshold is given.",
-            lambda requests: None if requests is None else at_least(0)(requests),
+            at_least(0),
             relay_mode=True,
         ),
     ] = None
@@ -711,43 +718,43 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     moved_answers: Annotated[
         Literal["any", "exact"],
         Flag(
-            "What happens when an external worker crashes and no other can resume a response exactly. any: resume as "
-            "closely as possible, and mark the response accordingly. exact: fail the request with an error that gives "
-            "the reason.",
+            "What happens when an external worker crashes and no other worker can resume a response exactly. any: "
+            "resume as closely as possible, and mark the response as approximate. exact: fail the request with an "
+            "error that gives the reason.",
             relay_mode=True,
         ),
     ] = "any"
     router_mode: Annotated[
         Literal["auto", "token", "relay"],
         Flag(
-            "token: the router's own SGLang parses each request that it can, and resumes it from token ids. relay: the "
-            "workers parse all requests, and the router loads neither SGLang nor the model's files. auto: relay if "
-            "SGLang is not installed. Otherwise token, except in front of workers of another SGLang release, where the "
-            "requests that relay mode resumes reliably are relayed.",
+            "token: the router parses requests with its own SGLang where it can, and resumes them from token ids. "
+            "relay: the workers parse all requests, and the router loads neither SGLang nor the model's files. auto: "
+            "relay mode if SGLang is not installed, otherwise token mode. If the workers run another SGLang release "
+            "than the router, auto uses relay mode for the requests that relay mode can resume reliably.",
             relay_mode=True,
         ),
     ] = "auto"
     hold_tool_calls: Annotated[
         bool,
         Flag(
-            "In relay mode, send a streamed tool call only when it is complete, so that it survives every worker "
-            "crash. Its arguments then arrive at once.",
+            "In relay mode, buffer a streamed tool call until it is complete, so that a worker crash cannot interrupt "
+            "it. The client then gets all of the call's arguments at once.",
             relay_mode=True,
         ),
     ] = False
     hold_structured_output: Annotated[
         bool,
         Flag(
-            "In relay mode, send streamed content under a JSON schema, regex or EBNF only when it is complete, so that "
-            "it survives every worker crash. Reasoning is still streamed.",
+            "In relay mode, buffer streamed output that follows a JSON schema, regex or EBNF until it is complete, so "
+            "that a worker crash cannot interrupt it. Reasoning is still streamed.",
             relay_mode=True,
         ),
     ] = False
     relay_memory: Annotated[
         int,
         Flag(
-            "Memory for the compressed events of relayed streams, from which they resume. Beyond it a stream "
-            "continues, but ends with an error if its worker crashes.",
+            "Memory, in MiB, in which relay mode records streams so that it can resume them. A stream that no longer "
+            "fits continues, but ends with an error if its worker crashes.",
             at_least(1),
             metavar="MIB",
             relay_mode=True,
@@ -784,8 +791,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     queue_size: Annotated[
         int,
         Flag(
-            "Maximum number of requests queued by --max-concurrent-requests. Further requests get 429, or displace "
-            "one of lower priority.",
+            "Maximum number of requests queued by --max-concurrent-requests. When the queue is full, a new request "
+            "gets 429, or replaces a queued request of lower priority.",
             at_least(0),
             relay_mode=True,
         ),
@@ -810,7 +817,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Maximum body size of a generation request, or of any request to a router, in bytes. Larger requests get "
-            "413. A router in a container also refuses what its memory limit cannot hold.",
+            "413. A router in a container also rejects bodies that are too large for the container's memory limit.",
             at_least(1),
             metavar="BYTES",
             relay_mode=True,
@@ -880,10 +887,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     peers: Annotated[
         str | None,
         Flag(
-            "Name and listen address of every frontend that shares these worker groups, including this one. Pass the "
-            "same value to each. Peers take over each other's resumable streams (requests with an Idempotency-Key). A "
-            "single HOST:PORT, such as a headless Kubernetes Service, stands for a frontend at each of its addresses "
-            "and is re-resolved periodically.",
+            "Name and listen address of every frontend that shares these worker groups, including this frontend. Pass "
+            "the same value to each. If a frontend fails, its peers take over its resumable streams (requests with an "
+            "Idempotency-Key). You can also give a single HOST:PORT, such as a headless Kubernetes Service: each "
+            "address of that name is then a frontend, and the name is resolved again periodically.",
             address_flags.usable_peers,
             metavar="NAME=HOST:PORT,...",
         ),

@@ -154,12 +154,12 @@ def markdown() -> str:
         without = ", ".join(version for version in SUPPORTED if flag.field not in fields_of(version))
         dropped.append((f"`{option(flag.field)}` ({without})", _sentence(flag.reason)))
     listed = {row.field for row in REFUSED} | {row.field for row in SERVED}
-    others = " and ".join(f"{len(fields_of(version) - listed)} of SGLang {version}" for version in SUPPORTED)
+    others = ", ".join(f"{len(fields_of(version) - listed)} in SGLang {version}" for version in SUPPORTED)
     return (
         _table(("Refused", "When", "Why"), refused)
         + _table(("Supported", "Requests after a failover", "Tested by", "Remark"), rows)
         + _table(("Accepted and ignored", "Why"), dropped)
-        + f"The other arguments ({others}) keep their SGLang meaning, and requests are expected to be {EXACT}.\n"
+        + f"All other flags ({others}) work as in SGLang. With them, requests are expected to be {EXACT}.\n"
     )
 
 

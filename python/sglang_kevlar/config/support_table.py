@@ -110,8 +110,8 @@ def _is_mamba(model_config: Any) -> bool:
 
 # Reasons that several refused flags share.
 _NODES = "multi-node flags must be given on the command line, not in a config file or through the Python API"
-_GRPC = "requests that bypass the HTTP server are not journaled and could not be resumed"
-_PD = "its KV transfer bypasses the journal; for PD disaggregation use --worker-groups M+N --prefill-groups M"
+_GRPC = "the frontend does not record requests that bypass the HTTP server, so they could not be resumed"
+_PD = "its requests could not be resumed; for PD disaggregation use --worker-groups M+N --prefill-groups M"
 _ENCODER = "an encoder server sends its output once, to one group, so a migrated request would wait for it forever"
 _HELPER = "the ranks would need a helper process that only SGLang's own launcher starts"
 _OCR = "the scheduler keeps per-page state that no other group could restore; use --stock"
@@ -128,23 +128,25 @@ _ELASTIC_EP = (
 _RANKS = "When a rank crashes, its whole group restarts. On GPUs with `--reform on`, only that rank is replaced."
 _SHARDED = "A request's KV cache is sharded across the ranks of its group, and is not copied between groups."
 _DP_ATTENTION = "Each DP rank has its own requests and KV cache. " + _GROUP_RESTARTS
-_HIDDEN = "A streaming request for the hidden states of all tokens fails. One for the last token only resumes."
-_CAPTURED = "Each group computes all of its KV itself, because the selections are recorded during the forward pass."
+_HIDDEN = "A stream that returns the hidden states of all tokens fails. A request for only the last token's resumes."
+_CAPTURED = (
+    "Each group computes all of its KV itself, because the returned indices are recorded only in a forward pass."
+)
 _EXTERNAL_CACHE = (
     "All groups share the external cache, as separate servers would, and do not copy KV from each other. Weights "
     "cannot be updated at run time, because the cache would keep KV from the old weights."
 )
-_CHECKPOINTED = "On GPUs, a migrated request is recomputed from its last replicated checkpoint."
+_CHECKPOINTED = "On GPUs, a migrated request is recomputed from the last replicated snapshot of its state."
 _OTHER_DRAFTS = (
-    "KV cache replication works with DFLASH, DSPARK and DFLY. With the others it is off, so on GPUs a migrated request "
-    "is recomputed from its first token."
+    "KV cache replication works with DFLASH, DSPARK and DFLY. With the remaining algorithms it is off, so on GPUs a "
+    "migrated request is recomputed from its first token."
 )
 _EXPERIMENTAL = "Experimental in SGLang."
 _WATERMARK = "The watermark continues after the delivered tokens."
-_SESSION = "A session (`/open_session`) lives in one group. If that group fails, so do its current and later requests."
+_SESSION = "A session (`/open_session`) lives in one group. If that group fails, all requests of the session fail."
 _MEMORY_SAVER = (
-    "A group that starts while memory is released also releases its own before it serves. It needs enough free memory "
-    "to start first."
+    "If a group starts while the server has released its GPU memory, that group releases its memory too. The group "
+    "first has to start completely, and needs enough free memory for that."
 )
 
 #: NEXTN is SGLang's name for EAGLE with the model's built-in draft layers.
@@ -171,7 +173,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _refused("encoder_urls", _ENCODER),
     _refused("enable_adaptive_dispatch_to_encoder", _ENCODER),
     _refused("enable_elastic_expert_backup", _HELPER),
-    _refused("ep_join_mode", "the supervisor would not know ranks that join a running group; start another group"),
+    _refused("ep_join_mode", "ranks that join a running group could not be monitored; start another group instead"),
     _refused_values(
         "decoupled_spec_role",
         ("verifier", "drafter"),
@@ -182,7 +184,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _refused_values(
         "load_format",
         ("remote_instance",),
-        "the seed instance's ports serve one loader and are gone when a group restarts",
+        "the seed instance sends its weights only once, so a restarted group could not load them",
     ),
     _refused("checkpoint_prepare_on_startup", "a process checkpoint does not restore requests; use --stock"),
     _refused("cuda_graph_persistence", "it needs SGLang's own launcher, and all groups would write the same archive"),
@@ -253,7 +255,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("base_gpu_id", "First device of group 0. The other groups use the devices that follow."),
     Served(
         "gpu_id_step",
-        "Applies between the ranks of a group and between groups.",
+        "The step separates the GPUs within a group, and also one group's last GPU from the next group's first.",
         ran="test/gpu/test_failover_on_devices.py",
     ),
     Served("numa_node", "One entry per device of all groups, by device index."),
@@ -263,11 +265,11 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "tokenizer_worker_num",
-        "Sets the number of frontends on the port, at most 16. There is only one with `--worker-urls`, `--listen`, "
-        "`--enable-http2` or `--batch-notify-size 1`.",
+        "Sets the number of frontend processes that share the port, at most 16. With `--worker-urls`, `--listen`, "
+        "`--enable-http2` or `--batch-notify-size 1`, only one frontend starts.",
         ran="test/e2e/test_frontends_on_one_port.py",
     ),
-    Served("enable_http_worker_reuseport", "Ignored: frontends always share their port this way."),
+    Served("enable_http_worker_reuseport", "Ignored: frontends always share their port with SO_REUSEPORT."),
     Served("detokenizer_worker_num", "Ignored: each worker group has one detokenizer.", ran="test/e2e/test_flags.py"),
     _other_than("device", ("cuda", "cpu"), "Groups do not copy KV from each other.", recovery_mode=RECOMPUTED),
     # ---- Outputs other than tokens
@@ -289,8 +291,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "kv_cache_dtype",
-        "Applies to all groups. fp8 needs CUDA (or AMX). fp4, and fp8 on CPUs, are not replicated, so migrated "
-        "requests are recomputed.",
+        "Applies to all groups. fp8 needs CUDA (or AMX). A KV cache in fp4, or in fp8 on CPUs, is not replicated, so "
+        "migrated requests are recomputed.",
     ),
     Served("hicache_size", _PER_GROUP, ran="test/e2e/test_single_group_recovery.py"),
     Served("hicache_ratio", _PER_GROUP),
@@ -306,36 +308,36 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "hicache_storage_backend",
-        "Shared by all groups. Keys identify the weights, so only KV from the same weights is found.",
+        "All groups share the storage. Its keys include the identity of the weights, so other weights never match.",
         ran="test/e2e/test_hicache_storage.py",
     ),
-    Served("hicache_storage_key_scheme", "Keys identify the weights in every scheme."),
+    Served("hicache_storage_key_scheme", "In every scheme, the storage keys include the identity of the weights."),
     Served("hybrid_cache_checkpoints_level", "A resumed request is recomputed from the last checkpoint of its state."),
     Served("enable_hi_engram", _PER_GROUP),
     Served("engram_config", "Each group has its own tables in host memory."),
     _recomputed("enable_unified_cache_external_linker", _EXTERNAL_CACHE),
     _recomputed("enable_lmcache", _EXTERNAL_CACHE),
     _recomputed("enable_flexkv", _EXTERNAL_CACHE),
-    _recomputed("enable_hisparse", "KV in host memory is recomputed too."),
+    _recomputed("enable_hisparse", "After a failover, the KV that HiSparse kept in host memory is recomputed too."),
     _recomputed("enable_pdmux"),
     # ---- Model execution
     Served(
         "enable_decoder_swa_bounded_replay",
-        "A prefill then computes the last layers only for its last tokens, and a failover prefills tokens that were "
-        "decoded. `--no-enable-decoder-swa-bounded-replay` avoids that.",
+        "With this flag, a prefill computes the last layers only for its last tokens. A failover prefills tokens that "
+        "were first decoded, so results can change. `--no-enable-decoder-swa-bounded-replay` avoids that.",
         APPROXIMATE,
         when="set, as by default for DeepSeek V4.1 on GPUs",
         applies=bool,
     ),
     Served(
         "disable_overlap_schedule",
-        "Needed only if a custom logit processor reads the output. Penalties are exact with overlap too.",
+        "An exact resume needs this flag only if a custom logit processor reads the output. Penalties do not need it.",
         ran="test/e2e/test_layout_failover.py",
     ),
     Served(
         "enable_deterministic_inference",
-        "Makes seeded sampling exact across a failover. Without it, SGLang 0.5 ignores `sampling_seed`, and SGLang "
-        "1.0 is exact only where results do not depend on the batch.",
+        "Makes seeded sampling exact across a failover. Without this flag, SGLang 0.5 ignores `sampling_seed`, and "
+        "SGLang 1.0 repeats a seeded response only if the logits do not depend on the other requests in the batch.",
         ran="test/e2e/test_failover.py",
     ),
     Served(
@@ -367,7 +369,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("watermark_algorithm", _WATERMARK),
     Served("mamba_backend"),
     Served("training_free_loop"),
-    _recomputed("inkling2_loop_share_cache", "Each pass overwrites KV, so groups do not copy it."),
+    _recomputed("inkling2_loop_share_cache", "The model overwrites its KV in each loop, so groups do not copy KV."),
     Served("paged_experts_enable_disk", "All groups on a host share the files. Create them once with `--stock`."),
     Served("paged_experts_host_memory_gb", _PER_GROUP),
     Served("enable_paged_experts", "Each group holds the paged experts in its own pinned host memory."),
@@ -395,8 +397,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("max_running_requests_cap", _PER_GROUP),
     Served(
         "max_queued_requests",
-        "Per serving worker group, including the requests that the frontend holds back. "
-        "`--hold-queue` limits those that wait while no group serves.",
+        "The limit is per serving worker group, and also counts the requests that wait in the frontend. While no group "
+        "serves, `--hold-queue` limits the waiting requests instead.",
         ran="test/unit/worker/test_scheduler_queue_limit.py",
     ),
     Served("max_total_tokens", _PER_GROUP, ran="test/e2e/test_soak.py"),
@@ -407,16 +409,16 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "stream_interval",
-        "Also sets how often a streaming request is journaled. Unreported tokens are recomputed after a failover.",
+        "Also sets how often the frontend records a stream's tokens. Unrecorded tokens are recomputed at a failover.",
         ran="test/e2e/test_flags.py",
     ),
     Served("enable_strict_thinking", ran="test/e2e/test_flags.py"),
-    Served("skip_tokenizer_init", "Only token IDs are journaled.", ran="test/e2e/test_flags.py"),
+    Served("skip_tokenizer_init", "The frontend records token IDs, and no text.", ran="test/e2e/test_flags.py"),
     Served("enable_streaming_session", _SESSION, ERROR, ran="test/e2e/test_flags.py"),
     Served("enable_session_radix_cache", _SESSION, ERROR, ran="test/e2e/test_flags.py"),
     Served(
         "enable_response_store",
-        "The store is in the frontend, and is lost if the frontend crashes.",
+        "Stored responses are kept in the frontend's memory, and are lost if the frontend crashes.",
         ran="test/e2e/test_flags.py",
     ),
     # ---- Weights
@@ -427,15 +429,15 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "weight_cache_mode",
-        "`client`: each rank and each spare maps the weights of its device's daemon. If the daemon crashes, those "
+        "`client`: each rank and each spare rank maps the weights from its GPU's daemon. If the daemon crashes, those "
         "ranks exit immediately and their group fails. Weights cannot be updated at run time. `daemon` behaves like "
-        "`off`: SGLang's launcher would start daemons that exit with it.",
+        "`off`, because daemons that SGLang's launcher starts would exit together with that launcher.",
         ran="test/e2e/test_weight_cache.py",
     ),
     Served("weight_cache_transport", "With `vmm_fd`, the weights and the group survive a crash of the daemon."),
     Served(
         "weight_cache_socket",
-        "For a single rank. If unset, each rank finds the daemon of its device.",
+        "Works only for a server with one rank on one GPU. Without this flag, each rank finds the daemon of its GPU.",
         ran="test/e2e/test_weight_cache.py",
     ),
     Served(
@@ -465,18 +467,18 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "gated_launch_port",
-        "Port of group 0. The other groups use the ports that follow. The gate stays open across restarts.",
+        "Port of group 0. The other groups use the ports that follow. A restart does not wait at an opened gate.",
         ran="test/e2e/test_flags.py",
     ),
     Served(
         "kv_events_config",
-        "Each group publishes as a separate replica, on the port after the previous group's.",
+        "Each group publishes its own KV events. Group 0 uses the given port, and the other groups the next ports.",
         ran="test/e2e/test_flags.py",
     ),
     Served("load_publish_endpoint", "Same as `--kv-events-config`.", ran="test/e2e/test_flags.py"),
     Served(
         "enable_forward_pass_metrics",
-        "Each group publishes as a separate replica. Its endpoint ends with the group number.",
+        "Each group publishes its own metrics, at an endpoint that ends with the group number.",
     ),
     Served(
         "msprobe_dump_config",
