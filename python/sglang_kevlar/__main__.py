@@ -12,19 +12,19 @@ Fault-tolerant LLM serving for SGLang.
 
 commands:
   serve MODEL [flags]    start a server; takes most flags of `sglang serve`, and --worker-groups N
-  serve --demo [flags]   the same with a small model that answers questions
+  serve --demo [flags]   start a server with a small demo model
   router --worker-urls URL ...
                          route to unmodified SGLang servers, with failover
   worker-group --join HOST:PORT
-                         add a worker group on this host to a server on another one
+                         start a model replica on this host, which joins a server on another host
   ctl                    control a running server: status, drain, restart, update weights
-  verify MODEL [flags]   compare with unmodified SGLang through a kill and a hang, and write a report
+  verify MODEL [flags]   compare with unmodified SGLang when a replica is killed or hangs, and write a report
   verify --worker-urls URL ...
-                         test a router's resume against running servers, without harming them
-  chaos SCENARIO         inject faults into a staging server under load, and judge the result
+                         test which streams of running SGLang servers the router can resume; kills nothing
+  chaos SCENARIO         inject faults into a staging server under load, and check the responses
   install-engine         install SGLang for this machine, with a GPU or without
 
-`sglang-kevlar COMMAND --help` has more. `sglang-kevlar --version` names the versions.
+`sglang-kevlar COMMAND --help` describes a command. `sglang-kevlar --version` prints the installed versions.
 """
 
 

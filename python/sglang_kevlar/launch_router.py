@@ -35,12 +35,12 @@ HELP = command_help.CommandHelp(
         "--host ADDRESS": "Address to listen on. Default: 127.0.0.1.",
         "--port PORT": "Default: 30000.",
         "--api-key KEY": "Required from clients, and sent to the servers.",
-        "--worker-api-key KEY": "Sent to the servers instead.",
+        "--worker-api-key KEY": "Sent to the servers instead of --api-key.",
         "--model-id NAME": "Route only to servers with this served model name.",
         "--policy POLICY": "cache_aware (default), session_aware, manual, power_of_two, round_robin or random.",
         "--router-mode MODE": "token or relay, instead of the automatic choice.",
         "--hold-tool-calls": "Relay mode: send a tool call only when it is complete, so that it survives every crash.",
-        "--hold-structured-output": "Relay mode: the same for content under a JSON schema, regex or EBNF.",
+        "--hold-structured-output": "Relay mode: send structured output (JSON schema, regex) only when it is complete.",
         "--tokenizer-path FOLDER": "Token mode: the model's files without weights, if the servers' folder is not on "
         "this host.",
         "--chat-template FILE": "Token mode: a copy of the servers' template.",
@@ -68,7 +68,7 @@ def run(argv: Sequence[str]) -> int:
     given = given_flags.given(others)
     for flag in _SERVER_FLAGS:
         if flag in given:
-            cli.refuse(f"{flag}: a router has none; python -m sglang_kevlar.launch_server takes --worker-urls, too")
+            cli.refuse(f"{flag}: a router does not take this flag; use {cli.PROG} with --worker-urls")
     values = parsed(theirs)
     translation = translate(values)
     if "--check" in argv:

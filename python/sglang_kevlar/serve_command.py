@@ -51,7 +51,7 @@ def _with_cookbook(flags: list[str]) -> list[str]:
         os.environ.setdefault(name, value)
     shown = shlex.join([*(f"{name}={os.environ[name]}" for name in variables), *arguments])
     print(
-        f"sglang-kevlar: SGLang's cookbook has, for this model and these GPUs: {shown}\n"
+        f"sglang-kevlar: using the flags of SGLang's cookbook for this model and these GPUs: {shown}\n"
         "sglang-kevlar: these flags describe one worker group. With any flag of your own, the cookbook is not used.",
         file=sys.stderr,
     )

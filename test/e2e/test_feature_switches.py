@@ -112,7 +112,7 @@ def test_the_self_check_finds_each_faulty_feature_before_the_server_is_ready(
 @pytest.mark.parametrize("device", SLOW_ON_GPU)
 def test_a_feature_that_raises_under_load_crashes_each_replica_once_at_most(serve, tmp_path, device):
     with serve(device, "--keep-kv", "on", "--shadow-memory", "0", "--poison-deaths", "1") as server:
-        assert causes(server, 0) == {} and "up to 4,000 tokens from its persistent pool" in server.log.read_text()
+        assert causes(server, 0) == {} and "up to 4,000 tokens from its persistent KV pool" in server.log.read_text()
         for seed, feature in enumerate(("kv-audit", "known-answer-audit", "persistent-kv", "sampling-guard")):
             run_all(server, [request(tokens(200, seed), 1)])
             before = epochs(server)

@@ -42,7 +42,7 @@ def verify(models: Path, out: Path, *flags: str, **variables: str):
 def test_a_healthy_server_passes_on_engines_that_do_not_repeat_themselves(models, tmp_path):
     with verify(models, tmp_path, "--api-key", KEY, "--next-epoch", "off", **{non_repeatable.VARIABLE: "0.1"}) as run:
         print(printed := run.communicate()[0])
-    assert run.returncode == 0 and "exact output is not demanded" in printed
+    assert run.returncode == 0 and "exact output is not required" in printed
     report = json.loads(text := (tmp_path / "report.json").read_text())
     assert report["first_start_s"] and "so the rest takes about" in printed
     assert report["recovery_problems"] == {"--keep-kv on --next-epoch on": ""}

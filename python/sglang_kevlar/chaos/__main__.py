@@ -1,7 +1,7 @@
 """``python -m sglang_kevlar.chaos SCENARIO``: run load, faults and checks against a running server.
 
 Run it on the server's host, as the server's user. It stops and kills server processes, so use a staging server.
-Exit status: 0 all checks held, 1 a check was violated or not judged, 2 the scenario is invalid or cannot run here.
+Exit status: 0 all checks passed, 1 a check failed or was inconclusive, 2 the scenario is invalid or cannot run here.
 """
 
 from __future__ import annotations

@@ -56,9 +56,9 @@ class Processes:
             recorded_pid, ticks = map(int, path.read_text(encoding="utf-8").split())
         except (OSError, ValueError):
             hint = "" if pid is None else f" (the status says pid {pid})"
-            raise NotLocalError(f"{name} is not on record in {self.paths.processes}{hint}") from None
+            raise NotLocalError(f"{name} is not listed in {self.paths.processes}{hint}") from None
         if pid is not None and pid != recorded_pid:
-            raise NotLocalError(f"{name}: the status says pid {pid}, the record {recorded_pid}")
+            raise NotLocalError(f"{name}: the status says pid {pid}, but the run directory says {recorded_pid}")
         process = ProcessId(recorded_pid, ticks)
         if identify(process.pid) != process:
             raise NotLocalError(f"{name} (pid {process.pid}) has exited; that pid is unused or was reused")

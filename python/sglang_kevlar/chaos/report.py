@@ -3,19 +3,33 @@
 from __future__ import annotations
 
 import json
-import sys
 import time
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from sglang_kevlar.chaos.responses import describe_ends
 from sglang_kevlar.chaos.verdict import Finding
 
 TIMELINE = "timeline.jsonl"
 VERDICT = "verdict.json"
-#: events that are printed while the scenario runs
-_PRINTED_EVENTS = ("fault", "missed", "no bite", "stuck", "unreachable", "reachable", "new frontend", "frames")
-RESULT_LABELS = {True: "held", False: "VIOLATED", None: "not judged"}
+#: the events that are printed while the scenario runs, as templates for their values
+_SENTENCES = {
+    "fault": "injecting the fault '{do}' into {process} (pid {pid})",
+    "missed": "a fault could not be injected: {reason}",
+    "no bite": "worker group {group} is still serving after the fault in {process}",
+    "stuck": "no more faults can be injected: {reason}",
+    "failover": "worker group {group} failed ({cause}); its requests fail over",
+    "answer": "a request did not complete correctly: {detail} (prompt {prompt}, {got} of {asked} tokens)",
+    "unreachable": "{reason}",
+    "reachable": "the server is reachable again",
+    "new frontend": "the frontend has restarted",
+    "frames": "KV replication frames that were corrupted in worker group {group}: {harmed}",
+}
+#: faults that have a sentence of their own
+_FAULT_SENTENCES = {"kill": "killing {process} (pid {pid}) with SIGKILL", "memory": "leaving {leave} GiB of RAM free"}
+RESULT_LABELS = {True: "passed", False: "FAILED", None: "inconclusive"}
 #: what a passed check of the responses shows, by what it demanded
 _RESPONSE_CONCLUSIONS = {
     "exact": ", and every complete response matches a failure-free run",
@@ -44,10 +58,9 @@ class Report:
         seconds = time.monotonic() - self._began
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
         self._file.write(json.dumps({"t": round(seconds, 3), "at": at, "event": event, **values}) + "\n")
-        if sentence := _sentence(event, values):
-            self.say(sentence)
-        elif event in _PRINTED_EVENTS or (event == "answer" and values["end"] != "tie"):
-            self.say(f"{event}: " + " ".join(f"{name}={value}" for name, value in values.items()))
+        if event in _SENTENCES and values.get("end") != "tie":
+            own_sentence = _FAULT_SENTENCES.get(values["do"]) if event == "fault" else None
+            self.say((own_sentence or _SENTENCES[event]).format(**values))
 
     def say(self, text: str) -> None:
         """Print a line, prefixed with the elapsed time."""
@@ -56,37 +69,27 @@ class Report:
     def finish(self, result: dict[str, Any], findings: list[Finding]) -> None:
         """Write the verdict as JSON beside the timeline, and print it as a table."""
         (self._directory / VERDICT).write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
-        rows = [("check", "demanded", "found", "")]
-        rows += [(finding.check, finding.demanded, finding.found, RESULT_LABELS[finding.held]) for finding in findings]
-        widths = [max(len(row[column]) for row in rows) for column in range(3)]
-        print()
-        for number, row in enumerate(rows):
-            cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=False)]
-            note = findings[number - 1].note if number else ""
-            print("  ".join([*cells, row[3]]) + (f" ({note})" if note else ""))
-        ends = ", ".join(f"{count} {end}" for end, count in result["requests"].items())
+        rows = [(each.check, each.demanded, each.found, RESULT_LABELS[each.held], each.note) for each in findings]
+        print("", *aligned([("check", "expected", "found", "result", ""), *rows]), sep="\n")
+        ends = describe_ends(result["requests"])
         faults = ", ".join(f"{count} {fault}" for fault, count in result["faults"].items())
         print(f"\nfaults: {faults or 'none'}; failovers: {result['failovers']['count']}\nrequests: {ends or 'none'}")
         if stalls := result["stall_ms_moved"]:
             print(f"streams that failed over: {stalls['count']}; their longest stall: {stalls['max'] / 1e3:.2f} s")
         print(f"seed {result['seed']}; details in {self._directory / TIMELINE} and {VERDICT}")
-        print(f"{result['verdict']}: {_conclusion(findings)}")
-        sys.stdout.flush()
+        print(_conclusion(findings), flush=True)
 
 
-def _sentence(event: str, values: dict[str, Any]) -> str:
-    """The steps of a failover in words. Empty for other events."""
-    if event == "fault" and values["do"] == "kill":
-        return f"killing {values['process']} (pid {values['pid']}) with SIGKILL"
-    if event == "failover":
-        return f"worker group {values['group']} failed ({values['cause']}); its requests fail over"
-    return ""
+def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+    """The lines of a table."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
 def _conclusion(findings: list[Finding]) -> str:
     if violated := [finding.check for finding in findings if finding.held is False]:
-        return f"these checks failed: {', '.join(violated)}"
+        return f"FAILED: these checks failed: {', '.join(violated)}"
     if unjudged := [finding.check for finding in findings if finding.held is None]:
-        return f"these checks are inconclusive: {', '.join(unjudged)}"
+        return f"INCONCLUSIVE: these checks could not be evaluated: {', '.join(unjudged)}"
     demanded = next(finding.demanded for finding in findings if finding.check == "answers")
-    return "all checks passed" + _RESPONSE_CONCLUSIONS.get(demanded, "")
+    return "PASSED: all checks passed" + _RESPONSE_CONCLUSIONS.get(demanded, "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -18,6 +19,17 @@ End: TypeAlias = Literal[
     "short",
     "doubled",
 ]
+#: How the output names each `End` whose own name does not explain it.
+_END_LABELS = {
+    "tie": "diverged at a near-tie",
+    "left": "cancelled by the client",
+    "frontend": "lost with a killed frontend",
+    "refused": "ended with an error",
+    "cut": "cut off",
+    "changed": "with changed tokens",
+    "short": "with lost tokens",
+    "doubled": "with repeated tokens",
+}
 #: These outcomes violate both ``answers: exact`` and ``answers: whole``.
 BROKEN: tuple[End, ...] = ("cut", "hung", "short", "doubled")
 
@@ -47,6 +59,10 @@ class RequestResult(msgspec.Struct, kw_only=True):
     streamed: bool = False
 
 
+def describe_ends(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count} {_END_LABELS.get(end, end)}" for end, count in counts.items())
+
+
 def judge(output: list[int], asked: int, reference: Reference | None, tie: float) -> tuple[End, str]:
     """Classify a finished response. Without a reference, only its length is checked."""
     if reference is not None:
@@ -55,7 +71,7 @@ def judge(output: list[int], asked: int, reference: Reference | None, tie: float
         if fork is not None and (problem := _problem_at(fork, output, expected, reference, tie)) is not None:
             return problem
         if fork is not None and len(output) == asked:
-            return "tie", f"diverges from the baseline at token {fork}, at a tie of {reference.gaps[fork]:.2g}"
+            return "tie", f"diverges from the baseline at token {fork} (top logprobs {reference.gaps[fork]:.2g} apart)"
     if len(output) < asked:
         return "short", f"{len(output)} tokens instead of {asked}"
     if len(output) > asked:

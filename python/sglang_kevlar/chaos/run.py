@@ -17,7 +17,7 @@ from sglang_kevlar.chaos.faults import READY_TIMEOUT_S, Faults
 from sglang_kevlar.chaos.load import Clients, make_prompts, reference
 from sglang_kevlar.chaos.processes import NotLocalError, Processes
 from sglang_kevlar.chaos.report import Report
-from sglang_kevlar.chaos.responses import Reference
+from sglang_kevlar.chaos.responses import Reference, describe_ends
 from sglang_kevlar.chaos.scenario import DISRUPTIVE, IN_RANK_FAULTS, Break, Scenario
 from sglang_kevlar.chaos.verdict import Evidence, Growth, Tally
 from sglang_kevlar.chaos.waiting import unless
@@ -127,7 +127,7 @@ class Run:
             references = await self._references(http, prompts, seconds) or None
             prompts = prompts[: len(references or prompts)]
             if references and (disagreement := await self._disagreement(http, prompts, references)):
-                report.say(f"two failure-free runs disagree ({disagreement}), so responses only have to be whole")
+                report.say(f"two failure-free runs disagree ({disagreement}), so exact output is not required")
                 references = None
         faults = self._faults = Faults(scenario.faults, self._seed, watch, processes, report.record)
         clients = Clients(
@@ -185,7 +185,7 @@ class Run:
 
     def _uncounted(self, watch: Watch) -> str:
         if watch.new_frontends:
-            return "the frontend that counted them was replaced"
+            return "the frontend restarted, and lost its count of migrations"
         return "requests were still in flight" if self._stop_expired.is_set() else ""
 
     async def _references(
@@ -213,7 +213,7 @@ class Run:
         except (aiohttp.ClientError, TimeoutError, ValueError, msgspec.MsgspecError) as error:
             if not limit.expired():
                 raise CannotRunError(f"the baseline of prompt {len(references)} failed: {error}") from None
-            self._report.say(f"the time budget for baselines is used up; continuing with {len(references)}")
+            self._report.say(f"the time budget for baselines is used up; using {len(references)} prompts")
             if not references:
                 self._report.say("no response can be compared; run again when the server is less busy")
         finally:
@@ -241,7 +241,7 @@ class Run:
             await asyncio.sleep(PROGRESS_INTERVAL_S)
             self._sample(processes, watch.status)
             states = "; ".join(f"group {each.id} {each.state}, {each.running} running" for each in watch.status.groups)
-            ends = ", ".join(f"{count} {end}" for end, count in sorted(self._tally.ends.items())) or "none finished"
+            ends = describe_ends(self._tally.ends) or "none finished"
             counts = f"faults: {sum(faults.done.values())}, kills: {faults.kills}, failovers: {len(watch.failovers)}"
             self._report.say(f"{counts}; {states}; requests: {ends}")
 

@@ -291,9 +291,9 @@ def _problem_of(fault: Any, duration: float) -> str | None:
     if fault.at is not None and fault.at >= duration:
         return f"at: not within the duration of {duration:g} s"
     if fault.jitter and fault.every is None:
-        return "jitter: only for every"
+        return "jitter: applies only to a fault with every"
     if fault.ready_for and not fault.waits:
-        return "ready_for: only with wait_ready"
+        return "ready_for: applies only to a fault with wait_ready"
     at_all = isinstance(fault, DISRUPTIVE) and fault.group == "all"
     if at_all and not fault.allow_total_loss:
         return "group: all groups at once requires allow_total_loss: true"

@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 import psutil
 
-from sglang_kevlar.chaos.responses import BROKEN, RequestResult
+from sglang_kevlar.chaos.responses import BROKEN, RequestResult, describe_ends
 from sglang_kevlar.chaos.scenario import Checks
 from sglang_kevlar.runtime.processes.process import ProcessId
 
@@ -126,8 +126,8 @@ class Growth:
         if len(samples) >= MAX_SAMPLES:
             del samples[::2]
 
-    def largest(self, column: Literal[1, 2]) -> tuple[str, float] | None:
-        """Return the process that grew most after the first quarter of its samples, and by how much.
+    def largest(self, column: Literal[1, 2]) -> tuple[float, str] | None:
+        """Return the largest growth of a process after the first quarter of its samples, and that process's name.
 
         ``column``: 1 for bytes, 2 for open files. Returns None if no process was observed for long enough.
         """
@@ -136,10 +136,7 @@ class Growth:
             for (name, _), samples in self._samples.items()
             if samples[-1][0] - samples[0][0] >= MIN_OBSERVATION_S
         ]
-        if not grown:
-            return None
-        gain, name = max(grown)
-        return name, gain
+        return max(grown, default=None)
 
 
 def stale_shared_memory(launch_id: str, epochs: dict[int, int]) -> list[str]:
@@ -186,21 +183,18 @@ def judge(checks: Checks, tally: Tally, evidence: Evidence) -> list[Finding]:
             findings.append(Finding(check, f"at most {bound:g}{unit}", f"{found:g}{unit}", found <= bound))
 
     def at_least(check: str, bound: int | None, found: int) -> None:
-        if bound is not None and found < bound:
-            findings.append(_missing(check, f"at least {bound}", str(found), evidence))
-        elif bound is not None:
-            findings.append(Finding(check, f"at least {bound}", str(found), True))
+        if bound is not None:
+            findings.append(_required(check, f"at least {bound}", str(found), found >= bound, evidence))
 
     at_most("refused", checks.refused, tally.ends["refused"])
     at_most("stall_ms", checks.stall_ms, round(tally.longest_stall * 1e3, 1), " ms")
     if checks.ready_within is not None:
         after = evidence.ready_after
-        found = "not ready" if after is None else f"{after:.1f} s"
         demanded = f"within {checks.ready_within:g} s"
         if after is None:
-            findings.append(_missing("ready_within", demanded, found, evidence))
+            findings.append(_required("ready_within", demanded, "not ready", False, evidence))
         else:
-            findings.append(Finding("ready_within", demanded, found, after <= checks.ready_within))
+            findings.append(Finding("ready_within", demanded, f"{after:.1f} s", after <= checks.ready_within))
     if checks.redirects_marked:
         findings.append(_check_redirects_marked(tally, evidence))
     if checks.growth_mb is not None:
@@ -219,26 +213,26 @@ def judge(checks: Checks, tally: Tally, evidence: Evidence) -> list[Finding]:
     at_least("repairs_at_least", checks.repairs_at_least, evidence.repairs)
     at_most("failovers_at_most", checks.failovers_at_most, evidence.failovers)
     if evidence.stuck:
-        findings.append(Finding("faults", "until the end", "they stopped", False, evidence.stuck))
+        findings.append(Finding("faults", "injected until the end", "stopped early", False, evidence.stuck))
     return findings
 
 
-def _missing(check: str, demanded: str, found: str, evidence: Evidence) -> Finding:
-    """Return the finding for a required event that did not happen."""
-    if evidence.stopped:
+def _required(check: str, demanded: str, found: str, happened: bool, evidence: Evidence) -> Finding:
+    """Return the finding for a required event. In an interrupted run, it might still have happened."""
+    if evidence.stopped and not happened:
         return Finding(check, demanded, found, None, "the run was stopped")
-    return Finding(check, demanded, found, False)
+    return Finding(check, demanded, found, happened)
 
 
 def _check_responses(checks: Checks, tally: Tally, evidence: Evidence) -> Finding:
     total = sum(tally.ends.values())
-    bad = {end: tally.ends[end] for end in (*BROKEN, "changed") if tally.ends[end]}
+    bad: dict[str, int] = {end: tally.ends[end] for end in (*BROKEN, "changed") if tally.ends[end]}
     found = f"{total} requests, {tally.moved} of them migrated"
     if checks.answers == "any":
         return Finding("answers", "any", found, True)
     if total == tally.ends["left"] + tally.ends["frontend"] + tally.ends["refused"]:
         return Finding("answers", checks.answers, found, None, "no request ran to completion")
-    note = ", ".join(f"{count} {end}" for end, count in bad.items())
+    note = describe_ends(bad)
     if evidence.disagreement:
         why = f"not exact, because two failure-free runs disagree: {evidence.disagreement}"
         return Finding("answers", "whole", found, not bad, note or why)
@@ -248,7 +242,7 @@ def _check_responses(checks: Checks, tally: Tally, evidence: Evidence) -> Findin
 
 
 def _check_redirects_marked(tally: Tally, evidence: Evidence) -> Finding:
-    demanded, found = f"{evidence.redirected} redirects", f"{tally.redirects} marked"
+    demanded, found = f"{evidence.redirected} migrations", f"{tally.redirects} reported to clients"
     if evidence.uncounted:
         return Finding("redirects_marked", demanded, found, None, evidence.uncounted)
     # A client that disconnected or got an error may have missed the migration of its request.
@@ -257,11 +251,11 @@ def _check_redirects_marked(tally: Tally, evidence: Evidence) -> Finding:
     return Finding("redirects_marked", demanded, found, 0 <= missing <= tally.unmarked, note)
 
 
-def _growth(check: str, largest: tuple[str, float] | None, bound: float, unit: int, name: str) -> Finding:
+def _growth(check: str, largest: tuple[float, str] | None, bound: float, unit: int, name: str) -> Finding:
     demanded = f"at most {bound:g}{name}"
     if largest is None:
         return Finding(check, demanded, "", None, f"no process was observed for {MIN_OBSERVATION_S:g} s")
-    process, gain = largest
+    gain, process = largest
     return Finding(check, demanded, f"{gain / unit:.1f}{name}", gain / unit <= bound, process)
 
 

@@ -130,15 +130,10 @@ class Watch:
 
     async def wait(self, condition: Callable[[Status], bool], timeout: float) -> bool:
         """Wait until a poll that finishes after this call satisfies ``condition``. Returns False on a timeout."""
-
-        async def met() -> None:
-            async with self._changed:
-                await self._changed.wait()
-                while not (self.reachable and condition(self.status)):
-                    await self._changed.wait()
-
         try:
-            await asyncio.wait_for(met(), timeout)
+            async with asyncio.timeout(timeout), self._changed:
+                await self._changed.wait()
+                await self._changed.wait_for(lambda: self.reachable and condition(self.status))
         except TimeoutError:
             return False
         return True

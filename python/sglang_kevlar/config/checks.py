@@ -33,8 +33,8 @@ def cluster_key(kevlar: KevlarArgs) -> None:
         raise LaunchRefusedError(str(error)) from error
     if kevlar.advertise is not None and key is None and not keys.is_loopback(kevlar.advertise):
         raise LaunchRefusedError(
-            f"--advertise {kevlar.advertise}: others reach this address, so --cluster-key-file or {keys.ENVIRONMENT} "
-            "is needed"
+            f"--advertise {kevlar.advertise}: other hosts can reach this address, so --cluster-key-file or "
+            f"{keys.ENVIRONMENT} is needed"
         )
 
 

@@ -53,7 +53,7 @@ def _failover_clause(kevlar: KevlarArgs, makes_next: bool) -> str:
     waiting = f"wait up to {kevlar.hold_timeout:g} s"
     joined = f"remote groups that join at {kevlar.listen}"
     if kevlar.worker_groups == 0:
-        return f"requests go to {joined}, and {waiting} for one"
+        return f"requests go to {joined}, and {waiting} for such a group"
     if kevlar.worker_groups == 1 and kevlar.listen is not None:
         return f"if it fails, its requests resume on {joined}, or {waiting} for a group"
     if kevlar.worker_groups == 1 and not kevlar.worker_urls:
@@ -96,7 +96,7 @@ def why_approximate(used: Sequence[Served]) -> str:
 
 def kv_reuse(tokens: Mapping[str, int]) -> str:
     """``tokens``: a ready group's `core.group_messages.KV_REUSE_TOKENS`."""
-    sources = {"persistent-kv": "its persistent pool", "kv-replication": "its replica in host memory"}
+    sources = {"persistent-kv": "its persistent KV pool", "kv-replication": "the copy in host memory"}
     reused = [f"up to {tokens[name]:,} tokens from {source}" for name, source in sources.items() if tokens.get(name)]
     if not reused:
         return "After a worker group's crash, no KV cache is reused: the context of each resumed request is recomputed"

@@ -18,9 +18,9 @@ def why_no_warm_standby(plan: LaunchPlan, decided: Any) -> str | None:
         "--kv-events-config and --enable-forward-pass-metrics bind ports that two processes cannot share": (
             decided.kv_events_config is not None or decided.enable_forward_pass_metrics
         ),
-        "--gated-launch-port holds back the start": decided.gated_launch_port is not None,
-        "on a GPU it was not shown to work (--next-epoch on)": plan.on_device and plan.kevlar.next_epoch != "on",
-        "--enable-memory-saver releases memory that both epochs would use": decided.enable_memory_saver,
+        "--gated-launch-port delays the start": decided.gated_launch_port is not None,
+        "it is untested on real GPUs (see --next-epoch on)": plan.on_device and plan.kevlar.next_epoch != "on",
+        "--enable-memory-saver releases memory that the standby needs": decided.enable_memory_saver,
         "--disaggregation-mode": decided.disaggregation_mode != "null",
         "--enable-hierarchical-cache would allocate its memory twice": decided.enable_hierarchical_cache,
     }

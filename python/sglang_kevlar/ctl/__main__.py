@@ -19,6 +19,7 @@ from sglang_kevlar.ctl.maintenance import Maintenance
 from sglang_kevlar.ctl.server import CommandError, CorruptionFoundError, Server
 
 API_KEY, ADMIN_API_KEY = "SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"
+_DEFAULT_TIMEOUT_S = 600.0
 _EXIT_STATUS = """exit status:
   0  success
   1  the server rejected the command, or the command timed out
@@ -58,7 +59,7 @@ def _parser() -> argparse.ArgumentParser:
     audit = commands.add_parser(
         "audit", parents=[common], help="Test all groups now for silent corruption of their KV cache and weights."
     )
-    audit.add_argument("--timeout", type=seconds, default=600.0, metavar="S", help="In seconds. Default: 600.")
+    _add_seconds(audit, "--timeout", _DEFAULT_TIMEOUT_S, "Seconds to wait for the results.")
     drain = commands.add_parser(
         "drain", parents=[common, timeouts], help="Stop routing requests to a group, and wait until it is empty."
     )
@@ -81,8 +82,8 @@ def _parser() -> argparse.ArgumentParser:
     ):
         command.add_argument("--force", action="store_true", help=force_help)
     weights_grace_help = (
-        "Seconds that a request may keep running if it cannot migrate to a group with its weight version. It then "
-        "fails with an error."
+        "Seconds that a request may keep running on a group that is due for the update, if no other group has the "
+        "old weights. The request then fails with an error."
     )
     weights = commands.add_parser(
         "weights",
@@ -108,24 +109,24 @@ def _add_feature_commands(commands: Any, common: argparse.ArgumentParser) -> Non
     commands.add_parser("features", parents=[common], help="List the optional features of each group, and their state.")
     for name, text in (
         ("disable", "Turn an optional feature off in all groups, at once."),
-        ("enable", "Turn an optional feature on again. Each group checks and starts it at its next `restart`."),
+        ("enable", "Turn an optional feature on again. It takes effect in each group at its next `restart`."),
     ):
-        commands.add_parser(name, parents=[common], help=text).add_argument("feature", help="Its name, or all.")
+        commands.add_parser(name, parents=[common], help=text).add_argument("feature", help="Feature name, or all.")
 
 
 def _add_device_commands(commands: Any, common: argparse.ArgumentParser) -> None:
-    commands.add_parser("devices", parents=[common], help="List GPUs and their state, and the layout of each group.")
+    commands.add_parser("devices", parents=[common], help="List GPUs and their state, and each group's TP/PP sizes.")
     quarantine = commands.add_parser(
         "quarantine", parents=[common], help="Stop using a GPU or a node. Its group restarts without it."
     )
-    quarantine.add_argument("--reason", default="", help="Shown in the status.")
-    release = commands.add_parser("release", parents=[common], help="Lift a quarantine, if the GPU passes its test.")
+    quarantine.add_argument("--reason", default="", help="A note that `devices` and `status` show.")
+    release = commands.add_parser("release", parents=[common], help="Use a quarantined GPU again if it passes a test.")
     for command in (quarantine, release):
         command.add_argument("device", help="A GPU's UUID, INDEX or HOST:INDEX, or a HOST for all of its GPUs.")
     commands.add_parser(
         "restore",
         parents=[common],
-        help="After a repair, restart groups in their configured layout, even if no other group is serving.",
+        help="After a GPU repair, restart groups with all of their configured GPUs, even if no other group is serving.",
     )
 
 
@@ -135,21 +136,13 @@ def _timeout_flags(grace: float, grace_help: str) -> argparse.ArgumentParser:
     A command with its own default needs its own parent, because argparse shares a parent's actions between commands.
     """
     timeouts = argparse.ArgumentParser(add_help=False)
-    timeouts.add_argument(
-        "--grace",
-        type=seconds,
-        default=grace,
-        metavar="S",
-        help=f"{grace_help} Default: {grace:g}.",
-    )
-    timeouts.add_argument(
-        "--timeout",
-        type=seconds,
-        default=600.0,
-        metavar="S",
-        help="Timeout of each step, in seconds. Default: 600.",
-    )
+    _add_seconds(timeouts, "--grace", grace, grace_help)
+    _add_seconds(timeouts, "--timeout", _DEFAULT_TIMEOUT_S, "Timeout of each step, in seconds.")
     return timeouts
+
+
+def _add_seconds(parser: argparse.ArgumentParser, flag: str, default: float, text: str) -> None:
+    parser.add_argument(flag, type=seconds, default=default, metavar="S", help=f"{text} Default: {default:g}.")
 
 
 def _absolute_path(path: str) -> str:
@@ -235,7 +228,7 @@ def _audit(server: Server, timeout: float, as_json: bool) -> None:
     if "corrupt" in results:
         raise CorruptionFoundError("an audit has found corruption; `ctl status` shows whether it is repaired")
     if "healthy" not in results:
-        raise CommandError("no audit came to a result")
+        raise CommandError("all audits were inconclusive")
 
 
 def _show(as_json: bool, value: Any, text: str) -> None:

@@ -86,10 +86,9 @@ class Server:
         except urllib.error.HTTPError as error:
             with error:
                 raise self._to_command_error(error, path) from error
-        except urllib.error.URLError as error:
-            raise UnreachableError(f"{self.url}: cannot be reached: {error.reason}") from error
         except (OSError, UnicodeError, http.client.HTTPException) as error:
-            raise UnreachableError(f"{self.url}: cannot be reached: {str(error) or type(error).__name__}") from error
+            reason = error.reason if isinstance(error, urllib.error.URLError) else str(error) or type(error).__name__
+            raise UnreachableError(f"{self.url}: cannot be reached: {reason}") from error
         except ValueError as error:
             raise UnreachableError(f"{self.url}: the response is not from an SGLang-Kevlar server: {error}") from error
 

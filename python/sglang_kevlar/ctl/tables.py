@@ -18,7 +18,7 @@ def format_groups(status: Json) -> str:
     engine = f"on SGLang {_cell(status['upstream'])}" if status.get("upstream") else "without SGLang"
     lines = [
         f"SGLang-Kevlar {_cell(status.get('version'))} {engine}, up "
-        f"{_seconds(status.get('uptime_s'))}, {_cell(status.get('held', 0))} requests held",
+        f"{_seconds(status.get('uptime_s'))}, {_cell(status.get('held', 0))} requests waiting",
         "",
         _table(head, rows),
     ]
@@ -45,7 +45,9 @@ def format_groups(status: Json) -> str:
 def format_features(features: Sequence[Json]) -> str:
     fields = ["group", "feature", "state", "cause", "reason"]
     rows = [[_cell(row[name], 200) for name in fields] for row in features]
-    return _table([name.upper() for name in fields], rows) if rows else "none: no worker group has reported any"
+    return (
+        _table([name.upper() for name in fields], rows) if rows else "none: no worker group has reported its features"
+    )
 
 
 def format_devices(status: Json) -> str:
@@ -82,7 +84,7 @@ def _relay_resume(coverage: Json) -> str:
     rows = [[_cell(path, 40), *map(_cell, parts.values())] for path, parts in coverage.items()]
     table = _table(["RELAYED STREAM", "TEXT", "TOOL CALLS", "JSON SCHEMA"], rows)
     if any("replay" in parts.values() for parts in coverage.values()):
-        table += "\nreplay: after a crash, such a stream ends with an error unless a worker generates the same again"
+        table += "\nreplay: a crash ends the stream with an error, unless another worker repeats the same output"
     return table
 
 
@@ -157,23 +159,17 @@ def format_failovers(failovers: Sequence[Json]) -> str:
     if not failovers:
         return "none"
     head = ["TIME", "GROUP", "CAUSE", "DETECTION", "MIGRATED", "RECOMPUTED", "REUSED", "STALL P50", "MAX"]
-    rows = []
-    for failover in failovers:
-        stall = failover.get("stall_ms") or {}
-        rows.append(
-            [
-                _cell(failover.get("at")),
-                _cell(failover.get("group")),
-                _cell(failover.get("cause")),
-                _milliseconds(failover.get("detect_ms")),
-                _cell(failover.get("redirected")),
-                _cell(failover.get("recomputed_tokens")),
-                _cell(failover.get("restored_tokens")),
-                _milliseconds(stall.get("p50")),
-                _milliseconds(stall.get("max")),
-            ]
-        )
-    return _table(head, rows)
+    return _table(head, [_failover(failover) for failover in failovers])
+
+
+def _failover(failover: Json) -> list[str]:
+    stall = failover.get("stall_ms") or {}
+    return [
+        *(_cell(failover.get(name)) for name in ("at", "group", "cause")),
+        _milliseconds(failover.get("detect_ms")),
+        *(_cell(failover.get(name)) for name in ("redirected", "recomputed_tokens", "restored_tokens")),
+        *(_milliseconds(stall.get(name)) for name in ("p50", "max")),
+    ]
 
 
 def format_last_stall(status: Json) -> str:

@@ -36,7 +36,7 @@ def outlook(flags: Sequence[str]) -> list[str]:
         replication = f"KV cache replication is {_replication(plan, launch)}"
         return [_replicas(plan, launch), replication, *_restart(plan, launch), *_losses(plan)]
     except LaunchRefusedError as refusal:
-        return [f"What this command would get is unknown, because this host cannot serve so: {refusal}"]
+        return [f"Failover cannot be predicted, because this host cannot run the command: {refusal}"]
 
 
 class _Witness(PreparationPlugin):
@@ -78,7 +78,7 @@ def _replicas(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     if plan.node is not None or devices == _USUAL_GPUS:
         return f"This command starts {text}"
     fitting = group_count.groups_that_fit(group_count.GroupNeeds(ranks=plan.layout.ranks), _USUAL_GPUS)
-    return f"This command starts {text}. A host with {_USUAL_GPUS} GPUs has capacity for {fitting}"
+    return f"This command starts {text}. A host with {_USUAL_GPUS} GPUs has capacity for {fitting} of these groups"
 
 
 def _replication(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
@@ -101,11 +101,11 @@ def _losses(plan: LaunchPlan) -> list[str]:
     if not is_installed("devices"):
         return []
     if plan.devices is None:
-        return ["This server has no GPU that it could lose"]
+        return ["This server uses no GPU, so GPU failover does not apply"]
     if plan.kevlar.device_failover == "off":
-        return ["Without one of its GPUs, a worker group waits for a repair (--device-failover off)"]
+        return ["If a GPU fails permanently, its worker group is down until the repair (--device-failover off)"]
     if plan.layout.ranks == 1 and not plan.kevlar.spare_gpus:
-        return ["Without its only GPU, a worker group waits for a repair, unless --spare-gpus names another"]
+        return ["If a GPU fails permanently, its worker group is down until the repair, unless you set --spare-gpus"]
     from sglang_kevlar.devices import dry_run
     from sglang_kevlar.devices.layout_check import LayoutCheck
 

@@ -22,20 +22,20 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         choices=["auto", "cpu", "cuda"],
         default="auto",
         help="cuda: SGLang with all its dependencies and a compiler for its kernels, about 15 GB. cpu: SGLang and what "
-        "it imports, without CUDA packages, 2.5 GB. Default: that of the SGLang in this environment; without one cuda "
-        "where nvidia-smi lists a GPU, else cpu.",
+        "it imports, without CUDA packages, 2.5 GB. Default: the device of the installed SGLang, or else cuda if "
+        "nvidia-smi lists a GPU and cpu if not.",
     )
     parser.add_argument(
         "--sglang",
         choices=pins.versions(),
         metavar="VERSION",
-        help="A supported release: %(choices)s. Default: the release in this environment, which is never replaced "
-        f"unasked; without one {pins.default_version()}.",
+        help="The SGLang release to install: %(choices)s. An installed release is replaced only if you give this "
+        f"flag. Default: the installed release, or else {pins.default_version()}.",
     )
     parser.add_argument(
         "--system",
         action="store_true",
-        help="Install although this Python is in no virtual environment, as in a container.",
+        help="Allow installing outside a virtual environment, as in a container.",
     )
     return parser.parse_args(argv)
 

@@ -28,8 +28,8 @@ from sglang_kevlar.core.interfaces import DiscardOutcome
 #: Gauges that are 1 for each set of labels to which a condition applies: their help text and their labels.
 CONDITIONS = {
     "feature_off": ("An optional feature is off in a worker group.", ("group", "feature", "cause")),
-    "device_quarantined": ("A GPU is quarantined, or its node is.", ("host", "device", "uuid")),
-    "group_displaced": ("A worker group does not run on its own GPUs.", ("name", "layout")),
+    "device_quarantined": ("A GPU is out of service (quarantined).", ("host", "device", "uuid")),
+    "group_displaced": ("A worker group runs on other or fewer GPUs than it was configured with.", ("name", "layout")),
 }
 
 #: files of gauges that only count while their process lives; SGLang uses the modes livesum and mostrecent
@@ -57,23 +57,23 @@ AuditResult = Literal["healthy", "corrupt", "inconclusive"]
 
 #: gauges about KV that a group did not compute, or keeps for others; they start from zero with each epoch of the group
 KV_GAUGES = {
-    "shadow_linked": "1 while another group keeps a replica of its KV cache.",
-    "shadow_coverage": "Share of the KV of running requests that the shadow has; 1 if none runs.",
-    "shadow_lag_tokens": "Tokens of KV that the shadow lacks, for the rank that is furthest behind.",
-    "shadow_lag_seconds": "Age of the oldest KV on its way to the shadow.",
-    "shadow_sent_bytes": "Bytes that all ranks sent to the shadow since the group started.",
-    "shadow_saved_tokens": "Tokens that were not sent because the shadow had them (shared prefixes).",
-    "shadow_dropped_tokens": "Tokens that were not sent because they had left the cache before.",
-    "shadow_store_tokens": "Tokens of other groups that this group keeps.",
-    "shadow_store_capacity_tokens": "Tokens of other groups that this group has capacity for.",
-    "shadow_store_lookups": "Times that a prefix was looked for in the store of the group.",
-    "shadow_store_hits": "Times that such a prefix was found there.",
-    "shadow_promoted_tokens": "Tokens that the group took from its store into its KV pool.",
-    "shadow_promoted_ahead_tokens": "Tokens taken while their requests still ran on their own group.",
-    "shadow_audited_blocks": "Blocks of the store that were compared with what the model computes (--shadow-audit).",
-    "shadow_wrong_blocks": "Compared blocks that differed from what the model computes.",
-    "shadow_rejected_frames": "Messages with KV that the ranks of the group did not accept.",
-    "kv_kept_tokens": "Tokens whose KV was there when the group started.",
+    "shadow_linked": "1 while the group's KV cache is being replicated.",
+    "shadow_coverage": "Fraction of the running requests' KV cache that is replicated; 1 if no request runs.",
+    "shadow_lag_tokens": "Tokens whose KV is not yet replicated, on the rank that is furthest behind.",
+    "shadow_lag_seconds": "Age of the oldest KV that is not yet replicated.",
+    "shadow_sent_bytes": "Bytes of KV that all ranks have replicated since the group started.",
+    "shadow_saved_tokens": "Tokens that were not replicated again because a copy existed (shared prefixes).",
+    "shadow_dropped_tokens": "Tokens that were not replicated because they were evicted from the KV cache first.",
+    "shadow_store_tokens": "Tokens of replicated KV in this group's store in host memory.",
+    "shadow_store_capacity_tokens": "Capacity of this group's store for replicated KV, in tokens.",
+    "shadow_store_lookups": "Prefix lookups in this group's store for replicated KV.",
+    "shadow_store_hits": "Prefix lookups that found replicated KV in this group's store.",
+    "shadow_promoted_tokens": "Tokens of replicated KV that the group loaded from host memory into its KV pool.",
+    "shadow_promoted_ahead_tokens": "Tokens of replicated KV that were loaded before their requests migrated.",
+    "shadow_audited_blocks": "Blocks of replicated KV that were compared with recomputed KV (--shadow-audit).",
+    "shadow_wrong_blocks": "Blocks of replicated KV that differed from recomputed KV.",
+    "shadow_rejected_frames": "KV replication messages that the group rejected.",
+    "kv_kept_tokens": "Tokens whose KV survived the group's last restart.",
     "kv_copied_tokens": "Always 0. KV from other groups counts in shadow_promoted_tokens.",
 }
 
@@ -198,24 +198,22 @@ class PrometheusMetrics(NoMetrics):
             return Histogram(f"sglang_kevlar_{name}", text, buckets=buckets)
 
         self._conditions = {name: (gauge(name, *described), set[Any]()) for name, described in CONDITIONS.items()}
-        self._failovers = counter("failovers_total", "Worker groups lost.", ("group", "cause"))
-        self._redirects = counter("redirects_total", "Requests migrated from a lost worker group.", ("group",))
+        self._failovers = counter("failovers_total", "Failures of worker groups.", ("group", "cause"))
+        self._redirects = counter("redirects_total", "Requests migrated from a failed worker group.", ("group",))
         self._queue_moves = counter(
             "queue_moves_total", "Requests moved from the queue of a full worker group.", ("group",)
         )
-        self._approximate = counter("approximate_answers_total", "Migrated requests that resumed, but not exactly.")
+        self._approximate = counter("approximate_answers_total", "Migrated requests whose output may have changed.")
         self._recomputed = counter("recomputed_tokens_total", "Tokens recomputed for migrated requests.")
-        self._restored = counter(
-            "restored_tokens_total", "Tokens of migrated requests whose KV the new group had already."
-        )
+        self._restored = counter("restored_tokens_total", "Tokens of migrated requests whose KV cache was reused.")
         self._hand_overs = counter(
             "hand_overs_total", "Requests handed off from a prefill group to a decode group.", ("group",)
         )
         self._hand_over_recomputed = counter("hand_over_recomputed_tokens_total", "Tokens recomputed after handoffs.")
         self._hand_over_pause = histogram(
-            "hand_over_pause_seconds", "From the last token before a handoff to the next one.", STALL_BUCKETS
+            "hand_over_pause_seconds", "Inter-token latency at a prefill-to-decode handoff.", STALL_BUCKETS
         )
-        self._refused = counter("refused_requests_total", "Requests ended with an error by the failover.", ("kind",))
+        self._refused = counter("refused_requests_total", "Requests that no worker group could finish.", ("kind",))
         self._discards = counter("kv_discards_total", "Times that corrupt KV was discarded everywhere.", ("outcome",))
         self._audits = counter("audits_total", "Audits for silent corruption.", ("kind", "result"))
         self._audit_tokens = counter("audit_tokens_total", "Tokens that worker groups computed for audits.")
@@ -230,13 +228,13 @@ class PrometheusMetrics(NoMetrics):
         self._held = gauge("held_requests", "Requests that wait for a worker group.", mode="livesum")
         # A frontend that starts does not know the groups yet, and says 0.
         self._ready = gauge("group_ready", "1 while the worker group serves.", ("group",), "livemax")
-        epoch = "Epoch of the worker group, which grows at every start."
+        epoch = "Epoch of the worker group: a number that increases at each of its starts."
         self._epoch = gauge("group_epoch", epoch, ("group",), "livemax")
         slowdown = "How many times slower than comparable worker groups this one decodes; 1 unless it is slow."
         self._slowdown = gauge("group_slowdown", slowdown, ("group",), "livemax")
-        having = "Requests that the worker group has, including those relayed to an external worker."
+        having = "In-flight requests of the worker group, including those relayed to an external worker."
         self._requests = gauge("group_requests", having, ("group",), "livesum")
-        wanted = "Worker groups that should serve: as many as did at once, without those that left on purpose."
+        wanted = "Worker groups that should be serving: the most that served at once, minus those that were removed."
         # Not before it is known: an autoscaler would read 0 as "none wanted" when a frontend starts again.
         self._new_wanted = partial(gauge, "wanted_groups", wanted, (), "livemax")
         self._wanted: Any = None
@@ -251,10 +249,10 @@ class PrometheusMetrics(NoMetrics):
         }
         self._queue_gauge: Any = None
         self._kv = {name: gauge(name, text, ("group",)) for name, text in KV_GAUGES.items()}
-        self._detection = histogram("detection_seconds", "From the failure to its detection.", DETECTION_BUCKETS)
+        self._detection = histogram("detection_seconds", "Time from a failure to its detection.", DETECTION_BUCKETS)
         self._stall = histogram(
             "redirect_stall_seconds",
-            "Stall of a migrated request, from its last output, or else the failure, to its next token.",
+            "Time from a migrated request's last token (or from the failure, if it had none) to its next token.",
             STALL_BUCKETS,
         )
         self._hold = histogram("hold_seconds", "Time that requests waited for a worker group.", HOLD_BUCKETS)
@@ -262,8 +260,8 @@ class PrometheusMetrics(NoMetrics):
         self._formed_seconds = counter(
             "groups_formed_seconds_total", "Seconds that worker groups took to become ready.", ("group", "how")
         )
-        self._transfers = counter("weight_transfers_total", "Tries to copy weights between groups.", ("outcome",))
-        self._transferred = counter("weight_transfer_bytes_total", "Weights copied between groups, by all ranks.")
+        self._transfers = counter("weight_transfers_total", "Attempted weight copies between groups.", ("outcome",))
+        self._transferred = counter("weight_transfer_bytes_total", "Bytes of weights copied between groups.")
         self._transfer = histogram(
             "weight_transfer_seconds", "Seconds that a complete copy of weights took.", TRANSFER_BUCKETS
         )

@@ -37,7 +37,8 @@ from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, SERVED, Kind, 
         ),
         (
             {"worker_groups": 0, "listen": "h:1"}, [], 0,
-            "no worker groups on this host; requests go to remote groups that join at h:1, and wait up to 60 s for one",
+            "no worker groups on this host; requests go to remote groups that join at h:1, "
+            "and wait up to 60 s for such a group",
         ),
         (
             {"worker_groups": 0, "worker_urls": ("http://a:1", "http://b:1")}, [], None,

@@ -153,7 +153,7 @@ def test_an_unsupported_feature_is_refused(args: str, reason: str) -> None:
         ("--queue-size many", "--queue-size: invalid int value"),
         ("--prefill http://a 1x", "--prefill: the bootstrap port"),
         ("--control-plane-api-keys secret", "ID:NAME:ROLE:KEY"),
-        ("--worker-urls http://a --worker-groups 2", "--worker-groups: a router has none"),
+        ("--worker-urls http://a --worker-groups 2", "--worker-groups: a router does not take this flag"),
         ("--worker-urls ftp://a:1", "argument --worker-urls"),
         ("--worker-urls http://a --wurst", "unknown flag --wurst"),
         ("--worker-urls http://a --queue-size -1", "--queue-size: must be at least 0"),

@@ -44,7 +44,7 @@ def test_a_pid_without_a_record_is_rejected(server: FakeServer) -> None:
     processes = Processes(server.pid("g0.supervisor"))
     with pytest.raises(NotLocalError, match="the status says"):
         processes.find("g0.rank0", os.getpid())
-    with pytest.raises(NotLocalError, match="not on record"):
+    with pytest.raises(NotLocalError, match="not listed in"):
         processes.find("g0.rank7", os.getpid())
 
 

@@ -185,11 +185,12 @@ def test_the_output_tells_the_kill_the_failover_and_the_conclusion_in_words(
     run(server, tmp_path, faults=[{"at": 0.2, "do": "kill", "group": 1}], checks={"failovers_at_least": 1})
     out = capsys.readouterr().out
     assert "killing g1.rank0 (pid " in out and "worker group 1 failed (" in out
-    assert out.endswith("held: all checks passed, and every complete response matches a failure-free run\n")
+    assert out.endswith("PASSED: all checks passed, and every complete response matches a failure-free run\n")
+    assert " passed\n" in out and "held" not in out
     run(server, tmp_path, checks={"failovers_at_least": 1})
-    assert capsys.readouterr().out.endswith("violated: these checks failed: failovers_at_least\n")
+    assert capsys.readouterr().out.endswith("FAILED: these checks failed: failovers_at_least\n")
     run(server, tmp_path, checks={"growth_mb": 1})
-    assert capsys.readouterr().out.endswith("not judged: these checks are inconclusive: growth_mb\n")
+    assert capsys.readouterr().out.endswith("INCONCLUSIVE: these checks could not be evaluated: growth_mb\n")
 
 
 def test_the_same_seed_gives_the_same_faults(server: FakeServer, tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
     assert outlooks[-2][2] == "A restart loads the presharded weights"
     assert "--load-format presharded shortens that" in outlooks[-1][2] and outlooks[-1][2].endswith("support a CPU")
     assert outlooks[-1][0].startswith("This command starts 1 worker group on the CPU")
-    assert outlooks[-1][0].endswith("A host with 8 GPUs has capacity for 4")
+    assert outlooks[-1][0].endswith("A host with 8 GPUs has capacity for 4 of these groups")
 
 
 @pytest.mark.parametrize(

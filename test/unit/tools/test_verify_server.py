@@ -39,7 +39,7 @@ def test_a_production_command_line_loses_its_addresses_and_keys(tmp_path):
     [
         ("", "give a model"),
         ("org/model --nnodes 2", "this host alone"),
-        ("org/model --stock", "runs unmodified SGLang too"),
+        ("org/model --stock", "starts unmodified SGLang by itself"),
         ("org/model --tp-size two", "invalid int value"),
         ("org/model --duration nan", "must be at least 1"),
         ("org/model --tp-sise 2", "--tp-size"),
@@ -187,8 +187,8 @@ def report() -> Report:
     [
         ("stall_s", 99.0, "PASSED"),
         ("lost", {"error": 2}, "FAILED: requests at the kill: 2 of 8 lost (2 error)"),
-        ("restart_s", None, "FAILED: replica after the kill: did not come back"),
-        ("deviation", 0.1, "FAILED: output after the kill: 1 resumed, off by 0.1 nats"),
+        ("restart_s", None, "FAILED: replica after the kill: did not restart"),
+        ("deviation", 0.1, "FAILED: output after the kill: 1 resumed, logprobs off by 0.1 nats"),
         ("migrated", 0, "INCONCLUSIVE: output after the kill: 0 resumed"),
         ("stale_shm", 1, "FAILED: /dev/shm after the kill: 1 left"),
         ("cause", "self-check", "FAILED: optional features: kv-promotion is off (self-check)"),
@@ -230,7 +230,9 @@ def test_a_recovery_passes_only_if_it_was_in_effect_and_never_changes_the_verdic
 def test_the_check_and_the_table_agree_about_files_in_shared_memory(report):
     report.kevlar.trials["kill"].shm_files = 4
     checks.judge(report)
-    assert report.verdict == "held" and render.text(report).count("4 left (0.0 MiB), none of them ours") == 2
+    assert (
+        report.verdict == "held" and render.text(report).count("4 left (0.0 MiB), none of them from SGLang-Kevlar") == 2
+    )
 
 
 def test_an_earlier_first_token_raises_only_the_mean_itl(report):

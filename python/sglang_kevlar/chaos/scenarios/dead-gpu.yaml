@@ -1,4 +1,4 @@
-description: a GPU fails for good, and its group has to restart without it (needs --allow-chaos)
+description: a GPU fails permanently, and its group has to restart without it (needs --allow-chaos)
 # The server needs several GPUs per group, or --spare-gpus. The GPU stays quarantined until the server restarts.
 duration: 60
 load:
@@ -11,7 +11,7 @@ faults:
     rank: random
     allow_total_loss: true
 checks:
-  # Another layout rounds differently.
+  # On fewer GPUs, rounding differs from the baseline.
   answers: whole
   refused: 0
   ready_within: 900

@@ -1,4 +1,4 @@
-description: KV replication frames are corrupted in every way, and the replicated groups are killed
+description: KV replication frames are corrupted with each kind of damage, and the groups that send them are killed
 # Needs a server with --allow-chaos.
 duration: 300
 load:

@@ -1,5 +1,5 @@
 description: kill -9 of a random rank of the server's only group, shortly after each recovery
-# For a host with one group, as with --tp-size 8. Requests wait while the group is down, and resume in its next epoch.
+# For a host with one group, as with --tp-size 8. Requests wait while the group is down, and resume after its restart.
 # Start the server with --restart-backoff 0.02 --restart-backoff-max 0.05 --max-redirects 50 --poison-deaths 50, because
 # one request may lose its group several times.
 duration: 300

@@ -1,4 +1,4 @@
-description: CPU and memory starvation for seconds; any failover is a false alarm
+description: the server is starved of CPU and memory for some seconds, which must not cause a failover
 duration: 240
 load:
   clients: 4

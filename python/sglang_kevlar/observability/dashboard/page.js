@@ -41,8 +41,8 @@ function describeRelayResume(coverage) {
     const names = Object.keys(parts).filter((name) => parts[name] === "replay");
     return names.length ? [`${path} (${names.join(", ")})`] : [];
   });
-  if (replayed.length === 0) return "relayed streams resume in text, tool calls and JSON schemas";
-  return `relayed streams that resume only by a replay, which may fail: ${replayed.join(", ")}`;
+  if (replayed.length === 0) return "relayed streams can resume inside text, tool calls and JSON output";
+  return `relayed streams that resume only if another worker repeats the same output: ${replayed.join(", ")}`;
 }
 
 function drawConnection() {
@@ -72,7 +72,7 @@ function drawTiles() {
   const tiles = [
     ["groups ready", served()],
     ["running requests", count(groups.reduce((sum, group) => sum + group.running, 0))],
-    ["held for a group", count(held)],
+    ["waiting for a group", count(held)],
     ["output tokens/s", count(rolling.tokens_per_s)],
     ["TTFT, p50 / p99", both(rolling.first_token_ms)],
     ["ITL, p50 / p99", both(rolling.inter_token_ms)],

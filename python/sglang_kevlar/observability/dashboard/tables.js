@@ -56,7 +56,7 @@ const STALLS = [
 const FINDINGS = [
   ["time", text((f) => clock(Date.parse(f.at)))],
   ["group", text((f) => String(f.group))],
-  ["found", text((f) => (f.kind === "kv" ? "corrupt KV cache" : "wrong answer (weights or hardware)")), "wide"],
+  ["found", text((f) => (f.kind === "kv" ? "corrupt KV cache" : "wrong output (weights or hardware)")), "wide"],
   ["difference", text((f) => `${f.difference} nats`), "number"],
   ["threshold", text((f) => `${f.threshold} nats`), "number"],
   ["requests affected", text((f) => count(f.requests)), "number"],
@@ -84,7 +84,7 @@ const LAYOUTS = [
   ["group", text((l) => l.group)],
   ["layout", text((l) => l.layout ?? "no GPUs")],
   ["configured", text((l) => l.configured)],
-  ["waits because", text((l) => l.reason), "wide"],
+  ["why it waits", text((l) => l.reason), "wide"],
 ];
 
 function drawDevices({ devices = [], layouts = [] }) {
@@ -125,7 +125,7 @@ export function drawTables(server, choose) {
     ["stall max", text((f) => ms(f.stall_ms?.max)), "number"],
     ["tokens reused", text((f) => count(f.restored_tokens)), "number"],
     ["tokens recomputed", text((f) => count(f.recomputed_tokens)), "number"],
-    ["refused", text((f) => count(f.refused)), "number"],
+    ["errors", text((f) => count(f.refused)), "number"],
     ["recovery", text((f) => back(server, f)), "number"],
   ];
   table("failovers", "Failovers, newest first", columns, failovers.slice(-FAILOVERS_SHOWN).reverse(), failoverKey);

@@ -22,7 +22,7 @@ export function cost(failover) {
   const parts = [`${failover.redirected} migrated`];
   if (failover.stall_ms) parts.push(`stalled for ${ms(failover.stall_ms.p50)} (max ${ms(failover.stall_ms.max)})`);
   if (failover.recomputed_tokens) parts.push(`${count(failover.recomputed_tokens)} tokens recomputed`);
-  if (failover.refused) parts.push(`${failover.refused} refused`);
+  if (failover.refused) parts.push(`${failover.refused} ended with an error`);
   return parts.join(", ");
 }
 
@@ -107,8 +107,8 @@ export class Timeline {
       ["stall", failover.stall_ms ? `${ms(failover.stall_ms.p50)} (p50), ${ms(failover.stall_ms.max)} (max)` : "–"],
       ["KV reused", `${count(failover.restored_tokens)} tokens`],
       ["KV recomputed", `${count(failover.recomputed_tokens)} tokens`],
-      ["held for a group", count(failover.held)],
-      ["refused", count(failover.refused)],
+      ["waited for a group", count(failover.held)],
+      ["ended with an error", count(failover.refused)],
       ["not yet resumed", count(failover.pending)],
       ["group recovered", back === undefined ? "unknown" : back === null ? "not yet" : `after ${duration(back)}`],
     ];

@@ -56,7 +56,7 @@ def _check_run(report: Report, run: Run) -> list[Finding]:
 def _check_trial(report: Report, fault: str, trial: Trial) -> list[Finding]:
     lost = f"{sum(trial.lost.values())} of {trial.requests} lost"
     how = ", ".join(f"{count} {end}" for end, count in trial.lost.items())
-    back = "did not come back" if trial.restart_s is None else f"back after {trial.restart_s:.1f} s"
+    back = "did not restart" if trial.restart_s is None else f"ready after {trial.restart_s:.1f} s"
     findings = [
         Finding(f"requests at the {fault}", "none lost", lost + (how and f" ({how})"), not trial.lost),
         Finding(f"replica after the {fault}", "restarts", back, trial.restart_s is not None),
@@ -67,12 +67,12 @@ def _check_trial(report: Report, fault: str, trial: Trial) -> list[Finding]:
     if not is_repeatable(report):
         tolerance = max(MIN_TOLERANCE, HEALTHY_MULTIPLE * report.healthy_deviation)
         demanded = f"within {tolerance:.2g} nats"
-    found = f"{failover.migrated} resumed, off by {failover.deviation:.2g} nats"
+    found = f"{failover.migrated} resumed, logprobs off by {failover.deviation:.2g} nats"
     held = failover.deviation <= tolerance and (True if failover.migrated else None)
     if held and failover.deviation > MAX_TOLERANCE:
         held, found = None, f"{found}, which this model's rounding may explain"
     return [
         *findings,
         Finding(f"output after the {fault}", demanded, found, held),
-        Finding(f"/dev/shm after the {fault}", "no file of ours", trial.describe_shm(), not failover.stale_shm),
+        Finding(f"/dev/shm after the {fault}", "no leaked file", trial.describe_shm(), not failover.stale_shm),
     ]

@@ -1,5 +1,5 @@
 """Start unmodified SGLang and then SGLang-Kevlar on this host's devices, send both the same load, and inject a kill and
-a hang. Takes about ten minutes besides up to 13 starts and restarts, and refuses GPUs that are in use.
+a hang. Takes about ten minutes, plus the time for up to 13 server starts and restarts. Refuses GPUs that are in use.
 
 MODEL and all other flags are those of `sglang-kevlar serve`. To test a router against running workers instead, see
 `sglang-kevlar verify --worker-urls URL --help`.
@@ -48,7 +48,7 @@ from sglang_kevlar.version import __version__
 _LOAD_OPTIONS = {
     "input_len": (2, 2048, 96, "Prompt tokens of each request."),
     "output_len": (16, 256, 48, "Output tokens of each request."),
-    "concurrency": (1, 16, 2, "Requests per replica in the failure-free batches, whose speed sets the request rate."),
+    "concurrency": (1, 16, 2, "Batch size per replica in the failure-free speed test, which sets the request rate."),
 }
 _SIMULATIONS = {"SGLANG_CPU_PACE": "paced engines", "SGLANG_CPU_LOGIT_NOISE": "noise in the logits"}
 #: below the kernel's ephemeral ports, and away from SGLang's default
@@ -65,13 +65,13 @@ def make_parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("--out", type=Path, metavar="DIR", help="For the report and the logs. Default: verify-TIME.")
+    parser.add_argument("--out", type=Path, metavar="DIR", help="Output directory. Default: verify-TIME.")
     for name, (minimum, on_gpus, on_cpus, meaning) in _LOAD_OPTIONS.items():
         text = f"{meaning} Default: {on_gpus} on GPUs, {on_cpus} on CPUs."
         parser.add_argument(cli.option(name), type=bounded(int, minimum), metavar="N", help=text)
-    text = "For how long requests arrive around each fault. Default: %(default)s."
+    text = "Length of the load test for each fault. Default: %(default)s."
     parser.add_argument("--duration", type=bounded(float, 1), default=80, metavar="SECONDS", help=text)
-    text = "Do not try the faster recoveries that your flags leave off. Each takes another start."
+    text = "Do not test the optional faster recovery methods, such as --keep-kv on. Each test takes one more start."
     parser.add_argument("--skip-recoveries", action="store_true", help=text)
     return parser
 

@@ -103,7 +103,7 @@ class Experiment:
             system = Kevlar(dataclasses.replace(self._deployment, log_dir=log_dir), *flags, "--enable-metrics")
             self._start(system, run, servers)
             if "--spare-ranks" in flags:
-                self._progress.begin("giving the spare ranks the time of one start")
+                self._progress.begin("waiting for the spare ranks to start")
                 time.sleep(run.start_s or 0.0)
             earlier_pids = set(psutil.pids())
             if self._fail_over(system, run, "kill", duration.RECOVERY_SHARE * self._load.duration_s):
@@ -171,7 +171,7 @@ class Experiment:
             return await repeatability.measure(http, url, prompts, firsts, tie=0.0)
 
     async def _deviation(self, system: System, records: Sequence[RequestRecord]) -> float:
-        self._progress.begin("scoring the responses")
+        self._progress.begin("checking the responses against the model's logprobs")
         responses = [(record.spec.prompt, result_of(record).output) for record in records[:MAX_SCORED_RESPONSES]]
         async with client_session(None, self._timeout_s) as http:
             return max([await scoring.deviation(http, system.next_url(), *each) for each in responses], default=0.0)

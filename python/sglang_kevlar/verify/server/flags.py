@@ -18,10 +18,10 @@ _IGNORED = re.compile(
 #: With these, a second replica may not fit the host (`config.group_count`), so it takes --worker-groups.
 _FOR_ONE_REPLICA = {"--enable-hierarchical-cache", "--cpu-offload-gb", "--numa-node", "--weight-cache-socket"}
 _REFUSED = {
-    "--stock": "verify runs unmodified SGLang too",
-    "--is-embedding": "verify needs a model that generates",
+    "--stock": "verify starts unmodified SGLang by itself",
+    "--is-embedding": "verify needs a model that generates text",
     "--prefill-groups": "verify has no baseline for PD disaggregation",
-    "--standby-groups": "verify compares replicas that all serve",
+    "--standby-groups": "verify needs all replicas to serve requests",
 }
 _HARMLESS_VALUE = re.compile(r"-?\d{1,9}(\.\d+)?[KMG]?|on|off|auto|cpu|cuda")
 

@@ -7,6 +7,7 @@ import importlib.util
 import io
 from html import escape
 
+from sglang_kevlar.chaos.report import aligned
 from sglang_kevlar.verify.load.timeline import LatencyTarget
 from sglang_kevlar.verify.server import tables
 from sglang_kevlar.verify.server.results import Report
@@ -35,9 +36,7 @@ def text(report: Report) -> str:
     parts = []
     for title, note, rows in (tables.overhead(report), *faults, tables.recoveries(report), tables.checks(report)):
         if rows[1:]:
-            widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-            lines = ("  " + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
-            parts.append("\n".join([f"{title}. {note}", *lines]))
+            parts.append("\n  ".join([f"{title}. {note}", *aligned(rows)]))
     return "\n\n".join([*parts, _headline(report)])
 
 

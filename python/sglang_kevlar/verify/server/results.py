@@ -86,11 +86,8 @@ class Trial(msgspec.Struct, kw_only=True):
         """One wording for all tables. Another program of the host may have left some of the files."""
         ours = self.failover.stale_shm if self.failover else 0
         text = f"{max(ours, self.shm_files)} left"
-        if self.shm_files:
-            text += f" ({self.shm_bytes / 2**20:.1f} MiB)" + (
-                f", {ours or 'none'} of them ours" if self.failover else ""
-            )
-        return text
+        owner = f", {ours or 'none'} of them from SGLang-Kevlar" if self.failover else ""
+        return f"{text} ({self.shm_bytes / 2**20:.1f} MiB){owner}" if self.shm_files else text
 
 
 class Feature(msgspec.Struct):

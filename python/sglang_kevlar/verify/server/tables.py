@@ -11,8 +11,8 @@ from sglang_kevlar.verify.server.results import Report, Trial
 from sglang_kevlar.verify.systems import LIVENESS_TIMEOUT_S
 
 _FAULT_NOTES = {
-    "kill": "The busiest replica's scheduler gets SIGKILL. SGLang is restarted at once, and its clients retry.",
-    "hang": f"That scheduler hangs for good. SGLang is killed after {LIVENESS_TIMEOUT_S:g} s, as by a liveness probe.",
+    "kill": "The busiest replica's scheduler is killed. Unmodified SGLang restarts at once, and its clients retry.",
+    "hang": f"A scheduler hangs. Unmodified SGLang is killed after {LIVENESS_TIMEOUT_S:g} s, as by a liveness probe.",
 }
 
 
@@ -33,11 +33,11 @@ def checks(report: Report) -> Table:
     note = "Two failure-free runs of SGLang agree, so resumed responses must be exact."
     if not is_repeatable(report):
         note = (
-            "Two failure-free runs of SGLang disagree, so exact output is not demanded. "
-            f"Its own tokens are up to {report.healthy_deviation:.2g} nats less likely than the best ones."
+            "Two failure-free runs of SGLang disagree, so exact output is not required. "
+            f"Even without a fault, a token's logprob is up to {report.healthy_deviation:.2g} nats below the top one."
         )
     rows = [[each.check, each.demanded, each.found, RESULT_LABELS[each.held]] for each in report.checks]
-    return Table("Checks", note, [["check", "demanded", "found", "result"], *rows])
+    return Table("Checks", note, [["check", "expected", "found", "result"], *rows])
 
 
 def overhead(report: Report) -> Table:
@@ -57,7 +57,7 @@ def overhead(report: Report) -> Table:
     rows.append(["start, s", *(_number(run.start_s, ".0f") for run in runs), ""])
     note = f"Median and range of {report.load.rounds} batches of {report.load.batch} requests."
     if report.first_start_s is not None:
-        note += f" Both systems start with the caches of an earlier start, which took {report.first_start_s:.0f} s."
+        note += f" Both reuse the downloads and kernels of a first start, which took {report.first_start_s:.0f} s."
     return Table("Overhead while nothing fails", note, rows)
 
 
@@ -69,13 +69,12 @@ def fault(report: Report, name: str) -> Table:
 
 def _figures(trial: Trial) -> dict[str, str]:
     moved = trial.failover
+    reused = f"{moved.reused_tokens} of {moved.reused_tokens + moved.recomputed_tokens}" if moved else "-"
     return {
         "lost requests": f"{sum(trial.lost.values())} of {trial.requests}",
         "longest stall, s": f"{trial.stall_s:.2f}",
         "restart, s": _number(trial.restart_s, ".1f"),
-        "KV reused, tokens": f"{moved.reused_tokens} of {moved.reused_tokens + moved.recomputed_tokens}"
-        if moved
-        else "-",
+        "KV reused, tokens": reused,
         "files in /dev/shm": trial.describe_shm(),
     }
 
@@ -88,7 +87,8 @@ def recoveries(report: Report) -> Table:
         rows.append(
             [run.name, *(figures.get(each, "-") for each in labels), report.recovery_problems[run.name] or "passed"]
         )
-    return Table("Faster recoveries", "Each row is a new server with one kill. You can add flags that passed.", rows)
+    note = "Each row is a new server with these flags, tested with one kill. You can use the flags that passed."
+    return Table("Faster recoveries", note, rows)
 
 
 def self_check(report: Report) -> Table:
@@ -96,14 +96,15 @@ def self_check(report: Report) -> Table:
     for each in report.kevlar.features:
         states.setdefault(each.feature, []).append(each.state + (each.cause and f" ({each.cause})"))
     rows = [[feature, ", ".join(each)] for feature, each in states.items()]
-    return Table("Self-check", "The optional features at the end of the run.", [["feature", "on each replica"], *rows])
+    return Table("Self-check", "Which optional features were on at the end.", [["feature", "on each replica"], *rows])
 
 
 def audits(report: Report) -> Table:
     rows = [["replica", "audit", "difference", "threshold", "result"]]
     for each in report.kevlar.audits:
         rows.append([str(each.group), each.kind, _number(each.difference), _number(each.threshold), each.result])
-    return Table("Audit noise", "In nats. A healthy difference near its threshold may cause false alarms.", rows)
+    note = "Logprob differences, in nats. If a healthy replica is near the threshold, audits may raise false alarms."
+    return Table("Audit noise", note, rows)
 
 
 def setup(report: Report) -> Table:

@@ -130,5 +130,5 @@ def _how_resumed(trial: Trial, cut: Cut) -> str:
     if trial.is_forced_call:
         notes.append("forced call")
     if trial.is_unprotected:
-        notes.append("unprotected: may need repeatable output")
+        notes.append("unprotected: may fail unless the worker repeats its output")
     return ", ".join(notes)
