@@ -191,6 +191,7 @@ def report(model: str = "") -> str:
     lines = []
     for command in commands(model):
         outcome, why = judge(command)
+        why = f"not tested with {why}" if outcome == "may start, never ran" else why
         outlook = "" if outcome == "refused" else f". Expected on {HOST_GPUS} GPUs: {_gpu_outlook(command)}"
         lines.append(f"{command.model} ({command.mode}): {outcome}: {why}{outlook}")
     found, on_gpus = counts(model), gpu_counts(model)
@@ -198,11 +199,10 @@ def report(model: str = "") -> str:
     lines.append(
         f"{len(lines)} commands: {', '.join(f'{found[outcome]} {outcome}' for outcome in OUTCOMES)}. "
         f"For {architectures}, the architecture ran through a kill on a CPU, with stand-ins for the CUDA kernels. "
-        f"Expected on {HOST_GPUS} GPUs: {on_gpus.replicated} with KV cache replication, "
-        f"{on_gpus.one_replica} with one replica, "
-        f"{on_gpus.outage} for which a lost GPU is an outage by the estimated size of the weights. "
-        f"Of those with replication, {on_gpus.end_to_end} have a kind of KV "
-        "pool that ran end to end without stand-ins; the others rest on the self-check"
+        f"On one host with {HOST_GPUS} GPUs, {on_gpus.replicated} commands are expected to get KV cache replication. "
+        f"Replication was tested with the attention type of {on_gpus.end_to_end} of them; for the others, it turns on "
+        f"only if a startup check passes. {on_gpus.one_replica} commands get a single replica. For {on_gpus.outage} of "
+        "those, losing a GPU is an outage, because the weights are estimated not to fit on fewer GPUs."
     )
     return "\n".join(lines) + "\n"
 
