@@ -15,8 +15,8 @@ from kevlar_testing.conformance.verdict import Verdict
 #: the endpoint, "stream" or "whole", and the feature
 Key = tuple[str, ...]
 
-_KEY_HEAD = ["endpoint", "answer", "feature"]
-_SETUP_HEAD = ["system", "run with"]
+_KEY_HEAD = ["endpoint", "response", "request type"]
+_SETUP_HEAD = ["system", "machine and versions"]
 _EXAMPLES = ", one example of each verdict:"
 _NOT_RUN = "-"
 

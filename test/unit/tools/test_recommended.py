@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from sglang_kevlar import recommended
 from sglang_kevlar.kv.replication import support
+from sglang_kevlar.upstream.releases import SUPPORTED
 
 ROOT = Path(__file__).parents[3]
+
+
+def limits_section() -> str:
+    page = (ROOT / "docs/reference/limits.md").read_text()
+    return page.split("\n## Recommended launch commands\n")[1].split("\n## ")[0]
 
 
 def test_the_limits_page_counts_the_recommended_commands():
@@ -27,31 +35,37 @@ def test_the_readme_example_of_a_lone_replica_follows_the_report():
     assert lines and all(f"Expected on 8 GPUs: {outlook} outage" in line for line in lines)
 
 
-@pytest.mark.parametrize("page", ["docs/reference/limits.md"])
-def test_pages_say_what_the_recommended_commands_get_on_gpus(page):
-    found = recommended.gpu_counts()
-    text = " ".join((ROOT / page).read_text().split())
-    assert f"applies to {found.replicated} of the {len(recommended.commands())} " in text
-    assert f"For {found.end_to_end} of these {found.replicated}, the kind of KV pool ran end to end" in text
-    assert f"{found.one_replica} of those commands get one replica" in text
-    assert f"for {found.outage} a lost GPU is an outage" in text
-
-
-@pytest.mark.parametrize("page", ["docs/reference/limits.md"])
-def test_pages_count_the_tested_architectures_and_name_the_stand_ins(page):
-    count = sum(command.has_tested_architecture for command in recommended.commands())
-    claim = f"For {count}, the architecture ran through a kill on a CPU, with stand-ins for the CUDA kernels"
-    assert claim in " ".join((ROOT / page).read_text().split()) and claim in recommended.report()
-
-
-def test_the_table_of_the_limits_page_is_current():
-    found, text = recommended.gpu_counts(), (ROOT / "docs/reference/limits.md").read_text()
+def test_the_table_of_the_limits_page_has_every_count():
+    outcomes, found = recommended.counts(), recommended.gpu_counts()
     accepted = [command for command in recommended.commands() if recommended.judge(command)[0] != "refused"]
-    rows = {"end to end": found.end_to_end, "compressed KV": found.replicated - found.end_to_end}
-    rows["Off"] = len(accepted) - found.replicated
-    assert [name for name, count in rows.items() if f"{name} | {count} |" not in text] == []
-    larger = sum(command.has_one_replica and command.shrinks == "on larger GPUs" for command in accepted)
-    assert f"Another {larger} can shrink only on larger GPUs" in text
+    lone = Counter(command.shrinks for command in accepted if command.has_one_replica)
+    tested, untested, refused = (outcomes[outcome] for outcome in recommended.OUTCOMES)
+    rows = re.findall(r"^\|.*\| (.+) \| (\d+) \|$", limits_section(), flags=re.MULTILINE)
+    assert {answer: int(count) for answer, count in rows} == {
+        "Yes, and tested with a tiny model": tested,
+        "Accepted, but one of its flags is untested": untested,
+        f"Refused by SGLang {SUPPORTED[-1]} itself": refused,
+        "Yes, and tested end to end": found.end_to_end,
+        "Only if a self-check passes at startup": found.replicated - found.end_to_end,
+        "No": len(accepted) - found.replicated,
+        "Two replicas; the other replica keeps serving": len(accepted) - found.one_replica,
+        "One replica, which restarts on fewer GPUs": lone["yes"],
+        "One replica, which can restart on fewer GPUs only on a host with larger GPUs": lone["on larger GPUs"],
+        "One replica, which does not fit on fewer GPUs: an outage": found.outage,
+    }
+
+
+def test_the_text_of_the_limits_page_agrees_with_the_counts_and_names_the_stand_ins():
+    found, text = recommended.gpu_counts(), limits_section()
+    accepted = [command for command in recommended.commands() if recommended.judge(command)[0] != "refused"]
+    of_accepted = f"of the {len(accepted)} accepted commands"
+    assert f"Replication applies to {found.replicated} {of_accepted}" in text
+    assert f"With {found.one_replica} {of_accepted}, the model takes all eight GPUs" in text
+    assert all(command.has_tested_architecture for command in accepted)
+    assert (
+        f"For each {of_accepted}, the model's architecture was tested through a kill on a CPU, with stand-ins" in text
+    )
+    assert f"For {len(accepted)}, the architecture ran through a kill on a CPU, with stand-ins" in recommended.report()
 
 
 @pytest.mark.parametrize(
