@@ -68,6 +68,7 @@ class ExternalWorkerWorld(ResponseSink):
     def __init__(self, servers: Sequence[StandIn], run_dir: Any, key: str | None = None, **flags: Any) -> None:
         args = KevlarArgs(worker_groups=0, worker_urls=tuple(server.url for server in servers), **flags)
         self.args = args
+        self._prefill_workers = {group: each for group, each in enumerate(servers) if each.worker_type == "prefill"}
         self.clients: dict[str, Client] = {}
         #: the request object that SGLang's endpoint would have built
         self.original: Any = None
@@ -159,7 +160,16 @@ class ExternalWorkerWorld(ResponseSink):
                 await asyncio.sleep(0.005)
 
     async def serving(self, count: int) -> None:
-        await self.until(lambda: len(self.actor.groups.router.groups) == count)
+        """Wait until ``count`` groups serve, each paired with every live prefill worker of the start. A decode worker
+        serves from its first pairing on, and the pairings come in any order."""
+        router = self.actor.groups.router
+
+        def are_paired() -> bool:
+            live = {group for group, server in self._prefill_workers.items() if server.is_alive}
+            partners = (load.lifecycle.partners for load in router.groups.values())
+            return all(live <= {partner.group for partner in each if partner.serves} for each in partners)
+
+        await self.until(lambda: len(router.groups) == count and are_paired())
 
 
 def play(

@@ -104,7 +104,7 @@ class StandIn:
         the server a few passes after their arrival. ``worker_type``: the role in PD disaggregation; without its
         counterpart the server waits, as SGLang does for minutes. ``refuses``: selects requests to reject as too
         long."""
-        self._worker_type, self._refuses = worker_type, refuses
+        self.worker_type, self._refuses = worker_type, refuses
         self.port, self._host = port, host
         self._step, self._per_token, self._repeats, self._key, self.poison = step, per_token, repeats, key, poison
         self._secure = secure
@@ -345,8 +345,8 @@ class StandIn:
     async def _compute(self, request: web.Request, body: Mapping[str, Any]) -> web.Response:
         """Run the prefill of a disaggregated request."""
         if self.poison(body):
-            asyncio.get_running_loop().call_soon(lambda: asyncio.ensure_future(self.die()))
-            await asyncio.sleep(3600)
+            self._crashing = asyncio.ensure_future(self.die())
+            await self._until(request, lambda: False)
         room = _ROOMS[body["bootstrap_room"]]
         cached = await self._prefill(body["input_ids"])
         await self._until(request, lambda: not self.hangs)
@@ -386,7 +386,7 @@ class StandIn:
         if self._refuses(body):
             return web.json_response({"error": {"message": "too long"}}, status=400)
         self._answers.append(request)
-        if self._worker_type == "prefill":
+        if self.worker_type == "prefill":
             return await self._compute(request, body)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         if body.get("stream"):
@@ -394,7 +394,7 @@ class StandIn:
         if self.poison(body):
             self._crashing = asyncio.ensure_future(self._crash())
             await self._until(request, lambda: False)
-        cached = await (self._get_kv(request, body) if self._worker_type else self._prefill(prompt))
+        cached = await (self._get_kv(request, body) if self.worker_type else self._prefill(prompt))
         if not body.get("stream"):
             return await self._whole(request, job, body)
         with contextlib.suppress(ConnectionError):

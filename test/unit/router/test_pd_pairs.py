@@ -43,7 +43,8 @@ def test_both_workers_get_the_request_and_the_decode_worker_responds(tmp_path) -
         streamed, whole = world.ask("a", PROMPT), world.ask("b", PROMPT, stream=False)
         await ends(streamed, whole)
         assert streamed.tokens == whole.tokens == answer(PROMPT, 50)
-        for one, other in zip(requests(prefill), requests(decode), strict=True):
+        by_room = (sorted(requests(server), key=lambda body: body["bootstrap_room"]) for server in (prefill, decode))
+        for one, other in zip(*by_room, strict=True):
             assert one["bootstrap_room"] == other["bootstrap_room"]
             assert (other["bootstrap_host"], other["bootstrap_port"]) == ("127.0.0.1", 8998)
             assert {**one, "stream": None} == {**other, "stream": None}
@@ -88,7 +89,7 @@ def test_prefill_is_retried_when_its_worker_fails(dies: bool, tmp_path) -> None:
         await world.serving(1)
         client = world.ask("a", PROMPT)
         with_logprobs = world.ask("b", PROMPT, return_logprob=True, logprob_start_len=0)
-        await world.until(lambda: sum(len(requests(server)) for server in servers[:2]) == 2)
+        await world.until(lambda: sum(len(requests(server)) for server in servers) == 4)
         first, other = sorted(servers[:2], key=lambda each: not requests(each))
         if dies:
             await first.die()
@@ -96,8 +97,12 @@ def test_prefill_is_retried_when_its_worker_fails(dies: bool, tmp_path) -> None:
             world.servers.leave(world.groups.plain.table.groups[servers.index(first)])
         await ends(client, with_logprobs)
         assert client.tokens == with_logprobs.tokens == answer(PROMPT, 50) and with_logprobs.prompt_logprobs == PROMPT
-        assert requests(first)[0]["bootstrap_room"] != requests(other)[0]["bootstrap_room"]
-        assert requests(servers[2])[0]["rid"] in servers[2].aborted  # the decode worker would wait for the lost KV
+        lost_rooms = {body["bootstrap_room"] for body in requests(first)}
+        assert len(requests(other)) == 2 and lost_rooms.isdisjoint(body["bootstrap_room"] for body in requests(other))
+        # The decode worker would wait for the lost KV.
+        stranded = {body["rid"] for body in requests(servers[2]) if body["bootstrap_room"] in lost_rooms}
+        await world.until(lambda: stranded <= set(servers[2].aborted))
+        assert len(stranded) == len(lost_rooms)
 
     slow = {**PREFILL, "per_token": 0.01}
     play(script, tmp_path, how=[slow, slow, DECODE])
@@ -136,7 +141,6 @@ def test_request_migrates_from_a_decode_worker_that_gets_no_kv(tmp_path) -> None
 def test_hung_prefill_worker_is_declared_lost_but_its_decode_worker_is_not(tmp_path) -> None:
     async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         await world.serving(1)
-        await world.until(lambda: len(world.actor.groups.channels[2].lifecycle.partners) == 2)
         client = world.ask("a", PROMPT)
         await world.until(lambda: any(map(requests, servers[:2])))
         hangs = next(filter(requests, servers))
