@@ -136,7 +136,8 @@ def test_prompt_goes_to_the_worker_that_cached_it_for_another_router(tmp_path) -
             await asked(world, "second")
             assert [len(server.asked) for server in servers] == [1, 1]
             await publish(stored(PROMPT, 32), until=lambda: len(memory.blocks) == 4)
-            publisher._seq_gen = itertools.count(1_000_000)  # as if the events in between were lost
+            # As if every other batch were lost. One gap would not do: a batch that is still queued could follow it.
+            publisher._seq_gen = itertools.count(1_000_000, 2)
             await publish(until=lambda: not memory.blocks)
 
         play(script, tmp_path, how=[{}, {"info": {"kv_events": described(port)}}])

@@ -137,6 +137,7 @@ def test_worker_must_serve_the_model_of_the_local_groups(tmp_path) -> None:
         for server in servers:
             await Calls(world).add(server.url)
         await world.serving(1)
+        await world.until(lambda: world.groups.known(0).unfit)
         assert world.groups.known(0).unfit == "the worker serves m, but this frontend's groups serve /models/mine"
 
     play(script, tmp_path, how=[{}, {"info": {"model_path": "/data/mine"}}], named=0)
