@@ -6,7 +6,7 @@ import pytest
 
 from kevlar_testing.real_geometry import BLOCK, GLM_5_3, LLAMA_70B, QWEN3_8B, QWEN3_235B, Replica, launches_per_copy
 from sglang_kevlar.core.prefill_time import Prefill
-from sglang_kevlar.kv.replication.budget import LinkBudget, StoreBudget
+from sglang_kevlar.kv.replication.budget import DEFER_AFTER_S, LinkBudget, StoreBudget
 from sglang_kevlar.kv.replication.host_memory import INDEX_BYTES
 from sglang_kevlar.kv.replication.link_state import SentSequence
 from sglang_kevlar.kv.replication.payoff import SAMPLE_LIFETIME_S, SAMPLES, Payoff, Speeds
@@ -110,3 +110,14 @@ def test_only_contexts_that_are_dearer_to_prefill_are_promoted_by_the_latest_tim
     even = payoff.min_context(1.0)
     assert 2e-5 * payoff.prefill_cost(even) == pytest.approx(3e-5 * even, rel=1e-3) and even > 0
     assert payoff.min_context(SAMPLE_LIFETIME_S) == 0
+
+
+@pytest.mark.parametrize("excess_blocks", [0, 1])
+def test_a_request_is_deferred_only_while_the_backlog_before_it_exceeds_the_bound(excess_blocks):
+    blocks_per_s = 64
+    backlog = int(DEFER_AFTER_S * blocks_per_s)
+    first, second, budget = lagging(b"a", 2 * backlog), lagging(b"b", 10), LinkBudget()
+    budget.plan({first: backlog + excess_blocks, second: 10}, blocks_per_s)
+    assert (budget.defers(first), budget.defers(second)) == (False, bool(excess_blocks))
+    budget.plan({first: backlog, second: 10}, blocks_per_s)
+    assert not budget.defers(second)
