@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, s
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import run_all, tokens, wait_linked
+from kevlar_testing.processes import store_bytes
 from kevlar_testing.release_lines import needs_checkpoints
 from kevlar_testing.waiting import eventually
 
@@ -31,8 +31,7 @@ def post(server: Server, path: str, **body: Any) -> Any:
 
 
 def stored_bytes(server: Server) -> int:
-    files = [file for group in range(server.groups) for file in Path(f"/proc/{server.store_pid(group)}/fd").iterdir()]
-    return sum(512 * file.stat().st_blocks for file in files if "kevlar-shadow" in os.path.realpath(file))
+    return sum(store_bytes(server.store_pid(group)) for group in range(server.groups))
 
 
 @pytest.mark.parametrize(

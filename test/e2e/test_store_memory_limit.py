@@ -12,6 +12,7 @@ import pytest
 
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import flush, request, run_all, tokens, wait_linked
+from kevlar_testing.processes import store_bytes
 from kevlar_testing.waiting import eventually
 from sglang_cpu import cgroups
 
@@ -58,8 +59,7 @@ def cgroup() -> Iterator[Cgroup]:
 
 
 def stored_bytes(servers: list[Server]) -> int:
-    files = (file for server in servers for file in Path(f"/proc/{server.store_pid(0)}/fd").iterdir())
-    return sum(file.stat().st_blocks * 512 for file in files if "kevlar-shadow" in os.path.realpath(file))
+    return sum(store_bytes(server.store_pid(0)) for server in servers)
 
 
 def fill(server: Server) -> list[str]:

@@ -36,14 +36,29 @@ def name(pid: int) -> str:
     return _read(pid, "comm").strip().decode(errors="replace")
 
 
+def open_files(pid: int) -> dict[Path, str]:
+    """The target of each link in the process's ``fd`` folder. Other threads may close files meanwhile."""
+    found = {}
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            found[link] = os.readlink(link)
+    return found
+
+
+def store_bytes(pid: int) -> int:
+    """The memory that the process of a KV replica store has allocated for KV."""
+    total = 0
+    for link, target in open_files(pid).items():
+        if "kevlar-shadow" in target:
+            with contextlib.suppress(FileNotFoundError):
+                total += 512 * link.stat().st_blocks
+    return total
+
+
 def opened() -> set[object]:
     """The open files and the threads of this process. Those of earlier tests may still be closing.
 
     Not the descriptor that lists the files: it gets another number when one of those has closed.
     """
     gc.collect()
-    found: set[object] = {*threading.enumerate()}
-    for descriptor in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):
-            found.add((descriptor, os.readlink(f"/proc/self/fd/{descriptor}")))
-    return found
+    return {*threading.enumerate(), *open_files(os.getpid()).items()}

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from kevlar_testing.fakes.shadow_world import LAYOUT, Source, content, sequence
-from kevlar_testing.processes import alive, opened
+from kevlar_testing.processes import alive, open_files, opened, store_bytes
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.files import read_json_if_exists
 from sglang_kevlar.config.plan import KevlarArgs, Paths
@@ -114,8 +114,7 @@ def short_intervals(monkeypatch):
 
 def holds_the_memory():
     """Whether this process, as the rank, keeps the kernel from freeing a store's memory."""
-    opened = (os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
-    return "kevlar-shadow" in " ".join([Path("/proc/self/maps").read_text(), *opened])
+    return "kevlar-shadow" in " ".join([Path("/proc/self/maps").read_text(), *open_files(os.getpid()).values()])
 
 
 def test_the_rank_finds_and_reads_what_the_process_has_received(launcher):
@@ -193,18 +192,14 @@ def test_a_rank_of_another_layout_gets_an_empty_store(launcher):
 
 
 def test_a_store_without_a_rank_and_a_label_gives_its_memory_back(launcher):
-    def allocated():
-        files = Path(f"/proc/{launcher.pid}/fd").iterdir()
-        return max(file.stat().st_blocks for file in files if "kevlar-shadow" in os.path.realpath(file))
-
     with Pair(launcher, layout=msgspec.structs.replace(LAYOUT, rows=[4096])) as pair:
         pair.store.wait_until_started()
         data, run = np.ones((1, 4096 * LAYOUT.block_tokens), np.uint8), Run(1, None, (None, None))
         fields = {"runs": [run], "keys": KEYS[:1], "checksums": checksums(data), "tokens": b""}
         pair.store.put(ParcelMessage(session="", sequence=0, offset=0, **fields), data)
-    assert allocated()
+    assert store_bytes(launcher.pid)
     launcher.label.unlink()
-    eventually(lambda: not allocated())
+    eventually(lambda: not store_bytes(launcher.pid))
 
 
 def test_a_rank_that_does_not_exit_is_displaced_by_its_successor_for_good(launcher):

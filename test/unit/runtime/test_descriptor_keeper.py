@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from kevlar_testing.processes import opened
 from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper, drop, find, keep
 
@@ -51,16 +52,16 @@ def text_of(path: str, name: str) -> bytes | None:
 
 
 def test_a_descriptor_is_found_until_it_is_dropped_or_replaced(path: str) -> None:
-    files = len(os.listdir("/proc/self/fd"))
+    before = opened()
     for name, text in (("g0.rank0.0.", b"one"), ("g0.rank0.1.", b"two"), ("g0.rank1.0.", b"three")):
         put(path, name, text)
     put(path, "g0.rank0.1.", b"second")
     assert text_of(path, "g0.rank0.0.") == b"one" and text_of(path, "g0.rank0.1.") == b"second"
-    assert len(os.listdir("/proc/self/fd")) == files + 3
+    assert len(opened() - before) == 3
     drop(path, "g0.rank0.")
     assert text_of(path, "g0.rank0.0.") is None and text_of(path, "g0.rank1.0.") == b"three"
     drop(path, "")
-    assert len(os.listdir("/proc/self/fd")) == files
+    assert opened() <= before
 
 
 def test_a_malformed_message_is_ignored(path: str) -> None:
