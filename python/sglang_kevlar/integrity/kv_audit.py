@@ -1,4 +1,4 @@
-"""Tests cached KV: the end of a context is scored on that KV, and again without any cache."""
+"""Tests cached KV: the end of a context is scored on that KV, and again on KV that is recomputed."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ from dataclasses import dataclass, replace
 from sglang_kevlar.integrity.candidates import CACHED_PROBE_TOKENS, Context
 from sglang_kevlar.integrity.probe import Ask, InconclusiveError, Probe
 from sglang_kevlar.integrity.scores import HealthyLevel, Scores, difference
+
+#: The most that one probe of a routine audit recomputes. A prefill stalls the running streams, and on a GPU one of
+#: this size takes about as long as a decode step. It is a multiple of the page sizes and of the checkpoint intervals.
+PIECE_TOKENS = 256
 
 
 @dataclass(frozen=True)
@@ -32,8 +36,9 @@ class KvAudit:
 
     async def compare(self) -> Verdict | None:
         """The verdict if the KV is healthy. None if it is suspect, and `confirm` has to decide."""
-        cached = await self.on_cached_kv()
-        found, threshold = difference(cached, await self._fresh(self._in_new_namespace())), self._level.threshold
+        cached, clean = await self.on_cached_kv(), self._in_new_namespace()
+        await self._prefill_in_pieces(clean)
+        found, threshold = difference(cached, await self._fresh(clean)), self._level.threshold
         if found > threshold:
             return None
         self._level.add(found)
@@ -57,6 +62,14 @@ class KvAudit:
     def _in_new_namespace(self) -> Probe:
         salt = f"kevlar-audit-{secrets.token_hex(16)}"
         return replace(self._probe, context=replace(self._probe.context, cache_salt=salt))
+
+    async def _prefill_in_pieces(self, probe: Probe) -> None:
+        """Put the start of the context into the radix tree, so that ``probe`` computes only the last piece."""
+        for end in range(PIECE_TOKENS, probe.scored_after, PIECE_TOKENS):
+            piece = replace(probe.context, tokens=probe.context.tokens[:end])
+            scores = await self._ask(Probe(piece, scored_after=end - 2, is_cached_afterwards=True))
+            if scores.cached_tokens < end - 2 * PIECE_TOKENS:
+                return  # the tree does not keep the pieces, so each further one would begin at the start again
 
     async def _cached(self, probe: Probe) -> Scores:
         scores = await self._ask(probe)

@@ -19,7 +19,7 @@ from sglang_kevlar.integrity.candidates import (
     has_collapsed,
 )
 from sglang_kevlar.integrity.known_answer import KnownAnswer
-from sglang_kevlar.integrity.kv_audit import KvAudit
+from sglang_kevlar.integrity.kv_audit import PIECE_TOKENS, KvAudit
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.scores import (
     FLOAT32_FLOOR,
@@ -186,6 +186,34 @@ async def test_suspect_kv_is_corrupt_only_if_the_control_is_clean(suspect, contr
     assert await audit.compare() is None
     assert (await audit.confirm()).is_corrupt is is_corrupt
     assert level.median == pytest.approx(control if is_corrupt else suspect)
+
+
+async def computed_by_probes(length: int, keeps_pieces: bool) -> list[int]:
+    """The tokens that each probe of a routine audit computes."""
+    computed, in_tree = [], {None: length}
+
+    async def ask(probe):
+        salt = probe.context.cache_salt
+        cached = min(in_tree.get(salt, 0), probe.scored_after)
+        computed.append(len(probe.context.tokens) - cached)
+        if probe.is_cached_afterwards and keeps_pieces:
+            in_tree[salt] = len(probe.context.tokens)
+        return off_by(0, cached)
+
+    assert not (await KvAudit(ask, context(length), HealthyLevel(HALF_FLOOR)).compare()).is_corrupt
+    return computed
+
+
+@pytest.mark.parametrize("length", [100, PIECE_TOKENS + CACHED_PROBE_TOKENS, 1000, MAX_CONTEXT_TOKENS])
+async def test_a_routine_audit_recomputes_its_context_once_and_in_small_pieces(length):
+    computed = await computed_by_probes(length, keeps_pieces=True)
+    assert max(computed) <= PIECE_TOKENS + CACHED_PROBE_TOKENS
+    assert sum(computed) == length + CACHED_PROBE_TOKENS
+
+
+async def test_an_audit_gives_up_its_pieces_if_the_radix_tree_does_not_keep_them():
+    computed = await computed_by_probes(MAX_CONTEXT_TOKENS, keeps_pieces=False)
+    assert computed == [CACHED_PROBE_TOKENS, PIECE_TOKENS, 2 * PIECE_TOKENS, 3 * PIECE_TOKENS, MAX_CONTEXT_TOKENS]
 
 
 async def test_a_probe_that_misses_the_cache_does_not_count():
