@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import itertools
 import os
 import random
 import shlex
@@ -95,12 +94,16 @@ class Setup:
 
     def figures(self) -> Figures:
         times = [stream.token_times() for stream in self.streams]
-        itls = [end - begin for each in times for begin, end in itertools.pairwise(each)]
+        by_stream = [np.diff(each) for each in times]
+        itls = np.concatenate(by_stream)
+        # On a CPU our server sends the first token one step sooner than SGLang, and the second one at the same time.
+        later_itls = np.concatenate([each[1:] for each in by_stream])
         latencies = [stream.times[-1] - stream.sent for stream in self.streams]
         tokens = sum(map(len, times))
         return {
-            "median ITL, ms": 1e3 * statistics.median(itls),
+            "median ITL, ms": 1e3 * float(np.median(itls)),
             "p99 ITL, ms": 1e3 * float(np.percentile(itls, 99)),
+            "p99 ITL after the second token, ms": 1e3 * float(np.percentile(later_itls, 99)),
             "median TTFT, ms": 1e3 * statistics.median(map(first_token_seconds, self.streams)),
             "median latency, ms": 1e3 * statistics.median(latencies),
             "CPU per token: all processes, µs": 1e6 * self.cpu_s.total() / tokens,

@@ -48,7 +48,7 @@ MODEL = ("model_runner.py:ModelRunner.forward", "sampler.py:Sampler.forward", "m
 WRAPPED = {
     "managers/scheduler.py:Scheduler": "run_event_loop ingest_requests process_input_requests _poll_timeout_aborts "
     "should_process_last_batch_early is_disable_overlap_for_batch run_batch _relay_forward_payload "
-    "process_batch_result",
+    "get_new_batch_prefill process_batch_result",
     "managers/scheduler_components/request_receiver.py:SchedulerRequestReceiver": "_pull_raw_reqs",
     "managers/scheduler_components/output_streamer.py:SchedulerOutputStreamer": "stream_output",
     "managers/scheduler_components/output_sender.py:SenderWrapper": "send_output",
