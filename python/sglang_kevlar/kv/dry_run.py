@@ -20,10 +20,10 @@ def replication_outlook(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     if decision.refusal:
         return f"off: {decision.refusal}"
     if decision.ran_end_to_end:
-        return f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) ran end to end with a tiny model"
+        return f"{_state(plan, launch)}. Its KV pool type ({setup.pools[0]}) was tested with a tiny model"
     return (
-        f"{_state(plan, launch)}. Its kind of KV pool ({setup.pools[0]}) ran only with stand-in kernels, so it is "
-        "replicated only if the self-check at startup proves the result"
+        f"{_state(plan, launch)}. Its KV pool type ({setup.pools[0]}) was tested only with stand-ins for its CUDA "
+        "kernels, so replication turns on only if a startup check passes"
     )
 
 

@@ -88,7 +88,7 @@ FLAGS: tuple[RouterFlag, ...] = (
     RouterFlag(
         "--cache-threshold",
         "obeyed",
-        remark="without this flag and --balance-*, cache_aware places a request by its delay",
+        remark="without this flag and --balance-*, cache_aware picks the worker with the lowest estimated delay",
         default=0.3,
         kind=float,
     ),

@@ -49,11 +49,11 @@ def _faster_load(view: Any, model: ModelConfig) -> str:
         f"the quantization {model.quantization}": not _has_plain_quantization(model),
     }
     if (obstacle := next((name for name, holds in obstacles.items() if holds), None)) is None:
-        return "SGLang's weight cache daemons (--weight-cache-mode client) avoid that"
+        return "SGLang's weight cache daemons (--weight-cache-mode client) avoid the reload"
     no_daemon = f"SGLang's weight cache daemons do not support {obstacle}"
     if "presharded" not in {each.value for each in LoadFormat}:
         return no_daemon
-    return f"--load-format presharded shortens that, and needs a second copy on disk; {no_daemon}"
+    return f"--load-format presharded loads faster, and needs a second copy on disk; {no_daemon}"
 
 
 def _has_plain_quantization(model: ModelConfig) -> bool:

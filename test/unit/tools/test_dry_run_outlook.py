@@ -38,12 +38,12 @@ def test_stored_commands_are_what_a_launch_prepares_on_mocked_gpus(models):
 def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
     two = "--worker-groups 2 --keep-kv off"
     cases = {
-        f"qwen3.5-f32 {two}": "is on. Its kind of KV pool (HybridLinearKVPool) ran end to end",
+        f"qwen3.5-f32 {two}": "is on. Its KV pool type (HybridLinearKVPool) was tested with a tiny",
         f"qwen3.5-f32 {two} --mamba-radix-cache-strategy no_buffer --disable-overlap-schedule": "is off: recurrent",
         f"llama-f32 {two} --disable-radix-cache": "is off: ",
         f"llama-f32 {two} --shadow-memory 0": "is off: --shadow-memory 0",
         f"llama-f32 {two} --disable-features kv-promotion": "is off: the optional feature kv-promotion",
-        "llama-f32 --worker-groups 2": "is on. Its kind of KV pool (MHATokenToKVPool)",
+        "llama-f32 --worker-groups 2": "is on. Its KV pool type (MHATokenToKVPool)",
         "llama-f32 --worker-groups 1 --load-format presharded": "is on, to this host",
         "llama-f32 --worker-groups 1 --tp-size 2 --next-epoch off": "is on, to this host",
     }
@@ -54,7 +54,7 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
         assert replication.startswith(f"KV cache replication {expected}") and "no GPU" in loss
     assert outlooks[-3][2] == "A restart maps the weights from shared memory"
     assert outlooks[-2][2] == "A restart loads the presharded weights"
-    assert "--load-format presharded shortens that" in outlooks[-1][2] and outlooks[-1][2].endswith("support a CPU")
+    assert "--load-format presharded loads faster" in outlooks[-1][2] and outlooks[-1][2].endswith("support a CPU")
     assert outlooks[-1][0].startswith("This command starts 1 worker group on the CPU")
     assert outlooks[-1][0].endswith("A host with 8 GPUs has capacity for 4 of these groups")
 
@@ -62,8 +62,8 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
 @pytest.mark.parametrize(
     ("flags", "model", "advice"),
     [
-        ({}, {}, "(--weight-cache-mode client) avoid that"),
-        ({}, {"quantization": "fp8", "config": {"weight_block_size": [128, 128]}}, "client) avoid that"),
+        ({}, {}, "(--weight-cache-mode client) avoid the reload"),
+        ({}, {"quantization": "fp8", "config": {"weight_block_size": [128, 128]}}, "client) avoid the reload"),
         ({}, {"quantization": "modelopt_fp4"}, "do not support the quantization modelopt_fp4"),
         ({}, {"is_fp4_experts": True}, "do not support FP4 experts"),
         ({"speculative_algorithm": "EAGLE"}, {}, "do not support speculative decoding"),
