@@ -18,7 +18,7 @@ from sglang_kevlar.server.failover import SglangFailover
 
 logger = logging.getLogger(__name__)
 
-#: A promoted warm standby may share the corrupt weights. The rank that starts after it finds them by their checksums.
+#: of a replica that still gives a wrong answer; after these, the replica is left to an operator
 MAX_RESTARTS = 3
 
 #: Takes the arguments of `Traffic.affected`, applies them in all frontends, and returns this frontend's ids.

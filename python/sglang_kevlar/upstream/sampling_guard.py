@@ -74,9 +74,9 @@ def guard(logits: torch.Tensor) -> torch.Tensor | None:
 
 def guard_with_torch(logits: torch.Tensor) -> torch.Tensor | None:
     peak = logits.amax(dim=-1, keepdim=True)
-    possible = peak.abs() < MAX_ABS_LOGIT  # also false for NaN
-    if logits.device.type == "cpu" and possible.all():
+    if logits.device.type == "cpu" and all(abs(each) < MAX_ABS_LOGIT for each in peak.flatten().tolist()):
         return None
+    possible = peak.abs() < MAX_ABS_LOGIT  # also false for NaN
     logits.masked_fill_(~possible, 0.0)
     return torch.where(peak < 0, IMPOSSIBLE, NON_FINITE).masked_fill_(possible, 0)
 

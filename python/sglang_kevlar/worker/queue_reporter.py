@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from typing import Any
+from weakref import WeakSet
 
 from sglang_kevlar.core.queue_report import MAX_RESERVED_TOKENS, RankReport
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.worker.messages import QueueReportOutput, of_clients
+from sglang_kevlar.worker.messages import QueueReportOutput, is_probe, of_clients
 
 #: between two reports of a busy scheduler
 REPORT_INTERVAL_S = 0.2
@@ -28,9 +29,13 @@ class QueueReporter:
         self._length = 0
         self._has_new = False
         self._was_busy = False
+        #: Usually empty, so that a report need not read each request of a large batch.
+        self._probes: WeakSet[Any] = WeakSet()
 
     def on_queued(self, req: Any) -> None:
         self._has_new = True
+        if is_probe(req):
+            self._probes.add(req)
         if req.retracted_stain:  # its client is in mid-response
             self.due_at = 0.0
 
@@ -52,7 +57,8 @@ class QueueReporter:
             added = [rid for rid in self._waiting if rid not in before]
             removed = [rid for rid in before if rid not in self._waiting]
         self.due_at, self._has_new, self._was_busy = now + REPORT_INTERVAL_S, False, True
-        rank = RankReport(len(of_clients(scheduler.running_batch.reqs)), len(self._waiting), None)
+        running = scheduler.running_batch.reqs
+        rank = RankReport(len(running) - sum(probe in running for probe in self._probes), len(self._waiting), None)
         if contract.holds("capacity-reports"):
             used_tokens, _ = scheduler.pool_stats_observer.get_pool_stats().get_kv_token_stats()
             rank = rank._replace(

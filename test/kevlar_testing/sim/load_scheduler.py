@@ -59,6 +59,10 @@ class Job:
         return self.message.rid
 
     @property
+    def retracted_stain(self) -> bool:
+        return bool(self.generated)
+
+    @property
     def name(self) -> str:
         return self.rid.split("~")[0]
 
@@ -185,7 +189,7 @@ class Scheduler:
 
     def _enqueue(self, job: Job) -> None:
         self.queue.append(job)
-        self._reporter.on_queued(SimpleNamespace(retracted_stain=bool(job.generated)))
+        self._reporter.on_queued(job)
 
     # ---- the loop
 

@@ -131,6 +131,8 @@ def test_queue_reports_leave_probes_out(scheduler: Any, monkeypatch, rid: str) -
     reporter, reports = QueueReporter(), []
     scheduler.waiting_queue, scheduler.send_to_frontend = queue_of(request(rid), request("client")), reports.append
     scheduler.running_batch = SimpleNamespace(reqs=[request(rid)])
+    for req in (*scheduler.waiting_queue, *scheduler.running_batch.reqs):
+        reporter.on_queued(req)
     for now in (1.0, 2.0):
         reporter.on_idle(scheduler, now)
     assert [(report.added, report.rank.queued, report.rank.running) for report in reports] == [(["client"], 1, 0)]
