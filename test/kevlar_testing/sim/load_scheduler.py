@@ -59,10 +59,6 @@ class Job:
         return self.message.rid
 
     @property
-    def retracted_stain(self) -> bool:
-        return bool(self.generated)
-
-    @property
     def name(self) -> str:
         return self.rid.split("~")[0]
 
@@ -189,7 +185,7 @@ class Scheduler:
 
     def _enqueue(self, job: Job) -> None:
         self.queue.append(job)
-        self._reporter.on_queued(job)
+        self._reporter.on_queued(SimpleNamespace(rid=job.rid, retracted_stain=bool(job.generated)))
 
     # ---- the loop
 
