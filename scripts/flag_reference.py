@@ -33,7 +33,9 @@ _INTRODUCTION = """# Flags
 The YAML file of `--config` can contain the flags of both SGLang and SGLang-Kevlar.
 
 A *worker group* is one replica of the model, and a *rank* is one of its scheduler processes. The *frontend* is the
-process that serves the HTTP API and routes requests. Flags that begin with `--shadow` configure KV cache replication.
+process that serves the HTTP API and routes requests. An *external worker* is an unmodified SGLang server that a
+frontend routes to. Flags that begin with `--shadow` configure KV cache replication. `--stock` runs SGLang's own server
+instead of ours, without failover.
 [Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the other names.
 """
 
@@ -58,8 +60,8 @@ described instead. A flag *without effect* is accepted and ignored. A *refused* 
 
 _SGLANG = """## SGLang's flags
 
-A version in parentheses means that only that SGLang version has the flag. The first table lists refused flags. The
-second shows what happens to in-flight requests when their worker group fails:
+In the tables below, a version after a flag means that only that SGLang version has the flag. The first table lists
+refused flags. The second shows what happens to in-flight requests when their replica (worker group) fails:
 
 * **continued exactly**: the client gets the same response as without the failure. In half precision this holds only if
   the request resumes from a copy of the failed group's KV cache; see `--dtype`.
@@ -68,7 +70,7 @@ second shows what happens to in-flight requests when their worker group fails:
 * **continued, marked approximate**: the response resumes after the last delivered token, and may differ by more than
   rounding. `meta_info.kevlar.approximate` says why.
 * **ends with a clear error**: a request that has already delivered output fails with an error that gives the reason.
-  Other requests are retried from the start.
+  A request that has delivered nothing yet is retried from the start.
 
 "Tested by" names a test that ran with the flag. For an untested flag, the outcome is marked **expected**: it was
 concluded from reading the code. At startup, the server logs one warning that lists the untested flags in use.
@@ -214,7 +216,7 @@ def _section(name: str, command: Command, above: list[Argument]) -> list[str]:
     lines += _table("| flag | default | meaning |", [(f"`{row.name}`", row.default, row.meaning) for row in own])
     if same := [row for row in arguments(parser) if row not in own]:
         names = ", ".join(f"`{row.name.partition(' ')[0]}`" for row in same)
-        lines += [f"Same as for `launch_server`: {names}.", ""]
+        lines += [f"These flags mean the same as for `launch_server`: {names}.", ""]
     return lines
 
 

@@ -28,7 +28,7 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--url", type=url, default="http://127.0.0.1:30000", help="Server URL. Default: %(default)s.")
     parser.add_argument("--admin-url", type=url, metavar="URL", help="URL of the server's --admin-port, if it has one.")
     parser.add_argument(
-        "--out", type=Path, metavar="DIR", help="Directory for the timeline and the verdict. Default: chaos-TIME."
+        "--out", type=Path, metavar="DIR", help="Directory for the run's result files. Default: chaos-TIME."
     )
     parser.add_argument("--seed", type=int, metavar="N", help="Seed of all random choices. Default: random.")
     length = parser.add_mutually_exclusive_group()

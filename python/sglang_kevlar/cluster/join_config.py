@@ -99,7 +99,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
         help="Name of the group, unique in the cluster. Frontends recognize a restarted group by its name. "
         "Default: the host label plus a random suffix.",
     )
-    group.add_argument("--standby", action="store_true", help="Serve only in place of a group that is unavailable.")
+    group.add_argument("--standby", action="store_true", help="Stay idle, unless another group is unavailable.")
     group.add_argument(
         "--prefill",
         action="store_true",

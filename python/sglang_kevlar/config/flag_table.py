@@ -183,7 +183,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Flag(
             "Treat a worker group as hung when a forward pass takes longer than this plus --hang-per-ktoken per 1,000 "
-            "tokens in the batch, or when the loop of an idle rank or of the detokenizer stalls for this long. A "
+            "tokens in the batch, or when an idle rank or the detokenizer stops polling for work for this long. A "
             "frontend whose event loop stalls for this long (at least 10 s) is replaced. A process that is using or "
             "waiting for a CPU gets up to four times as long. If neither this flag nor --hang-per-ktoken is changed, a "
             "rank that waits for its GPU counts as hung after this time plus ten times the measured duration of a "
@@ -196,7 +196,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     hang_per_ktoken: Annotated[
         float,
         Flag(
-            "Seconds added to --hang-timeout per 1,000 tokens in a batch.",
+            "Extra seconds per 1,000 tokens in a batch before a forward pass counts as hung (see --hang-timeout).",
             _non_negative_seconds,
             remote="inherited",
             relay_mode=True,
@@ -232,9 +232,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     max_redirects: Annotated[
         int,
         Flag(
-            "Maximum number of failovers per request. Migrations for maintenance do not count. Neither do failovers "
-            "caused by an outage of several worker groups, or by another request that crashes workers (poison "
-            "request).",
+            "Maximum number of failovers per request; a request that needs more ends with an error. Migrations for "
+            "maintenance do not count. Neither do failovers caused by an outage of several worker groups, or by "
+            "another request that crashes workers (poison request).",
             at_least(0),
             relay_mode=True,
         ),
@@ -260,7 +260,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = 8
     error_window: Annotated[
-        float, Flag("Length of the window for --error-budget, in seconds.", _positive_seconds, relay_mode=True)
+        float, Flag("Seconds over which --error-budget counts failed requests.", _positive_seconds, relay_mode=True)
     ] = 30.0
     warm_start: Annotated[
         Literal["auto", "off"],
@@ -277,7 +277,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "GPUs only. on: when a rank crashes, only that rank is replaced, and the other ranks of its group keep "
             "their processes and weights (only partly verified on GPUs). auto, off: the whole group restarts. On CPUs, "
-            "a warm standby (--next-epoch) recovers faster.",
+            "replacement processes that are started in advance (--next-epoch) give a faster recovery.",
             remote="inherited",
         ),
     ] = "auto"
@@ -385,7 +385,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     published_weights: Annotated[
         str | None,
         Flag(
-            "Directory to which a trainer publishes weight versions. When the file `latest` names a new version, that "
+            "Directory to which a trainer publishes weight versions. When its file `latest` names a new version, that "
             "version is loaded in a rolling update, one worker group at a time.",
             _directory,
             metavar="FOLDER",
@@ -468,8 +468,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     on_corruption: Annotated[
         Literal["report", "discard", "restart"],
         Flag(
-            "What to do when an audit finds corruption. report: only log it and count it. discard: also discard "
-            "corrupt KV cache. restart: also restart a worker group whose weights or hardware give wrong results."
+            "What to do when a background check (audit) finds corruption. report: only log and count it. discard: also "
+            "discard corrupt KV cache. restart: also restart a group whose weights or hardware give wrong results."
         ),
     ] = "discard"
     audit_workers: Annotated[
@@ -493,7 +493,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         bool,
         Flag(
             "Also send keep-alives before a stream's first token, for proxies that close silent connections. When a "
-            "new request has waited for --stream-keep-alive, for example during an outage, its response starts. If the "
+            "new request has waited for --stream-keep-alive, for example during an outage, status 200 is sent. If the "
             "request is rejected later, the client then gets an error event, which SDKs do not retry, instead of 503 "
             "with Retry-After. This is always on for requests from the Codex client.",
             relay_mode=True,
@@ -536,7 +536,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         bool,
         Flag(
             "For staging servers: let python -m sglang_kevlar.chaos inject faults into the ranks (exceptions, hangs, "
-            "broken GPUs, and corruption of KV cache, weights and KV replication frames).",
+            "broken GPUs, and corruption of KV cache, weights and the messages that replicate KV).",
             remote="inherited",
         ),
     ] = False
@@ -709,7 +709,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     balance_rel_threshold: Annotated[
         float | None,
         Flag(
-            "With cache_aware: relative threshold for load imbalance. See --balance-abs-threshold. Default: 1.5.",
+            "With cache_aware: the load is imbalanced when a group has more than this many times the requests of the "
+            "least loaded group, and also exceeds --balance-abs-threshold. Default: 1.5.",
             _non_negative_seconds,
             metavar="FACTOR",
             relay_mode=True,

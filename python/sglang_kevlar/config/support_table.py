@@ -111,14 +111,15 @@ def _is_mamba(model_config: Any) -> bool:
 # Reasons that several refused flags share.
 _NODES = "multi-node flags must be given on the command line, not in a config file or through the Python API"
 _GRPC = "the frontend does not record requests that bypass the HTTP server, so they could not be resumed"
-_PD = "its requests could not be resumed; for PD disaggregation use --worker-groups M+N --prefill-groups M"
+_PD = "SGLang's PD requests could not be resumed; for PD disaggregation use --worker-groups M+N --prefill-groups M"
 _ENCODER = "an encoder server sends its output once, to one group, so a migrated request would wait for it forever"
 _HELPER = "the ranks would need a helper process that only SGLang's own launcher starts"
-_OCR = "the scheduler keeps per-page state that no other group could restore; use --stock"
-_ONCE = "all groups would write the same files; run it once with --stock"
+_STOCK = "--stock (SGLang's own server, without failover)"
+_OCR = f"the scheduler keeps state for each page of a document, which no other replica could restore; use {_STOCK}"
+_ONCE = f"all replicas would write the same files; write them once with {_STOCK}"
 
 # Remarks that several supported flags share.
-_PER_GROUP = "Per worker group."
+_PER_GROUP = "The value applies to each replica (worker group) separately."
 _GROUP_RESTARTS = "When a rank crashes, its whole group restarts."
 _ELASTIC_EP = (
     "Elastic EP does not keep the surviving ranks here: when a rank crashes, its whole group restarts, and the "
@@ -128,22 +129,20 @@ _ELASTIC_EP = (
 _RANKS = "When a rank crashes, its whole group restarts. On GPUs with `--reform on`, only that rank is replaced."
 _SHARDED = "A request's KV cache is sharded across the ranks of its group, and is not copied between groups."
 _DP_ATTENTION = "Each DP rank has its own requests and KV cache. " + _GROUP_RESTARTS
-_HIDDEN = "A stream that returns the hidden states of all tokens fails. A request for only the last token's resumes."
-_CAPTURED = (
-    "Each group computes all of its KV itself, because the returned indices are recorded only in a forward pass."
-)
+_HIDDEN = "A failover ends a stream that returns all tokens' hidden states, but not one that returns only the last."
+_CAPTURED = "Replicas do not copy KV from each other, because the returned indices are recorded only in a forward pass."
 _EXTERNAL_CACHE = (
     "All groups share the external cache, as separate servers would, and do not copy KV from each other. Weights "
     "cannot be updated at run time, because the cache would keep KV from the old weights."
 )
-_CHECKPOINTED = "On GPUs, a migrated request is recomputed from the last replicated snapshot of its state."
+_CHECKPOINTED = "On GPUs, a failover recomputes the tokens since the last replicated snapshot of the window or state."
 _OTHER_DRAFTS = (
     "KV cache replication works with DFLASH, DSPARK and DFLY. With the remaining algorithms it is off, so on GPUs a "
     "migrated request is recomputed from its first token."
 )
 _EXPERIMENTAL = "Experimental in SGLang."
-_WATERMARK = "The watermark continues after the delivered tokens."
-_SESSION = "A session (`/open_session`) lives in one group. If that group fails, all requests of the session fail."
+_WATERMARK = "After a failover, the watermark continues from the tokens that the client has received."
+_SESSION = "A session (`/open_session`) lives in one replica. If that replica fails, all requests of the session fail."
 _MEMORY_SAVER = (
     "If a group starts while the server has released its GPU memory, that group releases its memory too. The group "
     "first has to start completely, and needs enough free memory for that."
@@ -168,7 +167,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _refused("sidecar", "the sidecar is a client of the gRPC server, which is not supported"),
     _refused_values("disaggregation_mode", ("prefill", "decode"), _PD),
     _refused("enable_pd_role_switch", _PD),
-    _refused("encoder_only", "an encoder-only server generates nothing that could be resumed; use --stock"),
+    _refused("encoder_only", f"an encoder-only server generates nothing to resume; use {_STOCK}"),
     _refused("language_only", _ENCODER),
     _refused("encoder_urls", _ENCODER),
     _refused("enable_adaptive_dispatch_to_encoder", _ENCODER),
@@ -184,15 +183,15 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _refused_values(
         "load_format",
         ("remote_instance",),
-        "the seed instance sends its weights only once, so a restarted group could not load them",
+        "the server that supplies the weights sends them only once, so a restarted replica could not load them",
     ),
-    _refused("checkpoint_prepare_on_startup", "a process checkpoint does not restore requests; use --stock"),
+    _refused("checkpoint_prepare_on_startup", f"a process checkpoint does not restore requests; use {_STOCK}"),
     _refused("cuda_graph_persistence", "it needs SGLang's own launcher, and all groups would write the same archive"),
     _refused("uocr_doc_split", _OCR),
     _refused("uocr_max_page_tokens", _OCR),
     _refused("modelopt_checkpoint_save_path", _ONCE),
     _refused("modelopt_export_path", _ONCE),
-    _refused("debug_tensor_dump_input_file", "SGLang shuts the server down after this one request; use --stock"),
+    _refused("debug_tensor_dump_input_file", f"SGLang shuts the server down after one request; use {_STOCK}"),
     # ---- Flags that SGLang removed
     Dropped(
         "cuda_graph_tc_compiler", True, "SGLang 0.5.23 removed the tc_piecewise CUDA graphs whose compiler it selected"
@@ -225,7 +224,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("pp_size", _RANKS, ran="test/e2e/test_layout_failover.py"),
     Served(
         "ep_size",
-        "Within a group, across its tensor-parallel ranks. " + _GROUP_RESTARTS,
+        "The experts are split across the tensor-parallel ranks of each replica. " + _GROUP_RESTARTS,
         ran="test/e2e/test_expert_parallel.py",
     ),
     Served("attn_dp_size", _DP_ATTENTION, ran="test/e2e/test_dp_attention_failover.py"),
@@ -251,14 +250,14 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _recomputed("enable_cp_tp_group_sharing", _SHARDED),
     _recomputed("enable_kv_cache_sharding", _SHARDED),
     _other_than("elastic_ep_backend", ("none",), _ELASTIC_EP + " Refused with DP attention.", warns=True),
-    Served("max_ep_size", "Ranks cannot join a running group."),
+    Served("max_ep_size", "A running replica cannot grow to this size, because ranks cannot join it."),
     Served("base_gpu_id", "First device of group 0. The other groups use the devices that follow."),
     Served(
         "gpu_id_step",
         "The step separates the GPUs within a group, and also one group's last GPU from the next group's first.",
         ran="test/gpu/test_failover_on_devices.py",
     ),
-    Served("numa_node", "One entry per device of all groups, by device index."),
+    Served("numa_node", "Give one NUMA node for each device of all replicas, in the order of the device indices."),
     Served("nccl_port", "Ignored: each group picks a free port at every start.", ran="test/e2e/test_flags.py"),
     Served(
         "use_ray", "Ignored: SGLang-Kevlar's supervisors start and monitor the processes.", ran="test/e2e/test_flags.py"
@@ -279,7 +278,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _recomputed("enable_return_routed_experts", _CAPTURED),
     _recomputed(
         "enable_prefill_weight_versions",
-        "Each group computes all of its KV itself, because the weight version is recorded during the forward pass.",
+        "Replicas do not copy KV from each other, because the weight version is recorded only in a forward pass.",
     ),
     _recomputed("enable_return_indexer_topk", _CAPTURED),
     # ---- KV cache
@@ -298,7 +297,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("hicache_ratio", _PER_GROUP),
     Served(
         "hicache_host_memory_fraction",
-        "Each group takes this fraction of the memory available when it starts: divide it by the number of groups.",
+        "Each replica takes this fraction of the memory free at its start, so divide the value by the replica count.",
     ),
     Served(
         "enable_hierarchical_cache",
@@ -308,13 +307,13 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "hicache_storage_backend",
-        "All groups share the storage. Its keys include the identity of the weights, so other weights never match.",
+        "All replicas share the storage. Its keys identify the weights, so KV from other weights is never loaded.",
         ran="test/e2e/test_hicache_storage.py",
     ),
-    Served("hicache_storage_key_scheme", "In every scheme, the storage keys include the identity of the weights."),
-    Served("hybrid_cache_checkpoints_level", "A resumed request is recomputed from the last checkpoint of its state."),
+    Served("hicache_storage_key_scheme", "In every scheme, the keys identify the weights that computed the stored KV."),
+    Served("hybrid_cache_checkpoints_level", "A failover recomputes the tokens since the last saved recurrent state."),
     Served("enable_hi_engram", _PER_GROUP),
-    Served("engram_config", "Each group has its own tables in host memory."),
+    Served("engram_config", "Each replica has its own Engram tables in host memory."),
     _recomputed("enable_unified_cache_external_linker", _EXTERNAL_CACHE),
     _recomputed("enable_lmcache", _EXTERNAL_CACHE),
     _recomputed("enable_flexkv", _EXTERNAL_CACHE),
@@ -362,15 +361,18 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("enable_eplb", "Expert placement may differ between groups."),
     # A diffusion model writes a token's KV more than once, so another group could copy an outdated state.
     Served(
-        "dllm_algorithm", "A diffusion model does not append tokens, so it cannot resume from them.", ERROR, alone=True
+        "dllm_algorithm", "A diffusion model cannot resume from the tokens that it has delivered.", ERROR, alone=True
     ),
     Served("enable_watermark", _WATERMARK),
     Served("watermark_config", "The same for all groups."),
     Served("watermark_algorithm", _WATERMARK),
     Served("mamba_backend"),
     Served("training_free_loop"),
-    _recomputed("inkling2_loop_share_cache", "The model overwrites its KV in each loop, so groups do not copy KV."),
-    Served("paged_experts_enable_disk", "All groups on a host share the files. Create them once with `--stock`."),
+    _recomputed(
+        "inkling2_loop_share_cache",
+        "The model runs some layers several times per token and overwrites their KV, so KV is not replicated.",
+    ),
+    Served("paged_experts_enable_disk", f"A host's replicas share the experts' files. Create them with {_STOCK}."),
     Served("paged_experts_host_memory_gb", _PER_GROUP),
     Served("enable_paged_experts", "Each group holds the paged experts in its own pinned host memory."),
     Served("cpu_offload_gb", _PER_GROUP),
@@ -380,19 +382,19 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "Adapters loaded at run time are reloaded into a restarted group.",
         ran="test/e2e/test_failover.py",
     ),
-    Served("lora_paths", "Adapter IDs are the same in all groups.", ran="test/e2e/test_failover.py"),
+    Served("lora_paths", "Each adapter has the same ID in all replicas.", ran="test/e2e/test_failover.py"),
     Served(
         "enable_custom_logit_processor",
-        "A processor sees all tokens of a migrated request. Any other state that it keeps is lost.",
+        "After a failover, a processor sees all of the request's tokens, but any other state that it kept is lost.",
         ran="test/e2e/test_flags.py",
     ),
     Served(
         "is_embedding",
-        "Requests are retried on another group. BERT and RoBERTa run without prefix cache and chunked prefill, which "
-        "would produce wrong embeddings.",
+        "A failed replica's requests are retried on another. For BERT and RoBERTa, the server turns the prefix cache "
+        "and chunked prefill off, because both would produce wrong embeddings.",
         ran="test/e2e/test_embedding_retry.py",
     ),
-    Served("enable_mis", "Score requests are retried on another group."),
+    Served("enable_mis", "A failed replica's multi-item scoring requests are retried on another replica."),
     Served("max_running_requests", _PER_GROUP, ran="test/e2e/test_failover.py"),
     Served("max_running_requests_cap", _PER_GROUP),
     Served(
@@ -404,7 +406,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("max_total_tokens", _PER_GROUP, ran="test/e2e/test_soak.py"),
     Served(
         "mem_fraction_static",
-        "Per worker group, as a fraction of its own devices.",
+        "Applies to each replica separately, as a fraction of the memory of that replica's devices.",
         ran="test/gpu/test_reform_on_devices.py",
     ),
     Served(
@@ -413,7 +415,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         ran="test/e2e/test_flags.py",
     ),
     Served("enable_strict_thinking", ran="test/e2e/test_flags.py"),
-    Served("skip_tokenizer_init", "The frontend records token IDs, and no text.", ran="test/e2e/test_flags.py"),
+    Served("skip_tokenizer_init", "Requests resume from token IDs alone.", ran="test/e2e/test_flags.py"),
     Served("enable_streaming_session", _SESSION, ERROR, ran="test/e2e/test_flags.py"),
     Served("enable_session_radix_cache", _SESSION, ERROR, ran="test/e2e/test_flags.py"),
     Served(
@@ -424,7 +426,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     # ---- Weights
     Served(
         "load_format",
-        "With `presharded`, create the shards once with `--stock`: groups that start together would all write them.",
+        f"With `presharded`, first create the shards with {_STOCK}. Otherwise all replicas write them at once.",
         ran="test/e2e/test_flags.py",
     ),
     Served(
@@ -442,22 +444,22 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "checkpoint_engine_wait_weights_before_ready",
-        "A group that starts later copies the weights from another group.",
+        "A replica that starts after the weights have arrived copies them from another replica.",
     ),
     Served("enable_memory_saver", _MEMORY_SAVER),
     Served("enable_weights_cpu_backup", _MEMORY_SAVER),
     Served("enable_draft_weights_cpu_backup", _MEMORY_SAVER),
-    Served("weight_version", "A request is not resumed on a different weight version.", ran="test/e2e/test_flags.py"),
+    Served("weight_version", "A request resumes only on the same weight version.", ran="test/e2e/test_flags.py"),
     # ---- Operations
     Served(
         "watchdog_timeout",
-        "Restarts the group instead of stopping the server. `--hang-timeout` detects most hangs sooner.",
+        "A timeout restarts the replica, and does not stop the server. `--hang-timeout` detects most hangs sooner.",
         ran="test/e2e/test_flags.py",
     ),
     Served("soft_watchdog_timeout", _PER_GROUP, ran="test/e2e/test_flags.py"),
     Served("enable_metrics", "SGLang's metrics are labeled with the group number.", ran="test/e2e/test_operation.py"),
     Served("extra_metric_labels", "Applies to all groups.", ran="test/e2e/test_flags.py"),
-    Served("crash_dump_folder", "Written when the frontend crashes.", ran="test/e2e/test_flags.py"),
+    Served("crash_dump_folder", "The dump is written when the frontend crashes.", ran="test/e2e/test_flags.py"),
     Served("enable_http2", "Needs `granian`, as with SGLang.", ran="test/e2e/test_flags.py"),
     Served("served_model_name", "The same for all groups.", ran="test/clients/test_clients.py"),
     Served(
@@ -467,7 +469,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "gated_launch_port",
-        "Port of group 0. The other groups use the ports that follow. A restart does not wait at an opened gate.",
+        "Replica 0 uses this port, and the others the next ports. Only a replica's first start needs `/gate/activate`.",
         ran="test/e2e/test_flags.py",
     ),
     Served(
@@ -475,14 +477,14 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "Each group publishes its own KV events. Group 0 uses the given port, and the other groups the next ports.",
         ran="test/e2e/test_flags.py",
     ),
-    Served("load_publish_endpoint", "Same as `--kv-events-config`.", ran="test/e2e/test_flags.py"),
+    Served("load_publish_endpoint", "Each replica publishes on its own port.", ran="test/e2e/test_flags.py"),
     Served(
         "enable_forward_pass_metrics",
         "Each group publishes its own metrics, at an endpoint that ends with the group number.",
     ),
     Served(
         "msprobe_dump_config",
-        "Files are named by rank. Use `--worker-groups 1`, or groups overwrite each other's files.",
+        "Dump files are named by rank. Use `--worker-groups 1`, or the replicas overwrite each other's files.",
     ),
     Served(
         "debug_tensor_dump_output_folder",
@@ -498,7 +500,7 @@ SERVED = tuple(row for row in TABLE if isinstance(row, Served))
 
 #: Environment variables that are refused, with the reason. They would enable features like the refused flags.
 REFUSED_ENVIRONMENT: dict[str, str] = {
-    "SGLANG_RUST_SERVER": "the Rust server runs inside a scheduler, so its client connections would crash with it",
-    "DUMPER_SERVER_PORT": "anyone who reaches the port can run code in a rank (CVE-2026-111391); debug with --stock",
-    "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE": "each group needs its own rendezvous at every start",
+    "SGLANG_RUST_SERVER": "the Rust server runs inside a scheduler, whose crash would break the client connections",
+    "DUMPER_SERVER_PORT": f"anyone who reaches the port can run code on the server (CVE-2026-111391); use {_STOCK}",
+    "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE": "each replica needs a new rendezvous address at every start",
 }

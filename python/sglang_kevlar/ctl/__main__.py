@@ -54,7 +54,7 @@ def _parser() -> argparse.ArgumentParser:
     commands.add_parser(
         "failovers",
         parents=[common],
-        help="List failovers and drains: requests migrated, tokens recomputed and reused, stall.",
+        help="List failovers and drains: requests migrated, tokens of KV recomputed and reused, time stalled.",
     )
     audit = commands.add_parser(
         "audit", parents=[common], help="Test all groups now for silent corruption of their KV cache and weights."
@@ -137,7 +137,7 @@ def _timeout_flags(grace: float, grace_help: str) -> argparse.ArgumentParser:
     """
     timeouts = argparse.ArgumentParser(add_help=False)
     _add_seconds(timeouts, "--grace", grace, grace_help)
-    _add_seconds(timeouts, "--timeout", _DEFAULT_TIMEOUT_S, "Timeout of each step, in seconds.")
+    _add_seconds(timeouts, "--timeout", _DEFAULT_TIMEOUT_S, "Seconds to wait for each step, such as a group's restart.")
     return timeouts
 
 

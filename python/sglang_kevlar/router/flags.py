@@ -106,7 +106,7 @@ FLAGS: tuple[RouterFlag, ...] = (
         default=4 * 3600,
         kind=int,
     ),
-    RouterFlag("--assignment-mode", "different", remark="a new routing key goes to any worker", default="random"),
+    RouterFlag("--assignment-mode", "different", remark="a new session goes to a random worker", default="random"),
     RouterFlag("--dp-aware", "obeyed", default=False),
     RouterFlag("--enable-igw", "without effect", remark="one router serves one model", default=False),
     # PD disaggregation
@@ -128,7 +128,7 @@ FLAGS: tuple[RouterFlag, ...] = (
         remark="each worker reports its bootstrap port",
         default="sglang.ai/bootstrap-port",
     ),
-    RouterFlag("--prefill-policy", "obeyed", remark="bucket maps to cache_aware"),
+    RouterFlag("--prefill-policy", "obeyed", remark="the policy bucket is treated as cache_aware"),
     RouterFlag("--decode-policy", "obeyed"),
     *_alike(
         "requests to a worker with a large prefill backlog are throttled",
@@ -289,5 +289,5 @@ FLAGS: tuple[RouterFlag, ...] = (
     RouterFlag("--json-log", "without effect", remark="logs are plain text", default=False),
     # Flags that sgl-router needs for --policy session_aware
     RouterFlag("--chat-routing", "without effect", remark="all policies are always available"),
-    RouterFlag("--no-tokenizer", "without effect", remark="--router-mode relay loads no tokenizer", default=False),
+    RouterFlag("--no-tokenizer", "without effect", remark="use --router-mode relay instead", default=False),
 )

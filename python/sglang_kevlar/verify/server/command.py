@@ -71,7 +71,7 @@ def make_parser() -> argparse.ArgumentParser:
         parser.add_argument(cli.option(name), type=bounded(int, minimum), metavar="N", help=text)
     text = "Length of the load test for each fault. Default: %(default)s."
     parser.add_argument("--duration", type=bounded(float, 1), default=80, metavar="SECONDS", help=text)
-    text = "Do not test the optional faster recovery methods, such as --keep-kv on. Each test takes one more start."
+    text = "Do not test the optional faster recovery methods, such as --keep-kv on. Each needs a server start."
     parser.add_argument("--skip-recoveries", action="store_true", help=text)
     return parser
 
