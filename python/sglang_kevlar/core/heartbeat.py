@@ -37,7 +37,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     phase_start_ns: int
     beat_ns: int
     steps: int
-    #: how long such a forward pass takes (`core.pass_times`); 0 if unknown, and in other phases
+    #: how long such a forward pass takes (`worker.pass_times`); 0 if unknown, and in other phases
     usual_s: float = 0.0
     #: whether the process does nothing but wait for its GPU. CUDA spins meanwhile, so CPU time proves no progress.
     waits_for_device: bool = False

@@ -4,7 +4,7 @@ A token costs a fixed time, and attention adds a time that grows with its positi
 
     seconds = token_s * tokens * (1 + position / parity_tokens)
 
-A rank times its own passes, for `core.pass_times` and `kv.replication.payoff`. The frontend reads the totals in
+A rank times its own passes, for `worker.pass_times` and `kv.replication.payoff`. The frontend reads the totals in
 SGLang's load reports, which external workers send too, for `core.placement`.
 """
 

@@ -43,7 +43,6 @@ from sglang_kevlar.core.group_messages import (
     SWITCHES,
     cache_info,
 )
-from sglang_kevlar.core.pass_times import PassTimes
 from sglang_kevlar.core.prefill_time import Prefill, PrefillTime
 from sglang_kevlar.core.queue_rules import QUEUE_FLAG_NAMES, QueueRules
 from sglang_kevlar.core.resumability import non_resumable_reason
@@ -75,6 +74,7 @@ from sglang_kevlar.worker.messages import (
     register_wire_types,
     resume_of,
 )
+from sglang_kevlar.worker.pass_times import PassTimes
 from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay, suspects_of
 from sglang_kevlar.worker.pool_reserve import leave_reserve
 from sglang_kevlar.worker.probe_metrics import ProbeMetrics, without_probes

@@ -9,8 +9,8 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch, may_wait_for_compiler
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
-from sglang_kevlar.core.pass_times import MAX_IN_FLIGHT, PassTimes
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
+from sglang_kevlar.worker.pass_times import MAX_IN_FLIGHT, PassTimes
 
 
 @pytest.mark.parametrize(

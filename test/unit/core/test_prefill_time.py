@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from sglang_cpu.pacing import Pace
-from sglang_kevlar.core.pass_times import PassTimes
 from sglang_kevlar.core.prefill_time import DEFAULT_PARITY_TOKENS, PARITY_RANGE, SAMPLES, Prefill, PrefillTime
+from sglang_kevlar.worker.pass_times import PassTimes
 
 
 def report(tokens: int, seconds: float) -> SimpleNamespace:

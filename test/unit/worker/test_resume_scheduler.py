@@ -16,7 +16,7 @@ from kevlar_testing.fakes.scheduler_fakes import TextRequest, enqueue, idle_work
 from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.pass_times import PassTimes
+from sglang_kevlar.worker.pass_times import PassTimes
 
 torchvision_shim.install()
 pytest.importorskip("sglang")

@@ -10,7 +10,7 @@ import pytest
 
 from kevlar_testing.fakes.scheduler_fakes import idle_worker
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.core.pass_times import PassTimes
+from sglang_kevlar.worker.pass_times import PassTimes
 
 torchvision_shim.install()
 

@@ -12,7 +12,7 @@ from kevlar_testing.fakes.beats import Beats
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, idle_worker
 from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.core.pass_times import PassTimes
+from sglang_kevlar.worker.pass_times import PassTimes
 
 torchvision_shim.install()
 pytest.importorskip("sglang")
