@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
@@ -34,14 +33,6 @@ from sglang_kevlar.worker.queue_reporter import REPORT_INTERVAL_S
 
 #: what clients give as ``max_new_tokens``
 OUTPUT_LIMIT_TOKENS = 32_768
-
-
-@dataclass
-class Abort:
-    rid: str | None = None
-    abort_all: bool = False
-    finished_reason: Any = None
-    abort_message: str | None = None
 
 
 class TraceRequest(InFlight):
@@ -159,7 +150,7 @@ class Frontend(Failover[TraceRequest]):
         self._info: dict[str, object] = {"max_total_num_tokens": pool_tokens, HARDWARE: "simulated"}
         self._requests = 0
         groups, events = WorkerGroups([self._source]), FailoverEvents(metrics)
-        super().__init__(args, Journal(args, "replay"), groups, self, events, metrics, Abort)
+        super().__init__(args, Journal(args, "replay"), groups, self, events, metrics)
         self._running = asyncio.ensure_future(self.run())
         for replica in range(replicas):
             self.restart(replica)
@@ -190,8 +181,6 @@ class Frontend(Failover[TraceRequest]):
     # ---- what a server's SGLang side does
 
     async def handle_message(self, channel: Channel, message: Any) -> None: ...
-
-    def token_sink(self, group: int, epoch: int, wire_rid: str) -> None: ...
 
     def finish_aborted(self, abort: Any) -> None:
         raise RuntimeError(f"the core has refused a request: {abort.finished_reason}")

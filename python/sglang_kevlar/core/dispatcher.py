@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
@@ -24,7 +23,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.in_flight import Call, InFlight
-from sglang_kevlar.core.interfaces import Abort, Clients, MakeAbort, RequestEvents, RequestHooks
+from sglang_kevlar.core.interfaces import Abort, Clients, RequestEvents, RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.placement import Cause, Demand
@@ -67,7 +66,7 @@ class Dispatcher(Generic[RequestT]):
     clients: Clients
     events: RequestEvents
     hooks: Sequence[RequestHooks]
-    make_abort: MakeAbort
+    make_abort: type[Abort]
     #: `Failover.spawn`; see `Failover` for the other fields
     spawn: Callable[[Coroutine[Any, Any, None]], None]
 
@@ -204,11 +203,6 @@ class Dispatcher(Generic[RequestT]):
         """Dispatch a request ahead of all new ones: a frontend that was lost had accepted it."""
         self._hold_accepted(request)
         self.pump()
-
-    def running(self) -> Counter[int]:
-        """How many requests each group runs, also one that the router does not know because it gets no new ones."""
-        attempts = (request.entry.attempt for request in self.in_flight.values())
-        return Counter(attempt.group for attempt in attempts if attempt is not None)
 
     def requests_on(self, group: int, epoch: int) -> list[RequestT]:
         return [self.in_flight[entry.rid] for entry in self.journal.running_on(group, epoch)]

@@ -13,9 +13,7 @@ from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.group_lifecycle import REMOVED, DrainOwner, GroupLifecycle
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import InFlight
-from sglang_kevlar.core.interfaces import RequestEvents
 from sglang_kevlar.core.placement import Cause
 
 #: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
@@ -32,14 +30,10 @@ _DRAIN_CAUSES: dict[DrainOwner, str] = {
 
 @dataclass(eq=False)
 class Drainer:
-    worker_groups: WorkerGroups
     groups: ConnectedGroups
     dispatcher: Dispatcher[Any]
-    events: RequestEvents
     #: `Failover.lock`
     lock: asyncio.Lock
-    #: how long a held-up group keeps requests that cannot migrate
-    hang_timeout: float
     #: for each draining group: when migration was last tried, how many messages had come, and when the last one did
     _tried: dict[Channel, tuple[float, int, float]] = field(default_factory=dict, init=False)
 
@@ -60,10 +54,10 @@ class Drainer:
                 heard_at = now
             self._tried[channel] = now, channel.received, heard_at
             # A request that cannot be resumed waits no longer than for a group that hangs.
-            hangs = channel.lifecycle.held_up and now - heard_at > self.hang_timeout
+            hangs = channel.lifecycle.held_up and now - heard_at > self.dispatcher.args.hang_timeout
             left = await self.migrate_away(channel.group, as_lost=hangs)
             if channel.lifecycle.is_exiting and not left and channel.lifecycle.is_ready:
-                self.worker_groups.release(channel.group)
+                self.groups.worker_groups.release(channel.group)
 
     async def migrate_away(self, group: int, *, as_lost: bool = False) -> int:
         """Migrate the requests of a draining group. Returns how many stay.
@@ -117,12 +111,12 @@ class Drainer:
         return targets
 
     def _migrate(self, channel: Channel, targets: dict[InFlight, int | None], cause: str, kind: LossKind) -> None:
-        dispatcher = self.dispatcher
+        dispatcher, events = self.dispatcher, self.dispatcher.events
         leavers = sorted(targets, key=lambda each: -each.entry.context_tokens)  # the longest go first, as after a loss
         if channel.lifecycle.is_stalled:
             dispatcher.judge.on_relief(channel.group, channel.epoch, leavers, clock.monotonic())
         rids = [request.entry.rid for request in leavers]
-        self.events.failover(group=channel.group, epoch=channel.epoch, cause=cause, kind=kind, detect_ms=0.0, rids=rids)
+        events.failover(group=channel.group, epoch=channel.epoch, cause=cause, kind=kind, detect_ms=0.0, rids=rids)
         for request in leavers:
             dispatcher.relocate(request, Cause.FAILOVER, targets[request])
         dispatcher.pump()

@@ -17,7 +17,6 @@ import dataclasses
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any, Generic
 
 from sglang_kevlar.core import clock
@@ -28,9 +27,9 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import REMOVED
 from sglang_kevlar.core.group_messages import KillGroupMessage
-from sglang_kevlar.core.group_source import Channel, TokenSink
+from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
-from sglang_kevlar.core.interfaces import Abort, Clients, GroupMetrics, MakeAbort, RequestEvents, RequestHooks
+from sglang_kevlar.core.interfaces import Abort, Clients, GroupMetrics, RequestEvents, RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.kv_discards import KvDiscards
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
@@ -67,7 +66,7 @@ class Failover(ABC, Generic[RequestT]):
         clients: Clients,
         events: RequestEvents,
         metrics: GroupMetrics,
-        make_abort: MakeAbort,
+        make_abort: type[Abort] = Abort,
         dp_ranks: int = 1,
     ) -> None:
         """
@@ -101,11 +100,8 @@ class Failover(ABC, Generic[RequestT]):
             settings, journal, self.groups, clients, events, self.hooks, make_abort, self.spawn
         )
         self.slots = RequestSlots(settings, self.groups, events)
-        self.drainer = Drainer(groups, self.groups, self.dispatcher, events, self.lock, settings.hang_timeout)
+        self.drainer = Drainer(self.groups, self.dispatcher, self.lock)
         self.rebalancer = Rebalancer(self.groups, self.dispatcher, self.lock)
-        self._slow_groups = (
-            SlowGroups(self.groups, self.dispatcher, events, self.lock) if settings.detects_slow_groups else None
-        )
         self.discards = KvDiscards(clients.discard_kv, self.spawn, metrics)
         self.retries = Retries(groups, self.groups, self.dispatcher, self.discards)
 
@@ -114,13 +110,6 @@ class Failover(ABC, Generic[RequestT]):
     @abstractmethod
     async def handle_message(self, channel: Channel, message: Any) -> None:
         """Journal and deliver one message of a group. The lock is held."""
-
-    @abstractmethod
-    def token_sink(self, group: int, epoch: int, wire_rid: str) -> TokenSink | None:
-        """The fast path of an attempt, for the channels of external workers, which write tokens themselves.
-
-        The tokens of other groups reach the fast path through `handle_message`.
-        """
 
     # ---- the main loop -------------------------------------------------------------------------------------------
 
@@ -133,8 +122,8 @@ class Failover(ABC, Generic[RequestT]):
 
     async def run(self) -> None:
         """Handle events and deadlines until cancelled. Raises the error of any task that `spawn` started."""
-        if self._slow_groups is not None:
-            self.spawn(self._slow_groups.run())
+        if self.dispatcher.args.detects_slow_groups:
+            self.spawn(SlowGroups(self.groups, self.dispatcher, self._events, self.lock).run())
         while True:
             if (event := await self._next_event()) is not None:
                 async with self.lock:
@@ -204,7 +193,6 @@ class Failover(ABC, Generic[RequestT]):
             return
         if channel.closed:
             return
-        channel.token_sink = partial(self.token_sink, channel.group, channel.epoch)
         self.spawn(self._receive(channel))
         # The group may still run requests of a frontend that crashed. Their clients are gone.
         self.groups.send(channel, self.dispatcher.abort_of_all(self.make_abort(abort_all=True)))

@@ -138,7 +138,7 @@ class GroupLifecycle:
     @property
     def is_cordoned(self) -> bool:
         """Whether it gets no new requests: it is drained, withheld, or to get other weights."""
-        return self.is_updating_weights or self.known.draining or bool(self.known.withheld)
+        return self.is_updating_weights or bool(self.known.drains or self.known.withheld)
 
     @property
     def is_leaving(self) -> bool:
@@ -246,11 +246,6 @@ class KnownGroup:
         """Identifies the group for the next frontend, which may give it another id."""
         return str(self.id)
 
-    @property
-    def draining(self) -> bool:
-        """Whether a drain keeps new requests away."""
-        return bool(self.drains)
-
     def migrates_in(self, now: float) -> float | None:
         """Seconds until the requests of a draining group migrate."""
         return max(0.0, min(self.drains.values()) - now) if self.drains else None
@@ -260,7 +255,7 @@ class KnownGroup:
         lifecycle = self.lifecycle
         if not lifecycle.is_ready:
             return "down" if lifecycle.is_over else "starting"
-        if self.draining or self.withheld:
+        if self.drains or self.withheld:
             return "draining"
         if lifecycle.suspicions:
             return "suspect"

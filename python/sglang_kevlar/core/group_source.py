@@ -19,7 +19,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.faults import Fault, Step
@@ -59,13 +59,6 @@ class Place:
     endpoints: tuple[str, ...] = ()
 
 
-class TokenSink(Protocol):
-    """The fast path of a request's tokens to its client (`server.fast_path`)."""
-
-    def write(self, text: str, tokens: Sequence[int], offset: int) -> bool:
-        """Deliver the output after ``offset`` tokens, at once. False: the output has to come as a message instead."""
-
-
 class Channel:
     """The connection to one epoch of a group. Closing it is the fence."""
 
@@ -83,8 +76,6 @@ class Channel:
         self.received = 0
         self.closed = False
         self.reported_queue = ReportedQueue()
-        #: finds the fast path of an attempt by its wire id, if the attempt has one
-        self.token_sink: Callable[[str], TokenSink | None] = lambda _: None
         #: decides what follows a fault of the attempt with this wire id, and ends the attempt if that is the decision
         self.on_fault: Callable[[Channel, str, Fault], Awaitable[Step]]
 

@@ -6,6 +6,7 @@ Every method is called on the event loop's thread. None is called for a token on
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
 from sglang_kevlar.core.evidence import EpochId
@@ -70,24 +71,14 @@ class RequestHooks:
         """Called after each event, and at least every `failover.POLL_INTERVAL_S`, without the failover lock."""
 
 
-class Abort(Protocol):
-    """The engine's message that ends a request, or all whose ids begin with ``rid``."""
+@dataclass(kw_only=True)
+class Abort:
+    """The message that ends a request, or all whose ids begin with ``rid``. An engine has its own with these fields."""
 
-    rid: str | None
-    abort_all: bool
-    finished_reason: Reason
-    abort_message: str | None
-
-
-class MakeAbort(Protocol):
-    def __call__(
-        self,
-        *,
-        rid: str | None = None,
-        abort_all: bool = False,
-        finished_reason: Reason = None,
-        abort_message: str | None = None,
-    ) -> Abort: ...
+    rid: str | None = None
+    abort_all: bool = False
+    finished_reason: Reason = None
+    abort_message: str | None = None
 
 
 class Clients(Protocol):

@@ -103,7 +103,6 @@ class Entry:
     #: why tokens of the response may be wrong, according to an audit; empty if nothing suggests that
     corruption: str = ""
     cached_tokens: int = 0
-    input_logprobs_sent: bool = False
     #: see `ResumeState`
     correct_drafts: list[int] = field(default_factory=list)
     #: whether an earlier attempt was scheduled, which shows that receiving the request crashes no group
@@ -135,7 +134,7 @@ class Entry:
         return ResumeState(
             output_ids=self.delivered[:],
             cached_tokens=self.cached_tokens,
-            input_logprobs_sent=self.input_logprobs_sent,
+            input_logprobs_sent=True,  # they come with the first token
             correct_drafts=self.correct_drafts,
         )
 
@@ -261,7 +260,6 @@ class Journal:
     def note_reported(self, entry: Entry, cached_tokens: int, correct_drafts: list[int] | None) -> None:
         """Record what an output reported beside its tokens, so that a resumed attempt reports the same."""
         entry.cached_tokens = cached_tokens
-        entry.input_logprobs_sent = True
         if correct_drafts is not None:
             entry.correct_drafts = correct_drafts
 

@@ -72,26 +72,18 @@ class PrefixIndex:
         return end
 
 
-def block_hashes(prompt: array[int] | list[int], namespace: str = DEFAULT_NAMESPACE) -> array[int]:
-    """One hash for each full block, which covers all tokens before it, too.
+def block_hashes(prompt: array[int] | list[int] | bytes, namespace: str = DEFAULT_NAMESPACE) -> array[int]:
+    """One hash for each full block, which covers all tokens before it, too. A prompt whose tokens are unknown is text.
 
     ``namespace`` separates prompts that the radix trees of the groups separate (by LoRA adapter, extra_key or
     cache_salt).
     """
-    tokens = prompt if isinstance(prompt, array) else array("q", prompt)
+    data = prompt if isinstance(prompt, array | bytes) else array("q", prompt)
+    size = BLOCK * BYTES_PER_TOKEN if isinstance(data, bytes) else BLOCK
     hashes = array("q")
     value = first_hash(namespace)
-    for start in range(0, len(tokens) - BLOCK + 1, BLOCK):
-        value = zlib.crc32(tokens[start : start + BLOCK], value)
-        hashes.append(value)
-    return hashes
-
-
-def text_block_hashes(text: bytes) -> array[int]:
-    """`block_hashes` for a prompt whose tokens are unknown."""
-    hashes, value, size = array("q"), first_hash(), BLOCK * BYTES_PER_TOKEN
-    for start in range(0, len(text) - size + 1, size):
-        value = zlib.crc32(text[start : start + size], value)
+    for start in range(0, len(data) - size + 1, size):
+        value = zlib.crc32(data[start : start + size], value)
         hashes.append(value)
     return hashes
 

@@ -9,23 +9,18 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.interfaces import RequestEvents
-from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.settings import FailoverSettings
 
 
 class RequestSlots:
     def __init__(self, settings: FailoverSettings, groups: ConnectedGroups, events: RequestEvents) -> None:
-        self._args, self._groups, self._events = settings, groups, events
+        self._args, self.groups, self._events = settings, groups, events
         #: 0 whenever a request waits
         self.free = settings.max_concurrent_requests
         self.queue = HoldQueue(settings)
         #: by name in the queue: True once the request has a slot, False if it is displaced
         self._results: dict[str, asyncio.Future[bool]] = {}
         self._numbers = itertools.count()
-
-    @property
-    def rules(self) -> QueueRules:
-        return self._groups.queue_rules
 
     async def acquire(self, priority: float) -> bool:
         """Wait for a slot. False: the queue is full, or a request of higher priority has displaced this one."""

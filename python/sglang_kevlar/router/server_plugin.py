@@ -20,9 +20,7 @@ from sglang_kevlar.router.token_mode.frontend import client_request_of, model_of
 from sglang_kevlar.router.token_mode.resume.channel import TokenModeChannels
 from sglang_kevlar.router.token_mode.resume.hooks import ExternalWorkerHooks
 from sglang_kevlar.router.token_mode.resume.messages import REFUSED_AT_ONCE
-from sglang_kevlar.router.token_mode.resume.model import Model
 from sglang_kevlar.router.workers import tls
-from sglang_kevlar.router.workers.client_request import ClientRequest
 from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
 from sglang_kevlar.router.workers.discovery.pod_watch import pod_watches
@@ -62,15 +60,14 @@ class RouterPlugin(ServerPlugin):
 
     def group_source(self, server_args: ServerArgs, on_event: Callable[[Event], None]) -> GroupSource:
         args = self._plan.kevlar
-        self._channels = TokenModeChannels(self._model, self._client_request, args.moved_answers == "exact")
+        self._channels = TokenModeChannels(
+            lambda: model_of(self._manager),
+            lambda wire_rid: client_request_of(wire_rid, self._failover.dispatcher, self._manager.rid_to_state),
+            lambda channel, wire_rid: self._failover.token_sink(channel, wire_rid),
+            args.moved_answers == "exact",
+        )
         self._workers = source_of(args, self._paths, server_args, on_event, self._channels)
         return self._workers
-
-    def _model(self) -> Model:
-        return model_of(self._manager)
-
-    def _client_request(self, wire_rid: str) -> ClientRequest:
-        return client_request_of(wire_rid, self._failover.dispatcher, self._manager.rid_to_state)
 
     def attach(self, frontend: Frontend) -> None:
         self._manager, self._failover = frontend.manager, frontend.failover

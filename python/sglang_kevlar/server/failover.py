@@ -9,7 +9,7 @@ from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
 
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.group_source import Channel, TokenSink
+from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.interfaces import RequestHooks
@@ -19,6 +19,7 @@ from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.attribution_line import AttributionLine
 from sglang_kevlar.server.client_sessions import ClientSessions
+from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.first_start import StartHooks
 from sglang_kevlar.server.in_flight import SglangRequest, TokenizedRequest
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -97,6 +98,6 @@ class SglangFailover(Failover[SglangRequest]):
     async def handle_message(self, channel: Channel, message: Any) -> None:
         await self.outputs.handle(channel, message)
 
-    def token_sink(self, group: int, epoch: int, wire_rid: str) -> TokenSink | None:
-        entry = self.journal.entry_of_attempt(wire_rid, group, epoch)
-        return None if entry is None else self.dispatcher.in_flight[entry.rid].writer
+    def token_sink(self, channel: Channel, wire_rid: str) -> FastPathWriter | None:
+        """The fast path of an attempt, for the channels of external workers, which write tokens themselves."""
+        return None if (request := self.dispatcher.find(wire_rid, channel)) is None else request.writer

@@ -24,11 +24,11 @@ class GroupAdmin:
     def status(self) -> dict[str, Any]:
         """The JSON of GET /kevlar/status. Its empty fields belong to SGLang or to features, and exist without them."""
         failover, groups = self._failover, self._groups.snapshot()
-        running = failover.dispatcher.running()
+        router = failover.groups.router
         for group in groups:
             known = self.known(group["id"])
-            group["weight_version"], group["running"], group["queued"] = None, running[known.id], 0
-            group["work"] = failover.groups.router.roles.get(known.id) or known.worker_type or None
+            group["weight_version"], group["running"], group["queued"] = None, router.requests_on(known.id), 0
+            group["work"] = router.roles.get(known.id) or known.worker_type or None
             group["grace_left_s"] = known.migrates_in(clock.monotonic())
             group["moves_in_s"] = group["grace_left_s"]  # the former name
             group["drained_by"] = sorted(known.drains)

@@ -93,7 +93,7 @@ class Limits:
         return Failure(429, text, "queue_full", RETRY_AFTER_S)
 
     async def _priority_of(self, request: _QueuedRequest) -> int:
-        rules, given = self._slots.rules, None
+        rules, given = self._slots.groups.queue_rules, None
         if rules.priority_sign and self._reading < self._args.queue_size:
             self._reading += 1
             try:

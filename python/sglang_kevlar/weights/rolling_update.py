@@ -123,7 +123,7 @@ class RollingUpdater(RollingState):
             raise HTTPException(
                 409, "generation is paused, so requests would not finish: call /continue_generation first"
             )
-        if draining := [c.group for c in self._fit() if c.lifecycle.known.draining]:
+        if draining := [c.group for c in self._fit() if c.lifecycle.known.drains]:
             raise HTTPException(409, f"worker group {draining[0]} is drained: undrain it first")
         if len(channels) < 2:
             serve = f"{len(channels)} worker {'group serves' if len(channels) == 1 else 'groups serve'}"
@@ -219,8 +219,8 @@ class RollingUpdater(RollingState):
 
     def _serving(self) -> dict[int, WeightsName]:
         """The weights of each group that could take requests, least busy groups first (for `RollingUpdate.next`)."""
-        running = self._requests.running()
-        fit = sorted(self._fit(), key=lambda c: (c.lifecycle.known.role == "active", running[c.group], c.group))
+        running = self._connected.router.requests_on
+        fit = sorted(self._fit(), key=lambda c: (c.lifecycle.known.role == "active", running(c.group), c.group))
         return {c.group: c.lifecycle.weights for c in fit}
 
     def _old_requests(self) -> int:

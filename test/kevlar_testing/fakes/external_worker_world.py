@@ -81,7 +81,12 @@ class ExternalWorkerWorld(ResponseSink):
         #: the id and the headers that the client of each request has given
         self.client_rid: str | None = None
         self.headers: list[tuple[bytes, bytes]] = []
-        channels = TokenModeChannels(lambda: Model(Letters()), self._client_request, args.moved_answers == "exact")
+        channels = TokenModeChannels(
+            lambda: Model(Letters()),
+            self._client_request,
+            lambda *at: self.actor.token_sink(*at),
+            args.moved_answers == "exact",
+        )
         plain = ExternalWorkers(args, 0, named, self._on_event, channels.open)
         self.paths = Paths(str(run_dir))
         self.groups = ExternalGroups(plain)

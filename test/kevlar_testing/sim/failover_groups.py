@@ -17,11 +17,11 @@ from kevlar_testing.fakes.frontend_fakes import (
 )
 from kevlar_testing.sim.failover_weights import Roll, Rolled
 from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, REQUEST_PLACES, GroupReportMessage, ProcessRef
-from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq
+from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.worker.messages import QueueReportOutput, ResumedGenerateReqInput, StartedReqOutput
 
@@ -90,7 +90,7 @@ class Reader:
     #: tokens read so far, including those that the attempt resumed from
     position: int
     #: cached as in the real channel, so it outlives the attempt's fence
-    line: TokenSink | None = None
+    line: FastPathWriter | None = None
 
 
 class SimGroup:
@@ -283,7 +283,7 @@ class SimGroup:
         for row in zip(batch.rids, tokens_of(batch), batch.output_strs, batch.finished_reasons, strict=True):
             wire, tokens, text, reason = row
             reader = self.readers[wire]
-            reader.line = reader.line or channel.token_sink(wire)
+            reader.line = reader.line or self.sim.failover.token_sink(channel, wire)
             if reason is not None or reader.line is None or not reader.line.write(text, tokens, reader.position):
                 rest.append(row)
             reader.position += len(tokens)

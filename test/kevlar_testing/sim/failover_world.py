@@ -383,12 +383,12 @@ class Sim(ResponseSink):
         elif group.channel is not None and should_inject("input full", 0.001, group):
             group.channel.full = True
         if self.control.rolling is None and should_inject("drain", 0.002, group):
-            self.drain(group, not self.membership.groups[group.id].draining)
+            self.drain(group, not self.membership.groups[group.id].drains)
             self.failover.route()
 
     def drain(self, group: SimGroup, draining: bool) -> None:
         known = self.membership.groups[group.id]
-        if known.draining and not draining:
+        if known.drains and not draining:
             self.drained_until[group.id] = self.loop.now
         known.drains = {"operator": self.loop.now + self.random.randrange(10)} if draining else {}
 

@@ -66,7 +66,7 @@ def test_resume_state_is_what_was_delivered(journal):
     journal.append_tokens(entry, [7, 8])
     journal.append_tokens(entry, [])
     journal.append_tokens(entry, [9])
-    entry.cached_tokens, entry.input_logprobs_sent = 4, True
+    entry.cached_tokens = 4
     state = entry.resume_state()
     assert (state.output_ids.tolist(), state.cached_tokens, state.input_logprobs_sent) == ([7, 8, 9], 4, True)
     state.output_ids.append(1)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
-from sglang_kevlar.core.prefix_index import block_hashes, text_block_hashes
+from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.router.shared.output_limit import output_limit
 from sglang_kevlar.server import attribution_line
 
@@ -43,7 +43,7 @@ def estimate(request: Mapping[str, Any]) -> PromptEstimate:
     if (ids := _token_ids(prompts)) is not None:
         return PromptEstimate(len(ids), block_hashes(ids), max_new_tokens)
     text = "\n".join(_texts(prompts, _MAX_DEPTH)).encode(errors="replace")
-    return PromptEstimate(_count_tokens(text), text_block_hashes(text), max_new_tokens)
+    return PromptEstimate(_count_tokens(text), block_hashes(text), max_new_tokens)
 
 
 def _count_tokens(text: bytes) -> int:

@@ -20,7 +20,6 @@ import msgspec
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.core.faults import AttemptBudget, Fault, FaultKind, Situation, Step
-from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Place, QueuedChannel
 from sglang_kevlar.core.interfaces import Abort
@@ -74,16 +73,6 @@ class ChannelTask(ABC):
 
     @abstractmethod
     async def run(self, channel: WorkerChannel) -> None: ...
-
-
-@dataclass
-class AbortTask:
-    """The `core.interfaces.Abort` of a router without SGLang."""
-
-    rid: str | None = None
-    abort_all: bool = False
-    finished_reason: Reason = None
-    abort_message: str | None = None
 
 
 class WorkerChannel(QueuedChannel):
@@ -193,7 +182,7 @@ class WorkerChannel(QueuedChannel):
             if not message.is_request:
                 self._own_runs[message.rid] = AttemptBudget()
             self._start(message.rid, message.run(self))
-        elif isinstance(message, AbortTask):
+        elif isinstance(message, Abort):
             self._cancel(message)
 
     def _start(self, rid: str, coroutine: Coroutine[Any, Any, None]) -> None:

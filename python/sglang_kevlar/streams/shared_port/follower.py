@@ -60,7 +60,7 @@ class Follower(RollingState):
             async with self._manager.is_pause_cond:
                 self._manager.is_pause = paused
                 self._manager.is_pause_cond.notify_all()
-        return InUse(self._old_requests_here(), set(self._requests.running()))
+        return InUse(self._old_requests_here(), set(journal.by_group()))
 
     def _sync_groups(self) -> bool:
         """Adopt the first frontend's view of each group. Returns whether that affects routing."""

@@ -27,7 +27,7 @@ from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWor
 from sglang_kevlar.router.workers.known_answers import compare_workers
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import addresses_from_flags
-from sglang_kevlar.router.workers.worker_channel import AbortTask, WorkerChannel
+from sglang_kevlar.router.workers.worker_channel import WorkerChannel
 from sglang_kevlar.server.group_admin import GroupAdmin
 
 #: how often the workers' gauges and the dashboard's timeline are updated; a change of membership shows at once
@@ -39,9 +39,6 @@ class _RelayFailover(Failover[RelayedRequest]):
 
     async def handle_message(self, channel: Channel, message: Any) -> None:
         raise AssertionError(f"unexpected message {message!r}")
-
-    def token_sink(self, group: int, epoch: int, wire_rid: str) -> None:
-        return None
 
 
 class _NoEngine:
@@ -66,7 +63,7 @@ class StandaloneRouter:
         self.workers = ExternalWorkers(args, 0, addresses_from_flags(args, api_key), self._on_membership)
         groups, events = WorkerGroups([self.workers]), FailoverEvents(metrics)
         journal = Journal(args, uuid.uuid4().hex[:8])
-        self.failover = failover = _RelayFailover(args, journal, groups, _NoEngine(), events, metrics, AbortTask)
+        self.failover = failover = _RelayFailover(args, journal, groups, _NoEngine(), events, metrics)
         stalls = StallReports(RollingLatency(), failover.groups.router)
         failover.hooks.append(stalls)
         self.relay = Relay(args, failover, self.workers.table.groups, events, stalls, metrics)

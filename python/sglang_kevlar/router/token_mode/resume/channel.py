@@ -8,6 +8,7 @@ import itertools
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
 
@@ -26,7 +27,7 @@ from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.faults import Fault
-from sglang_kevlar.core.group_source import TokenSink
+from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume import batches
@@ -44,6 +45,7 @@ from sglang_kevlar.router.workers.http import EVENT_AND_CHUNK_END, JSON_HEADER, 
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel, WorkerEpoch
 from sglang_kevlar.runtime.monitor.loads import together
+from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 
 logger = logging.getLogger(__name__)
@@ -54,23 +56,26 @@ NON_STREAMING_INTERVAL_TOKENS = 50
 _CONTROL = (FlushCacheReqInput, GetInternalStateReq, FreezeGCReq)
 
 
+@dataclass(eq=False)
 class TokenModeChannels:
     """Opens token mode's channels, and has what they share."""
 
-    def __init__(self, model: Callable[[], Model], original: Callable[[str], ClientRequest], exact_only: bool) -> None:
-        """``model``: called once the first worker is ready.
-        ``original``: returns the client's request for the id of an attempt.
-        ``exact_only``: fail a response that would resume only approximately.
-        """
-        self._make_model, self.original, self.exact_only = model, original, exact_only
+    #: called once the first worker is ready
+    make_model: Callable[[], Model]
+    #: returns the client's request for the id of an attempt
+    original: Callable[[str], ClientRequest]
+    #: `SglangFailover.token_sink`
+    token_sink: Callable[[Channel, str], FastPathWriter | None]
+    #: whether to fail a response that would resume only approximately
+    exact_only: bool
 
     @cached_property
     def model(self) -> Model:
-        return self._make_model()
+        return self.make_model()
 
     def renew_model(self) -> None:
         """Rebuild the `Model` after the router's settings changed, which may change the tokens that end reasoning."""
-        self.model = self._make_model()
+        self.model = self.make_model()
 
     def open(self, epoch: WorkerEpoch) -> ExternalWorkerChannel:
         return ExternalWorkerChannel(epoch, self)
@@ -85,7 +90,7 @@ class _DirectReader:
     def __init__(self, channel: WorkerChannel, reader: EventReader, response: WorkerResponse) -> None:
         self._channel, self._reader, self._response = channel, reader, response
         #: None until the client's fast path is open
-        self.sink: TokenSink | None = None
+        self.sink: FastPathWriter | None = None
         #: whether the last read has ended with an event and its HTTP chunk
         self._is_aligned = False
 
@@ -265,7 +270,7 @@ class ExternalWorkerChannel(WorkerChannel):
             if direct.take_event(data):
                 return None
             for event in reader.feed(data):
-                sink = direct.sink = direct.sink or self.token_sink(rid)
+                sink = direct.sink = direct.sink or self._shared.token_sink(self, rid)
                 if sink is not None and isinstance(event, Event) and response.give(event, sink):
                     self.tokens += len(event.output_ids)
                     continue

@@ -10,12 +10,12 @@ from typing import Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 
-from sglang_kevlar.core.group_source import TokenSink
 from sglang_kevlar.core.request_fields import GRAMMARS
 from sglang_kevlar.router.shared import text
 from sglang_kevlar.router.token_mode.resume.continuation import Segment
 from sglang_kevlar.router.token_mode.resume.events import Beam, Event, Meta, TextEvent
 from sglang_kevlar.router.token_mode.resume.model import Model
+from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.worker.messages import resume_of
 
 #: The logprob lists in ``meta_info``, without the prefixes "output_" and "input_".
@@ -102,7 +102,7 @@ class WorkerResponse:
     def lacks_input_logprobs(self) -> bool:
         return self._logprobs_wanted and not self._input_logprobs_sent
 
-    def give(self, event: Event | TextEvent, sink: TokenSink) -> bool:
+    def give(self, event: Event | TextEvent, sink: FastPathWriter) -> bool:
         """Fast path: write the event straight to the client if it only adds the next tokens. Returns whether it did."""
         tokens, new = self.tokens, event.output_ids
         if (
