@@ -67,7 +67,7 @@ class Dialler(SessionDriver):
     def close(self, reason: str) -> None:
         """Leave the frontend permanently, and close the socket."""
         self.leave(reason)
-        self._driver.stop()
+        self._stop()
         self._hang_up()
         self._context.term()
 
@@ -123,10 +123,10 @@ class Dialler(SessionDriver):
         except zmq.ZMQError as error:
             self._pending.extend(self.end.on_closed(f"cannot connect: {error}", now))
             return
-        self._driver.watch(self._dealer.fds)
+        self._watch(self._dealer.fds)
 
     def _hang_up(self) -> None:
         if self._dealer is not None:
-            self._driver.watch([])
+            self._watch([])
             self._dealer.close()
             self._dealer = None

@@ -10,80 +10,18 @@ from collections.abc import Callable, Iterable
 
 import zmq
 
-from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Effect, Event
+from sglang_kevlar.cluster.sessions.link import Effect, Event
 from sglang_kevlar.cluster.sockets import wait
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.observability.rare_log import RareLog
 
 
-class Driver:
-    """Calls ``step`` on the event loop when a watched descriptor is readable, on request, and every ``interval``.
-
-    ``step`` returns whether more work may be pending. The loop's other tasks run before the next call.
-    """
-
-    def __init__(self, step: Callable[[], bool], log: RareLog, interval: float = TICK_INTERVAL_S) -> None:
-        self._step = step
-        self._interval = interval
-        self._log = log
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._fds: list[int] = []
-        self._soon: asyncio.Handle | None = None
-        self._timer: asyncio.TimerHandle | None = None
-
-    def start(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        for fd in self._fds:
-            self._loop.add_reader(fd, self.soon)
-        self._tick()
-
-    def watch(self, fds: list[int]) -> None:
-        """Replace the watched file descriptors. Call this while the old ones are still open."""
-        if self._loop is not None:
-            for fd in self._fds:
-                self._loop.remove_reader(fd)
-            for fd in fds:
-                self._loop.add_reader(fd, self.soon)
-            self.soon()
-        self._fds = fds
-
-    def soon(self) -> None:
-        """Schedule a call of ``step``.
-
-        This is also needed after each send: ZMQ's descriptors are edge-triggered, and a send may consume the edge.
-        """
-        if self._loop is not None and self._soon is None:
-            self._soon = self._loop.call_soon(self._run)
-
-    def stop(self) -> None:
-        self.watch([])
-        for handle in (self._soon, self._timer):
-            if handle is not None:
-                handle.cancel()
-        self._loop = self._soon = self._timer = None
-
-    def _run(self) -> None:
-        self._soon = None
-        try:
-            more = self._step()
-        except Exception:
-            # An immediate retry could loop forever. The next tick handles the remaining work.
-            self._log("step", "Failed to handle messages on the cluster socket", exc_info=True)
-            more = False
-        if more:
-            self.soon()
-
-    def _tick(self) -> None:
-        assert self._loop is not None
-        self._timer = self._loop.call_later(until_next(clock.monotonic(), self._interval), self._tick)
-        self.soon()
-
-
 class SessionDriver(ABC):
     """Executes the effects of sessions strictly in order, including effects that other effects cause.
 
-    Before `start` the caller may drive it with `poll`. After `start` the event loop does.
+    Before `start` the caller may drive it with `poll`. After `start` the event loop calls `step` when a watched
+    descriptor is readable, and at every tick. Its other tasks run between two steps.
     """
 
     def __init__(self, on_event: Callable[[Event], object], logger: logging.Logger, tick: float) -> None:
@@ -91,15 +29,21 @@ class SessionDriver(ABC):
         self.on_event = on_event
         self._log = RareLog(logger)
         self._logger = logger
-        self._tick = tick
+        self._tick_s = tick
         self._tick_at = 0.0
-        self._driver = Driver(self.step, self._log, tick)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._fds: list[int] = []
+        self._soon: asyncio.Handle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._pending: deque[Effect] = deque()
         self._executing = False
 
     def start(self) -> None:
         """Start running on the caller's event loop."""
-        self._driver.start()
+        self._loop = asyncio.get_running_loop()
+        for fd in self._fds:
+            self._loop.add_reader(fd, self._step_soon)
+        self._on_timer()
 
     @property
     @abstractmethod
@@ -121,11 +65,52 @@ class SessionDriver(ABC):
     @abstractmethod
     def _carry_out(self, effect: Effect, now: float) -> None: ...
 
+    def _watch(self, fds: list[int]) -> None:
+        """Replace the watched file descriptors. Call this while the old ones are still open."""
+        if self._loop is not None:
+            for fd in self._fds:
+                self._loop.remove_reader(fd)
+            for fd in fds:
+                self._loop.add_reader(fd, self._step_soon)
+            self._step_soon()
+        self._fds = fds
+
+    def _step_soon(self) -> None:
+        """Schedule a call of `step`.
+
+        This is also needed after each send: ZMQ's descriptors are edge-triggered, and a send may consume the edge.
+        """
+        if self._loop is not None and self._soon is None:
+            self._soon = self._loop.call_soon(self._run)
+
+    def _stop(self) -> None:
+        self._watch([])
+        for handle in (self._soon, self._timer):
+            if handle is not None:
+                handle.cancel()
+        self._loop = self._soon = self._timer = None
+
+    def _run(self) -> None:
+        self._soon = None
+        try:
+            more = self.step()
+        except Exception:
+            # An immediate retry could loop forever. The next tick handles the remaining work.
+            self._log("step", "Failed to handle messages on the cluster socket", exc_info=True)
+            more = False
+        if more:
+            self._step_soon()
+
+    def _on_timer(self) -> None:
+        assert self._loop is not None
+        self._timer = self._loop.call_later(until_next(clock.monotonic(), self._tick_s), self._on_timer)
+        self._step_soon()
+
     def _is_due(self, now: float) -> bool:
         """Whether it is time for the next tick."""
         if now < self._tick_at:
             return False
-        self._tick_at = now + self._tick / 2  # allow for timer jitter
+        self._tick_at = now + self._tick_s / 2  # allow for timer jitter
         return True
 
     def _act(self, effects: Iterable[Effect]) -> None:
@@ -138,7 +123,7 @@ class SessionDriver(ABC):
                 self._carry_out(self._pending.popleft(), clock.monotonic())
         finally:
             self._executing = False
-        self._driver.soon()
+        self._step_soon()
 
     def _notify(self, event: Event, where: str) -> None:
         try:

@@ -54,7 +54,6 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
     """
     backoff = Backoff(BACKOFF_BASE_S, BACKOFF_CAP_S)
     logged_at = -LOG_INTERVAL_S
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
 
     def ask_one(address: str) -> Setup | JoinRefusedError | str:
         try:
@@ -64,27 +63,24 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
         except query.NoReplyError as problem:
             return f"{address}: {problem}"
 
-    try:
-        with ThreadPoolExecutor(MAX_FRONTENDS) as pool:
-            while True:
-                replies: list[Setup | JoinRefusedError | str] = []
-                addresses: list[str] = []
-                for name in frontends:
-                    try:
-                        addresses += lookup.addresses_of(name)
-                    except OSError as error:
-                        replies.append(f"{name}: {error}")
-                replies += pool.map(ask_one, addresses)
-                if setups := [reply for reply in replies if isinstance(reply, Setup)]:
-                    return min(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
-                if refusals := [reply for reply in replies if isinstance(reply, JoinRefusedError)]:
-                    raise refusals[0]
-                if clock.monotonic() - logged_at >= LOG_INTERVAL_S:
-                    logged_at = clock.monotonic()
-                    log(f"waiting for a frontend ({'; '.join(map(str, replies))})")
-                time.sleep(backoff.failed(0.0))
-    finally:
-        context.destroy(linger=0)
+    with zmq.Context() as context, ThreadPoolExecutor(MAX_FRONTENDS) as pool:
+        while True:
+            replies: list[Setup | JoinRefusedError | str] = []
+            addresses: list[str] = []
+            for name in frontends:
+                try:
+                    addresses += lookup.addresses_of(name)
+                except OSError as error:
+                    replies.append(f"{name}: {error}")
+            replies += pool.map(ask_one, addresses)
+            if setups := [reply for reply in replies if isinstance(reply, Setup)]:
+                return min(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
+            if refusals := [reply for reply in replies if isinstance(reply, JoinRefusedError)]:
+                raise refusals[0]
+            if clock.monotonic() - logged_at >= LOG_INTERVAL_S:
+                logged_at = clock.monotonic()
+                log(f"waiting for a frontend ({'; '.join(map(str, replies))})")
+            time.sleep(backoff.failed(0.0))
 
 
 def _setup(frame: bytes) -> Setup:

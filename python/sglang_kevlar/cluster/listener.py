@@ -38,7 +38,7 @@ class Listener(SessionDriver):
         super().__init__(on_event, logger, tick)
         self.sessions = sessions
         self._router = SocketRouter(address, key)
-        self._driver.watch(self._router.fds)
+        self._watch(self._router.fds)
 
     @property
     def address(self) -> str:
@@ -74,7 +74,7 @@ class Listener(SessionDriver):
     def close(self, reason: str, retry_s: float | None) -> None:
         """Notify all groups that this frontend is shutting down, and close the socket."""
         self._act(self.sessions.close(reason, retry_s, clock.monotonic()))
-        self._driver.stop()
+        self._stop()
         self._router.close()
 
     def step(self) -> bool:

@@ -87,24 +87,20 @@ class Monitor:
         self._of = of
         endpoint = f"inproc://connections-{id(self):x}-{time.monotonic_ns():x}"
         of.monitor(endpoint, events)
-        self._socket = context.socket(zmq.PAIR)
-        self._socket.setsockopt(zmq.RCVHWM, MONITOR_HWM)
-        self._socket.connect(endpoint)
-
-    @property
-    def socket(self) -> zmq.Socket[bytes]:
-        return self._socket
+        self.socket = context.socket(zmq.PAIR)
+        self.socket.setsockopt(zmq.RCVHWM, MONITOR_HWM)
+        self.socket.connect(endpoint)
 
     def next(self) -> tuple[int, int] | None:
         """The next event with its value, or None."""
-        if not _is_readable(self._socket):
+        if not _is_readable(self.socket):
             return None
-        message = parse_monitor_message(self._socket.recv_multipart(zmq.NOBLOCK))
+        message = parse_monitor_message(self.socket.recv_multipart(zmq.NOBLOCK))
         return int(message["event"]), int(message["value"])
 
     def close(self) -> None:
         self._of.disable_monitor()
-        self._socket.close(linger=0)
+        self.socket.close(linger=0)
 
 
 def receive(socket: zmq.Socket[bytes]) -> list[zmq.Frame] | None:

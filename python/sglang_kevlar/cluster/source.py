@@ -62,10 +62,10 @@ class ChunkedSender:
         self._bytes = 0
 
     def __call__(self, payload: bytes) -> None:
-        """Raises ValueError if the payload is too large for any group on another host."""
+        """Raises CannotSendError if the payload is too large for any group on another host."""
         size = len(payload)
         if size > MAX_WHOLE_BYTES:
-            raise ValueError(f"{size} bytes cannot be sent to another host, at most {MAX_WHOLE_BYTES}")
+            raise CannotSendError(f"{size} bytes cannot be sent to another host, at most {MAX_WHOLE_BYTES}")
         if not self._waiting and size <= CHUNK_BYTES:
             self._send(payload, False)
             return
@@ -137,16 +137,7 @@ class GroupSessions(GroupSource):
         lifecycle, current = ready.lifecycle, ready.lifecycle.known
         assert isinstance(current, JoinedGroup) and current.session is not None and current.state is not None
         session, remote_epoch, listener = current.session, current.state.epoch, self.listener
-        send_chunked = ChunkedSender(
-            partial(listener.requests, session, remote_epoch), partial(listener.unread, session)
-        )
-
-        def send(payload: bytes) -> None:
-            try:
-                send_chunked(payload)
-            except ValueError as too_large:
-                raise CannotSendError(str(too_large)) from too_large
-
+        send = ChunkedSender(partial(listener.requests, session, remote_epoch), partial(listener.unread, session))
         place = Place(
             current.name,
             host=current.host,

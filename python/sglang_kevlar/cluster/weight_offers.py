@@ -16,14 +16,11 @@ def ask_frontends(plan: LaunchPlan, rank: int, key: keys.ClusterKey | None) -> d
     """The endpoints of all ranks with this number, each with its group, as the first frontend to reply knows them."""
     join, listen_at = plan.join, plan.kevlar.listen
     frontends = join.frontends if join is not None else [listen_at] if listen_at is not None else []
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    try:
+    with zmq.Context() as context:
         for address in lookup.resolvable(frontends):
             message = AskWeightsMessage(session=query.session(), rank=rank)
             with suppress(query.NoReplyError, keys.ClusterKeyError, BadFrameError, ValueError):
                 reply = decode(to_group, query.ask(context, address, key, message))
                 if isinstance(reply, WeightsAtMessage):
                     return {endpoint: group for group, endpoint in reply.endpoints.items() if endpoint}
-        return {}
-    finally:
-        context.destroy(linger=0)
+    return {}

@@ -12,6 +12,7 @@ from sglang_kevlar.cluster import source
 from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES, RequestsMessage
 from sglang_kevlar.cluster.sessions.link import Ended, Joined
 from sglang_kevlar.cluster.source import CHUNK_BYTES, MAX_IN_FLIGHT_BYTES, ChunkedSender
+from sglang_kevlar.core.group_source import CannotSendError
 
 pytestmark = pytest.mark.gate
 
@@ -49,5 +50,5 @@ async def test_large_requests_arrive_intact_and_in_order() -> None:
 
 def test_oversized_payload_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source, "MAX_WHOLE_BYTES", 10)
-    with pytest.raises(ValueError, match="11 bytes"):
+    with pytest.raises(CannotSendError, match="11 bytes"):
         ChunkedSender(lambda *_: None, lambda: 0)(bytes(11))

@@ -9,6 +9,8 @@ may replace its own session immediately, because it may have noticed the end bef
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 import msgspec
@@ -114,12 +116,8 @@ class FrontendSession:
             number = self.link.number(len(cause))
         except BacklogFullError as error:
             return self.end("unread", str(error), now)
-        cause = clip(cause)
-        return [
-            Send(
-                self.sender, KillMessage(session=self.session, number=number, epoch=epoch, cause=cause, planned=planned)
-            )
-        ]
+        message = KillMessage(session=self.session, number=number, epoch=epoch, cause=clip(cause), planned=planned)
+        return [Send(self.sender, message)]
 
     def leave(self, reason: str, now: float) -> list[Effect]:
         number = self.link.next
@@ -130,42 +128,32 @@ class FrontendSession:
         """End this session. ``notify``: notify the group, which may not know yet."""
         assert not self.over, f"session {self.session} ended twice"
         self.over = True
-        notice: list[Effect] = (
-            [Send(self.sender, OverMessage(session=self.session, reason=clip(reason)))] if notify else []
-        )
+        notice = [Send(self.sender, OverMessage(session=self.session, reason=clip(reason)))] if notify else []
         return [*notice, HangUp(self.sender), Ended(self.session, kind, reason, since)]
 
 
+@dataclass(eq=False)
 class Sessions:
     """The sessions of all groups that joined this frontend. Calls for an ended or unknown session do nothing."""
 
-    def __init__(
-        self,
-        frontend: str,
-        configuration: Configuration,
-        lease: float,
-        setup: Setup | None = None,
-        identity: Identity | None = None,
-        takes: Literal["group", "node"] = "group",
-    ) -> None:
-        """``frontend``: this frontend's instance name.
-        ``configuration``: the settings that a joining group must match.
-        ``lease``: seconds of silence after which a session ends.
-        ``setup``: the flags to give to groups that ask for them.
-        ``identity``: this frontend's identity, if peer frontends may join it.
-        ``takes``: who may join. A frontend accepts groups; the head node of a multi-node group accepts nodes.
-        """
-        self.frontend = frontend
-        self.identity = identity
-        self._takes = takes
-        self.configuration = configuration
-        #: The reply to groups that ask which flags to start with.
-        self.setup = setup
+    #: This frontend's instance name.
+    frontend: str
+    #: The settings that a joining group must match.
+    configuration: Configuration
+    #: Seconds of silence after which a session ends.
+    lease: float
+    #: The reply to groups that ask which flags to start with.
+    setup: Setup | None = None
+    #: This frontend's identity, if peer frontends may join it.
+    identity: Identity | None = None
+    #: Who may join. A frontend accepts groups; the head node of a multi-node group accepts nodes.
+    takes: Literal["group", "node"] = "group"
+
+    def __post_init__(self) -> None:
         #: The per-rank endpoints of each group that serves its weights to starting ranks.
         self.weights: dict[int, list[str]] = {}
         #: Returns the reply to a host's report on its devices. None if this frontend takes no such reports.
         self.on_devices: Callable[[bytes], bytes] | None = None
-        self.lease = lease
         #: Whether this frontend is shutting down, so that groups should prefer others.
         self.ending = False
         #: Once joins are refused: the reason, and the seconds after which a retry may succeed.
@@ -228,10 +216,7 @@ class Sessions:
         )
 
     def tick(self, now: float) -> list[Effect]:
-        effects: list[Effect] = []
-        for peer in self:
-            effects += self._drop_if_ended(peer, peer.tick(now))
-        return effects
+        return [effect for peer in self for effect in self._drop_if_ended(peer, peer.tick(now))]
 
     def requests(self, session: str, epoch: int, payload: bytes, now: float, more: bool = False) -> list[Effect]:
         """See `FrontendSession.requests`."""
@@ -242,18 +227,15 @@ class Sessions:
         peer = self._by_session.get(session)
         return [] if peer is None else self._drop_if_ended(peer, peer.kill(epoch, cause, planned, now))
 
-    def end(self, session: str, reason: str, now: float, kind: Literal["protocol", "over"] = "over") -> list[Effect]:
+    def end(self, session: str, reason: str, now: float) -> list[Effect]:
         """End a session at the caller's request, for example because a payload was invalid."""
         peer = self._by_session.get(session)
-        return [] if peer is None else self._drop_if_ended(peer, peer.end(kind, reason, now))
+        return [] if peer is None else self._drop_if_ended(peer, peer.end("over", reason, now))
 
     def close(self, reason: str, retry_s: float | None, now: float) -> list[Effect]:
         """Shut down: refuse further joins, and notify every group."""
         self.closed = (reason, retry_s)
-        effects: list[Effect] = []
-        for peer in self:
-            effects += self._drop_if_ended(peer, peer.leave(reason, now))
-        return effects
+        return [effect for peer in self for effect in self._drop_if_ended(peer, peer.leave(reason, now))]
 
     def _reply_with_setup(self, sender: bytes, ask: AskMessage) -> list[Effect]:
         if ask.version != CLUSTER_VERSION:
@@ -269,18 +251,19 @@ class Sessions:
 
     def _join(self, sender: bytes, join: JoinMessage, now: float) -> list[Effect]:
         identity, effects = join.identity, list[Effect]()
+        refuse = partial(_refused, sender, join.session)
         if identity.kind == "frontend" and self.identity is None:
-            return _refused(sender, join.session, "this frontend has no --peers, or does not serve yet", JOIN_RETRY_S)
-        if identity.kind not in ("frontend", self._takes):
-            return _refused(sender, join.session, f"only a {self._takes} can join here, not a {identity.kind}", None)
+            return refuse("this frontend has no --peers, or does not serve yet", JOIN_RETRY_S)
+        if identity.kind not in ("frontend", self.takes):
+            return refuse(f"only a {self.takes} can join here, not a {identity.kind}", None)
         if join.version != CLUSTER_VERSION:
-            return _refused(sender, join.session, _version_mismatch(join.version), None)
+            return refuse(_version_mismatch(join.version), None)
         if self.closed is not None:
-            return _refused(sender, join.session, *self.closed)
+            return refuse(*self.closed)
         if differences := self._differences(join):
-            here = "the first node" if self._takes == "node" else "the frontend"
+            here = "the first node" if self.takes == "node" else "the frontend"
             both = f"{here} (here) and the {identity.kind} (there)"
-            return _refused(sender, join.session, f"{both} differ: {'; '.join(differences)}", None)
+            return refuse(f"{both} differ: {'; '.join(differences)}", None)
         name = (identity.kind, identity.name)
         existing = self._by_name.get(name)
         if existing is not None:
@@ -288,18 +271,12 @@ class Sessions:
                 host = existing.identity.host
                 taken = f"a {identity.kind} named {identity.name} has already joined from host {host}"
                 reason = taken if identity.kind == "node" else f"{taken}; give this one another name"
-                return _refused(sender, join.session, reason, JOIN_RETRY_S)
+                return refuse(reason, JOIN_RETRY_S)
             effects += self._drop_if_ended(existing, existing.end("replaced", "the group has joined again", now))
         if join.session in self._by_session:
-            return [
-                *effects,
-                *_refused(sender, join.session, f"session {join.session} belongs to another group", JOIN_RETRY_S),
-            ]
+            return effects + refuse(f"session {join.session} belongs to another group", JOIN_RETRY_S)
         if len(self) >= MAX_GROUPS:
-            return [
-                *effects,
-                *_refused(sender, join.session, f"the limit of {MAX_GROUPS} groups is reached", JOIN_RETRY_S),
-            ]
+            return effects + refuse(f"the limit of {MAX_GROUPS} groups is reached", JOIN_RETRY_S)
         peer = FrontendSession(sender, join, self.lease, now)
         self._by_sender[sender] = self._by_session[join.session] = self._by_name[name] = peer
         welcome = WelcomeMessage(

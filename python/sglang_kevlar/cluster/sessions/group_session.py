@@ -105,14 +105,10 @@ class GroupSession:
         self.session = f"{self._identity.instance}-{self._frontend}.{self._attempts}"
         self._chunks.clear()
         self._enter("joining")
-        return [
-            Send(
-                b"",
-                JoinMessage(
-                    session=self.session, identity=self._identity, configuration=self._configuration, state=self.state
-                ),
-            )
-        ]
+        join = JoinMessage(
+            session=self.session, identity=self._identity, configuration=self._configuration, state=self.state
+        )
+        return [Send(b"", join)]
 
     def on_closed(self, reason: str, now: float) -> list[Effect]:
         """The connection has closed, or could not be established."""
