@@ -11,6 +11,7 @@ import asyncio
 import logging
 import uuid
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from sglang_kevlar.core import clock
@@ -34,24 +35,19 @@ RETRY_INTERVAL_S = 0.2
 REPLY_GRACE_S = 40.0
 
 
+@dataclass(eq=False)
 class WeightTransfers:
     """Runs one transfer at a time. Two at once would share the donor's memory bandwidth, and be no faster."""
 
-    def __init__(
-        self,
-        groups: ConnectedGroups,
-        changes: UpdateLog,
-        changing: Callable[[], bool],
-        timeout: float,
-        metrics: NoMetrics,
-    ) -> None:
-        """``changing`` returns whether a weight update is in progress. ``timeout``: seconds for all attempts of one
-        group together."""
-        self._groups = groups
-        self._changes = changes
-        self._changing = changing
-        self._timeout = timeout
-        self._metrics = metrics
+    groups: ConnectedGroups
+    changes: UpdateLog
+    #: returns whether a weight update is in progress
+    changing: Callable[[], bool]
+    #: seconds for all attempts of one group together
+    timeout: float
+    metrics: NoMetrics
+
+    def __post_init__(self) -> None:
         self._one_at_a_time = asyncio.Lock()
         self._pending: dict[GroupEpoch, tuple[str, asyncio.Future[Any]]] = {}
 
@@ -76,19 +72,19 @@ class WeightTransfers:
         them from there, since it may hold a partial copy.
         """
         async with self._one_at_a_time:
-            deadline = clock.monotonic() + self._timeout
+            deadline = clock.monotonic() + self.timeout
             failed: set[GroupEpoch] = set()
             why = "no worker group that has them serves"
-            if any(other.lifecycle.reduced for other in self._groups.channels.values()):
+            if any(other.lifecycle.reduced for other in self.groups.channels.values()):
                 why += " in the same layout"
             while not channel.closed and clock.monotonic() < deadline:
-                if self._changes.not_replayable is None:
+                if self.changes.not_replayable is None:
                     return "", None
-                content = self._changes.content
+                content = self.changes.content
                 donor = self._donor(channel, failed)
                 if donor is None:
                     break
-                if self._changing():
+                if self.changing():
                     why = "the weights are being changed"
                     await asyncio.sleep(RETRY_INTERVAL_S)
                     continue
@@ -96,9 +92,9 @@ class WeightTransfers:
                 # later.
                 began = clock.monotonic()
                 busy, reason, size = await self._transfer(donor, channel, deadline)
-                changed = content != self._changes.content
+                changed = content != self.changes.content
                 outcome: TransferOutcome = "changed" if changed or busy else "done" if reason is None else "failed"
-                self._metrics.weight_transfer(outcome, size, clock.monotonic() - began)
+                self.metrics.weight_transfer(outcome, size, clock.monotonic() - began)
                 if changed:
                     failed.clear()
                     why = "the weights are being changed"
@@ -112,12 +108,12 @@ class WeightTransfers:
                         await asyncio.sleep(RETRY_INTERVAL_S)
                     else:
                         failed.add((donor.group, donor.epoch))
-            return "", f"{self._changes.not_replayable} ({why})"
+            return "", f"{self.changes.not_replayable} ({why})"
 
     def _donor(self, channel: Channel, failed: set[GroupEpoch]) -> Channel | None:
         candidates = [
             other
-            for other in self._groups.channels.values()
+            for other in self.groups.channels.values()
             if other.lifecycle.is_up_to_date and other.group != channel.group
             if (other.group, other.epoch) not in failed and other.place.version == channel.place.version
             if other.lifecycle.reduced_layout == channel.lifecycle.reduced_layout
@@ -158,7 +154,7 @@ class WeightTransfers:
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._pending[member] = request.ticket, future
         try:
-            if not self._groups.send(channel, request):
+            if not self.groups.send(channel, request):
                 return f"worker group {channel.group} was lost"
             async with asyncio.timeout(timeout + REPLY_GRACE_S):
                 return await future

@@ -5,7 +5,7 @@ Versions are ordered by publication. A name implies no order, unless it is an in
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 #: the version of the weights loaded at startup, unless --weight-version sets another
@@ -65,26 +65,22 @@ class PublishedVersions:
 
     def __init__(self, versions: Iterable[str]) -> None:
         """``versions`` must not be empty."""
-        self._order = [_normalized(version) for version in versions]
-
-    @property
-    def order(self) -> Sequence[str]:
-        return self._order
+        self.order = [_normalized(version) for version in versions]
 
     @property
     def now(self) -> str:
-        return self._order[-1]
+        return self.order[-1]
 
     def publish(self, version: str) -> bool:
         """Make ``version`` the current one for new requests. Returns whether that is a change."""
         version = _normalized(version)
         if version == self.now:
             return False
-        if version in self._order:
+        if version in self.order:
             # The later versions were rolled back, or a trainer has restarted and counts from the beginning.
-            del self._order[self._order.index(version) :]
-        self._order.append(version)
-        del self._order[:-MAX_VERSIONS]
+            del self.order[self.order.index(version) :]
+        self.order.append(version)
+        del self.order[:-MAX_VERSIONS]
         return True
 
     def grants(self, constraint: VersionConstraint, version: str | None = None) -> bool:
@@ -97,8 +93,8 @@ class PublishedVersions:
     def _follows(self, version: str, least: str) -> bool:
         if version == least:
             return True
-        if least in self._order:
-            return version in self._order and self._order.index(version) > self._order.index(least)
+        if least in self.order:
+            return version in self.order and self.order.index(version) > self.order.index(least)
         # The minimum version was never served here: it is yet to come, or was skipped for a newer one.
         return _is_number(version) and _is_number(least) and int(version) > int(least)
 

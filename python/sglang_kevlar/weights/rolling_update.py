@@ -179,7 +179,7 @@ class RollingUpdater(RollingState):
             self._end()
             await self._sync_siblings()
         if self._failure is None:
-            logger.info("rolling update to %s: done after %.1f s", self._request.model_path, self._seconds())
+            logger.info("rolling update to %s: done after %.1f s", self._request.model_path, self._ended - self._began)
 
     async def _run_steps(self, update: RollingUpdate) -> None:
         progress = clock.monotonic()
@@ -247,9 +247,6 @@ class RollingUpdater(RollingState):
         self._control.rolling, self.in_progress = None, False
         self._failover.route()
 
-    def _seconds(self) -> float:
-        return self._ended - self._began
-
     # ---- a group -------------------------------------------------------------------------------------------------
 
     async def _update_group(self, update: RollingUpdate, channel: Channel, last: bool) -> bool:
@@ -279,17 +276,15 @@ class RollingUpdater(RollingState):
                 raise _UpdateError(f"{self._lost_groups} worker groups were lost while loading the new weights")
             return False
         update.proven |= reason is None
-        if reason is None:
-            pass
-        elif self._proven(update) or spoiled(reason) or NO_REPLY_MARKER in reason:
+        if reason is not None and (self._proven(update) or spoiled(reason) or NO_REPLY_MARKER in reason):
             # The group restarts, and then gets the weights like any new group.
             self._groups.kill(channel.group, channel.epoch, f"the weight update failed there: {reason}")
-        if reason is not None and not update.proven:
+        if not update.proven:
             self._connected.set_weights([channel], update.old)
         if not channel.lifecycle.is_over and (reason is None or not update.proven):
             channel.lifecycle.join()
         self._failover.route()
-        if reason is not None and not update.proven:
+        if not update.proven:
             raise _UpdateError(f"worker group {channel.group}: {reason}")
         return reason is None
 

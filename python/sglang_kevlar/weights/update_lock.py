@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 
 from sglang_kevlar.core.in_flight import Call, InFlight
 
@@ -33,19 +33,13 @@ class UpdateLock:
         self._update = asyncio.Lock()
         self._updated = asyncio.Event()
 
-    @property
-    def reader_lock(self) -> AbstractAsyncContextManager[None]:
-        return self._run(self._call())
-
-    @property
-    def writer_lock(self) -> AbstractAsyncContextManager[None]:
-        return self._change()
-
     async def is_locked(self) -> bool:
         return self._update.locked() or self._runs()
 
+    @property
     @asynccontextmanager
-    async def _run(self, call: Call | None) -> AsyncIterator[None]:
+    async def reader_lock(self) -> AsyncIterator[None]:
+        call = self._call()
         while self._updates:
             await self._updated.wait()
         self._calls.add(call)
@@ -54,8 +48,9 @@ class UpdateLock:
         finally:
             self._calls.discard(call)
 
+    @property
     @asynccontextmanager
-    async def _change(self) -> AsyncIterator[None]:
+    async def writer_lock(self) -> AsyncIterator[None]:
         self._updates += 1
         self._updated.clear()
         try:

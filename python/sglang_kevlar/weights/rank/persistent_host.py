@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import fcntl
 import gc
+import glob
 import logging
 import mmap
 import os
@@ -250,8 +251,4 @@ def _bind(tensors: list[torch.Tensor], storage: torch.UntypedStorage) -> None:
 
 def numa_nodes() -> int:
     """The number of NUMA nodes. Reading weights from the local node is several times as fast as from another."""
-    try:
-        nodes = os.listdir("/sys/devices/system/node")
-    except OSError:
-        return 1
-    return max(1, sum(name.removeprefix("node").isdecimal() for name in nodes))
+    return max(1, len(glob.glob("/sys/devices/system/node/node[0-9]*")))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from dataclasses import dataclass
 
 import msgspec
 import zmq
@@ -37,44 +38,37 @@ PACE_CHECK_AFTER_S = 1.0
 _decoder = msgspec.msgpack.Decoder(FromSource)
 
 
+@dataclass(eq=False)
 class WeightTarget:
     """Fetches the weights once. They must not be used during the transfer, nor after a failed one."""
 
-    def __init__(
-        self,
-        memory: WeightMemory,
-        network: Network,
-        endpoint: str,
-        ticket: str,
-        timeout: float,
-        begin_timeout_s: float = BEGIN_TIMEOUT_S,
-    ) -> None:
-        """``timeout`` limits the whole transfer, and ``begin_timeout_s`` the wait for the first reply, in seconds."""
-        self._memory = memory
-        self._network = network
-        self._endpoint = endpoint
-        self._ticket = ticket
-        self._deadline = clock.monotonic() + timeout
-        self._begin_timeout_s = begin_timeout_s
+    memory: WeightMemory
+    network: Network
+    endpoint: str
+    ticket: str
+    #: seconds for the whole transfer, and for the first reply
+    timeout: float
+    begin_timeout_s: float = BEGIN_TIMEOUT_S
+
+    def __post_init__(self) -> None:
+        self._deadline = clock.monotonic() + self.timeout
 
     def fetch(self) -> int:
         """Copy the weights. Returns how many bytes they have. Raises TransferError."""
         try:
-            self._socket = self._network.dial(self._endpoint)
+            self._socket = self.network.dial(self.endpoint)
         except TransportError as error:
             raise TransferError(str(error)) from None
-        monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED)
+        self._monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED)
         self._poller = zmq.Poller()
-        for socket in (self._socket, monitor):
+        for socket in (self._socket, self._monitor):
             self._poller.register(socket, zmq.POLLIN)
-        self._monitor = monitor
         try:
             try:
-                taken = self._fetch()
+                return self._fetch()
             finally:
                 with contextlib.suppress(TransferError):
                     self._say(TakenMessage())
-            return taken
         finally:
             self._socket.disable_monitor()
             self._monitor.close(linger=0)
@@ -82,9 +76,9 @@ class WeightTarget:
             self._socket.close(linger=1000)
 
     def _fetch(self) -> int:
-        layout = self._memory.layout
-        self._say(BeginMessage(self._ticket))
-        message, _ = self._receive(self._begin_timeout_s)
+        layout = self.memory.layout
+        self._say(BeginMessage(self.ticket))
+        message, _ = self._receive(self.begin_timeout_s)
         if not isinstance(message, OfferMessage):
             raise TransferError(f"{type(message).__name__} came before the layout")
         if (reason := difference(message.layout, layout)) is not None:
@@ -97,10 +91,10 @@ class WeightTarget:
             length = piece.end - piece.start
             if not isinstance(message, PieceMessage) or message.number != number or data is None or len(data) != length:
                 raise TransferError(f"expected piece {number}, but received another message")
-            self._memory.write(piece, data)
+            self.memory.write(piece, data)
             self._say(CreditMessage(1))
             # The digest is computed from the memory, and not from the message, so that a failed write is noticed, too.
-            hasher.update(self._memory.read(piece))
+            hasher.update(self.memory.read(piece))
             taken += length
             spent = clock.monotonic() - began
             if spent > PACE_CHECK_AFTER_S and began + spent * whole / taken > self._deadline:

@@ -38,11 +38,8 @@ class TensorPlaces:
 
     def map(self, path: str, access: int) -> torch.Tensor:
         """The whole memory as a byte tensor. The mapping lasts as long as a tensor uses it."""
-        file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-        try:
-            return torch.frombuffer(mmap.mmap(file, self.size, access=access), dtype=torch.uint8)
-        finally:
-            os.close(file)
+        with open(path, "r+b") as file:
+            return torch.frombuffer(mmap.mmap(file.fileno(), self.size, access=access), dtype=torch.uint8)
 
     def tensors(self, whole: torch.Tensor) -> list[torch.Tensor]:
         return [whole[begin:end].view(dtype).view(shape) for begin, end, dtype, shape in self._places]
