@@ -97,7 +97,7 @@ class RouterPlugin(ServerPlugin):
         routes.install(app, registry, http_api.add_admin_route)
         self._pod_watches = pod_watches(plan.kevlar, registry)
 
-    def discovery_services(self) -> Sequence[Service]:
+    def services(self) -> Sequence[Service]:
         return self._pod_watches
 
     async def on_app_started(self, app: FastAPI) -> None:

@@ -27,7 +27,7 @@ from starlette.responses import Response
 from sglang_kevlar.server.large_batches import CHUNK_SIZE, batch_shape
 from sglang_kevlar.server.long_prompts import LongPrompts, busy_as_503
 from sglang_kevlar.server.outcome import outcome_of
-from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, finished
+from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, TokenizerThreads, finished
 from sglang_kevlar.upstream.adapter import messages_api
 
 Method: TypeAlias = Callable[..., Awaitable[Any]]
@@ -73,8 +73,8 @@ async def _in_thread(
     Raises HTTPException 503 if the threads are overloaded.
     """
     with busy_as_503(outcome_of(raw_request)):
-        prompts: LongPrompts = serving.tokenizer_manager.long_prompts
-        return await prompts.threads.finish(function, *args, characters=_length(raw_request), check_length=check_length)
+        threads: TokenizerThreads = serving.tokenizer_manager.long_prompts.threads
+        return await threads.run(finished, function, *args, characters=_length(raw_request), check_length=check_length)
 
 
 def _length(raw_request: Any) -> int:

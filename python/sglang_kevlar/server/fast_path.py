@@ -80,12 +80,6 @@ class ClientConnections:
         self._app = app
         self._keep_alive_s = keep_alive_s
 
-    @classmethod
-    def install(cls, app: Any, keep_alive_s: float) -> None:
-        """To be called before ``app`` serves."""
-        build = app.build_middleware_stack
-        app.build_middleware_stack = lambda: cls(build(), keep_alive_s)
-
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self._app(scope, receive, send)

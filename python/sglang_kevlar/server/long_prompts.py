@@ -15,7 +15,7 @@ import fastapi
 
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.server.outcome import RequestOutcome
-from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, TokenizerBusyError, TokenizerThreads
+from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, TokenizerBusyError, TokenizerThreads, finished
 from sglang_kevlar.upstream.adapter import frontend_api
 
 #: Whether the text that is tokenized now is a whole prompt. Otherwise its length cannot be checked: the processor of a
@@ -60,8 +60,8 @@ class LongPrompts:
             return await original(texts, is_cross_encoder)
         check = self.check_length if _is_whole_prompt.get() else None
         with busy_as_503(outcome):
-            return await self.threads.finish(
-                original, texts, is_cross_encoder, characters=characters, check_length=check
+            return await self.threads.run(
+                finished, original, texts, is_cross_encoder, characters=characters, check_length=check
             )
 
     def check_length(self, tokens: int, at_least: str = "") -> None:

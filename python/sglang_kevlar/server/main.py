@@ -140,7 +140,7 @@ def serve(
     app = http_server.app
     connections.install()
     http_protocol.lengthen_idle_timeout()
-    ClientConnections.install(app, args.stream_keep_alive)
+    middleware.add_outermost(app, ClientConnections, args.stream_keep_alive)
     if contract.holds_or_warn("stream-fast-path"):
         from sglang_kevlar.server import fast_path_hooks
 
@@ -166,8 +166,9 @@ def serve(
     event_publishers.install(args.worker_groups * plan.attn_dp_size)
     for plugin in plugins:
         plugin.wrap_app(app)
-    messages_key.install(app, server_args.api_key)
-    path_check.install(app)
+    if server_args.api_key:
+        middleware.add_outermost(app, messages_key.MessagesKey, server_args.api_key)
+    middleware.add_outermost(app, path_check.PathCheck)
     if plan.frontends > 1 or inherited:
         listen_sockets.share_port([socket.socket(fileno=each) for each in inherited])
     optional = (
@@ -175,7 +176,6 @@ def serve(
         *admin_port.install(app, plan, server_args),
         *(service for plugin in plugins for service in plugin.services()),
         Repeated(1.0, lambda: count_requests(manager)) if server_args.enable_metrics else None,
-        *(service for plugin in plugins for service in plugin.discovery_services()),
         beats(paths),
     )
     services = [each for each in optional if each is not None]

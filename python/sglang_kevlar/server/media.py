@@ -124,7 +124,8 @@ class RetainedTensor:
         self.shape, self.dtype, self.size = tensor.shape, tensor.dtype, tensor.nbytes
         self.digest = b""
         self._memory = memory
-        self._tensor = tensor
+        #: the value to send to a remote group
+        self.tensor = tensor
         self._file: SharedFile | None = None
 
     def __del__(self) -> None:
@@ -133,7 +134,7 @@ class RetainedTensor:
     def store(self) -> None:
         """Hash the tensor and move it to shared memory. If shared memory is short, the tensor stays in private
         memory."""
-        data = self._tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().data
+        data = self.tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().data
         self.digest = blake2b(data, digest_size=32).digest()
         file = SharedFile(self._memory.new_name())
         with contextlib.suppress(OSError, RuntimeError):  # torch raises the second if it cannot map the file
@@ -141,17 +142,17 @@ class RetainedTensor:
             if 2 * self.size <= _free(DIRECTORY):
                 _write(file.path, data)
                 mapped = torch.from_file(file.path, size=self.shape.numel(), dtype=self.dtype)
-                self._tensor, self._file = mapped.reshape(self.shape), file
+                self.tensor, self._file = mapped.reshape(self.shape), file
 
     def named(self, item_hash: int | None, files: list[SharedFile]) -> Any:
         """The value to send to a local group. A file that is linked for the group is appended to ``files``."""
         if self._file is None:
-            return self._tensor
+            return self.tensor
         file = SharedFile(self._memory.new_name())
         try:
             os.link(self._file.path, file.path)
         except OSError:
-            return self._tensor
+            return self.tensor
         files.append(file)
         # SGLang's constructor would copy the tensor.
         pointer = ShmPointerMMData.__new__(ShmPointerMMData)
@@ -159,10 +160,6 @@ class RetainedTensor:
         pointer.shape, pointer.dtype = self.shape, self.dtype
         pointer.tensor = pointer._shm_handle = pointer._materialization_error = None
         return pointer
-
-    def value(self) -> torch.Tensor:
-        """The value to send to a remote group."""
-        return self._tensor
 
 
 class MediaMemory:
@@ -305,7 +302,7 @@ def for_attempt(inputs: Inputs, by_value: bool) -> tuple[Inputs, list[SharedFile
 def _given(item_hash: int | None, by_value: bool, files: list[SharedFile], value: Any) -> Any:
     if not isinstance(value, RetainedTensor):
         return value
-    return value.value() if by_value else value.named(item_hash, files)
+    return value.tensor if by_value else value.named(item_hash, files)
 
 
 def with_identities(tokens: array[int], inputs: Inputs) -> array[int]:

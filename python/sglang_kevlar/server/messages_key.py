@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hmac
-from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -23,9 +22,3 @@ class MessagesKey:
             others = [(name, value) for name, value in scope["headers"] if name not in (b"x-api-key", b"authorization")]
             scope = {**scope, "headers": [*others, (b"authorization", b"Bearer " + self._key)]}
         await self._app(scope, receive, send)
-
-
-def install(app: Any, api_key: str | None) -> None:
-    if api_key:
-        build = app.build_middleware_stack
-        app.build_middleware_stack = lambda: MessagesKey(build(), api_key)

@@ -21,7 +21,7 @@ import asyncio
 import contextlib
 import contextvars
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from fastapi.exceptions import RequestValidationError
@@ -348,3 +348,9 @@ def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
         app.user_middleware.extend(plugin.response_middleware(routes))
     app.user_middleware.append(Middleware(OutcomeMiddleware))
     app.user_middleware.append(Middleware(BodyLimit, routes=routes))
+
+
+def add_outermost(app: Any, layer: Callable[..., ASGIApp], *args: Any) -> None:
+    """Wrap ``layer`` around all middleware that ``app`` has so far. To be called before ``app`` serves."""
+    build = app.build_middleware_stack
+    app.build_middleware_stack = lambda: layer(build(), *args)

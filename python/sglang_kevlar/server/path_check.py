@@ -7,7 +7,6 @@ Starlette 1.10 also matches a route if a newline follows it. Our middleware comp
 from __future__ import annotations
 
 import re
-from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -27,9 +26,3 @@ class PathCheck:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         is_refused = scope["type"] == "http" and CONTROL_CHARACTER.search(scope["path"])
         await (refusal(scope, _REFUSED) if is_refused else self._app)(scope, receive, send)
-
-
-def install(app: Any) -> None:
-    """Wrap all middleware that ``app`` has so far."""
-    build = app.build_middleware_stack
-    app.build_middleware_stack = lambda: PathCheck(build())

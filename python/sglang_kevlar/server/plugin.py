@@ -155,7 +155,7 @@ class ServerPlugin:
     def wrap_app(self, app: FastAPI) -> None:
         """The application has all routes and all other middleware. Middleware added here is the outermost."""
 
-    # The services of the next three hooks start and close in this order, after `on_app_started`.
+    # The services of the next two hooks start and close in this order, after `on_app_started`.
 
     def listeners(self, app: FastAPI) -> Sequence[Service]:
         """Further sockets at which the application answers. They come before the admin and metrics ports."""
@@ -163,10 +163,6 @@ class ServerPlugin:
 
     def services(self) -> Sequence[Service]:
         """Background tasks. They come after the admin and metrics ports."""
-        return ()
-
-    def discovery_services(self) -> Sequence[Service]:
-        """Background tasks that add and remove worker groups. They come last."""
         return ()
 
     # ---- start, on the event loop --------------------------------------------------------------------------------
@@ -203,9 +199,6 @@ class ServerPlugin:
 
     def check_restart(self, group: int) -> None:
         """Raise HTTPException to refuse a planned restart of a group."""
-
-    def on_group_lost(self, group: int, epoch: int) -> None:
-        """An epoch is fenced. Its requests migrate after this call."""
 
     def flush_stored_kv(self, serving: Collection[int]) -> None:
         """A cache flush is being sent to the groups in ``serving``. Invalidate the KV that other groups have left."""

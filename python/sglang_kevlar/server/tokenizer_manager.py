@@ -471,8 +471,6 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         for session, opening in self.session_futures.items():
             if self.failover.sessions.is_in(session, group, epoch) and not opening.done():
                 opening.set_exception(ConnectionError("its worker group was lost"))
-        for plugin in self.plugins:
-            plugin.on_group_lost(group, epoch)
         if self.enable_metrics:
             # Otherwise /metrics would keep showing the last values of the crashed ranks.
             forget_dead_processes(self.paths.prometheus)

@@ -129,12 +129,6 @@ class TokenizerThreads:
         finally:
             del future  # its exception refers to this frame: a reference cycle that would retain the text
 
-    async def finish(
-        self, function: Callable[..., Coroutine[Any, Any, Result]], *args: Any, characters: int, **options: Any
-    ) -> Result:
-        """Like `run`, for an async function that never suspends, as is true of many in SGLang."""
-        return await self.run(finished, function, *args, characters=characters, **options)
-
     def close(self) -> None:
         self._pool.shutdown(wait=False, cancel_futures=True)
 

@@ -20,7 +20,7 @@ from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.core.context_limits import ContextLimits  # noqa: E402
-from sglang_kevlar.server import messages_key  # noqa: E402
+from sglang_kevlar.server import messages_key, middleware  # noqa: E402
 from sglang_kevlar.server.admin_mixin import AdminMixin  # noqa: E402
 from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
 from sglang_kevlar.server.endpoints import first_success, install, patch_server_info, remove_routes  # noqa: E402
@@ -192,7 +192,7 @@ async def test_the_messages_api_accepts_the_key_as_x_api_key(path: str, headers:
 
     app = serve(Source(), api_key="user")
     app.post(path)(respond)
-    messages_key.install(app, "user")
+    middleware.add_outermost(app, messages_key.MessagesKey, "user")
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
         assert (await client.post(path, headers=headers)).status_code == expected
 

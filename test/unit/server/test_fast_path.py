@@ -28,6 +28,7 @@ from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
 from sglang_kevlar.server import fast_path_hooks
 from sglang_kevlar.server.fast_path import ClientConnections, FastPathWriter, synced_state
+from sglang_kevlar.server.middleware import add_outermost
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.weights.policy_versions import VersionConstraint
@@ -93,7 +94,7 @@ def served() -> Iterator[tuple[str, Manager]]:
     manager = Manager()
     with serving(manager, ResumableStreams(0, 1 << 20)) as app:
         build = app.build_middleware_stack
-        ClientConnections.install(app, keep_alive_s=0)
+        add_outermost(app, ClientConnections, 0)
         fast_path_hooks.install()
         # SGLang's lifespan would need the whole server.
         server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="error", lifespan="off", http="httptools"))

@@ -12,7 +12,7 @@ import pytest
 
 from kevlar_testing.event_loops import run_with_io
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer, TokenizerThreads
+from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer, TokenizerThreads, finished
 
 pytestmark = pytest.mark.gate
 
@@ -128,7 +128,7 @@ def test_context_variables_and_errors_cross_the_thread_boundary() -> None:
         with pytest.raises(ValueError, match="of the caller"):
             await threads.run(fail, characters=1)
         with pytest.raises(RuntimeError, match="suspended, so it cannot run in a thread"):
-            await threads.finish(waits, characters=1)
+            await threads.run(finished, waits, characters=1)
 
     run(threads, test)
 

@@ -28,7 +28,6 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
-from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.step_times import hardware_name
 from sglang_kevlar.router.workers.addresses import wait_for_exit, wait_for_other_server
 from sglang_kevlar.router.workers.admin_key import admin_key_of
@@ -281,9 +280,7 @@ class ExternalWorkers(GroupSource):
         ranks = DpRankChoice(facts.ranks, self._args) if self._args.dp_aware and facts.ranks > 1 else None
         state = self._states[g.id] = _EpochState(facts, http, WorkerSilence(self._args), ranks)
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
-        began, rules = clock.monotonic(), QueueRules.from_flags(facts.info, facts.ranks)
-        limits = facts.places, rules, facts.limits, facts.info
-        self.act(self.table.answers(g, facts.capacity, began, facts.worker_type, *limits))
+        self.act(self.table.answers(g, facts, began := clock.monotonic()))
         lifecycle = g.lifecycle
         detectors = (
             wait_for_exit(http, idle),

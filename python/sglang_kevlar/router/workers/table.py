@@ -6,20 +6,19 @@ comes back at the same address begins a new epoch. This module must stay importa
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from itertools import count
-from typing import Any
 
 import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.failure_detection import Loss
-from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup, WorkerType
-from sglang_kevlar.core.group_limits import UNLIMITED, GroupLimits
+from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup
+from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.group_messages import QUEUE_RULES, REQUEST_PLACES, cache_info
 from sglang_kevlar.core.membership import Event, GroupTable
 from sglang_kevlar.core.queue_rules import QueueRules
+from sglang_kevlar.router.workers.server_info import ServerFacts
 
 #: At this limit, a new worker evicts the one that has been unreachable for longest.
 MAX_WORKERS = 1024
@@ -102,23 +101,14 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         self._epochs[g.id] = g.epoch
         return events
 
-    def answers(
-        self,
-        g: ExternalWorker,
-        capacity: int,
-        now: float,
-        worker_type: WorkerType = "",
-        places: int = 0,
-        rules: QueueRules | None = None,
-        limits: GroupLimits = UNLIMITED,
-        flags: Mapping[str, Any] | None = None,
-    ) -> list[Event]:
-        """Begin an epoch for a worker that passed its probe. ``capacity``, ``places``: see `ServerFacts`."""
-        g.role, g.worker_type = "active", worker_type
+    def answers(self, g: ExternalWorker, facts: ServerFacts, now: float) -> list[Event]:
+        """Begin an epoch for a worker that passed its probe."""
+        g.role, g.worker_type = "active", facts.worker_type
         g.unreachable_since, g.unfit, g.needs_token_check = None, "", False
-        info: dict[str, object] = {} if limits == UNLIMITED else limits._asdict()
-        info |= {"max_total_num_tokens": capacity, REQUEST_PLACES: places, QUEUE_RULES: [*(rules or ())]}
-        return self.begins(g, info | cache_info(flags or {}), now)
+        rules = QueueRules.from_flags(facts.info, facts.ranks)
+        info: dict[str, object] = {} if facts.limits == UNLIMITED else facts.limits._asdict()
+        info |= {"max_total_num_tokens": facts.capacity, REQUEST_PLACES: facts.places, QUEUE_RULES: [*rules]}
+        return self.begins(g, info | cache_info(facts.info), now)
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
         """Record that the worker is unreachable."""

@@ -128,7 +128,7 @@ def why_not_recorded(request: HttpRequest, size: int) -> str | None:
     return f"it is larger than {MAX_RECORD_BYTES >> 20} MiB" if size > MAX_RECORD_BYTES else None
 
 
-def size_of(record: Record) -> int:
+def size_of(record: PeerMessage) -> int:
     """The approximate memory use of a record in bytes."""
     if isinstance(record, OpenedMessage):
         request = record.request

@@ -45,8 +45,6 @@ LOST_PEER_TIMEOUT_S = 10.0
 
 #: A peer that joins receives all records, up to 128 MiB. About this much is sent per event loop iteration.
 FLUSH_BUDGET_BYTES = 4 << 20
-#: Estimated size of a message that carries neither an output nor a request.
-SMALL_MESSAGE_BYTES = 128
 
 
 class PeerRecords:
@@ -235,7 +233,7 @@ def _count_within_budget(messages: list[PeerMessage]) -> int:
     for count, message in enumerate(messages):
         if size > FLUSH_BUDGET_BYTES:
             return count
-        size += size_of(message) if isinstance(message, OpenedMessage | YieldedMessage) else SMALL_MESSAGE_BYTES
+        size += size_of(message)
     return len(messages)
 
 

@@ -5,6 +5,6 @@ frontend, and `forwarding` sends on the requests that a different frontend must 
 the worker groups. It notifies the others (`siblings`), which apply the changes to their own state (`follower`).
 
 The frontends communicate over Unix sockets in the run directory. They call each other's methods (`calls`,
-`call_table`), forward client requests (`ports`), and replicate the records of resumable streams, as frontends on
+`call_table`), forward client requests (`forwarding`), and replicate the records of resumable streams, as frontends on
 different hosts do (`streams.peers`).
 """

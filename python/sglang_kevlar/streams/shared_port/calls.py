@@ -4,7 +4,7 @@ A connection carries one call of `shared_port.call_table`: a request and a reply
 the method returns an asynchronous context manager, the callee replies once inside it, and again after leaving it. It
 leaves when the caller says so or crashes.
 
-The calls do not use the private HTTP socket (`shared_port.ports`). That socket opens only after the application has
+The calls do not use the private HTTP socket (`Paths.passed_on`). That socket opens only after the application has
 started, whereas frontends call each other during their start. It also receives forwarded client requests, which must
 never reach a call. And an HTTP client reports a stalled frontend as unreachable (see `connect`).
 """

@@ -19,13 +19,12 @@ from sglang.srt.utils.auth import AuthLevel
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.core.failure import Failure, RefusedError
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, RefusedError
 from sglang_kevlar.server.body_limit import BodyBudget, again, pieces
 from sglang_kevlar.server.endpoints import HEALTH_ROUTES
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
-from sglang_kevlar.streams.peers.forward import UnreachableError, relay
-from sglang_kevlar.streams.shared_port.ports import FORWARDED_BY_SIBLING, address_of
+from sglang_kevlar.streams.peers.forward import UNIX, UnreachableError, relay
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import http_api
 
@@ -43,7 +42,8 @@ _ANY = (*HEALTH_ROUTES, FRONTEND_READY)
 _RESPONSES = "/v1/responses"
 #: occurs in the body of every request that belongs to a session
 _SESSION_MARKER = b'"session_params"'
-RETRY_AFTER_S = 5
+#: key in the ASGI scope of a request that another frontend has forwarded
+FORWARDED_BY_SIBLING = "kevlar.passed_on"
 
 
 Json: TypeAlias = dict[str, Any]
@@ -171,23 +171,21 @@ class Forwarding:
             return
         target = self._routes.of(scope["path"].removeprefix(scope.get("root_path", "")))
         first, forwarded = self._others.is_first, FORWARDED_BY_SIBLING in scope
-        if target == "here":
-            if not first and not forwarded and scope["method"] == "POST" and os.path.exists(self._sessions):
+        if forwarded and target in ("here", "any", "all", "status"):
+            await self._app(scope, receive, send)
+        elif target == "here":
+            if not first and scope["method"] == "POST" and os.path.exists(self._sessions):
                 await self._route_by_session(scope, receive, send)
             else:
                 await self._app(scope, receive, send)
-        elif target == "any" and not forwarded:
-            await self._at_any(scope, receive, send)
         elif target == "any":
-            await self._app(scope, receive, send)
+            await self._at_any(scope, receive, send)
         elif target == "all":
-            await self._at_all(scope, receive, send, forwarded)
-        elif target == "status":
-            await self._merge_all(scope, receive, send, forwarded)
+            await self._at_all(scope, receive, send)
+        elif target == "status" or (target == "history" and first):
+            await self._merge_all(scope, receive, send)
         elif not first:
             await self._at_first(scope, pieces(receive), receive, send)
-        elif target == "history":
-            await self._merge_all(scope, receive, send, forwarded=False)
         else:
             await self._app(scope, receive, self._send_after_catch_up(send))
 
@@ -213,7 +211,7 @@ class Forwarding:
 
     async def _at_first(self, scope: Scope, body: bytes | AsyncIterator[bytes], receive: Receive, send: Send) -> None:
         try:
-            response = await self._others.forwarder.ask(address_of(self._others.first.passed_on), scope, body)
+            response = await self._others.forwarder.ask(UNIX + self._others.first.passed_on, scope, body)
         except UnreachableError as problem:
             message = f"the first frontend, which handles this request, is restarting; try again ({problem})"
             failure = Failure(503, message, "no_group", RETRY_AFTER_S)
@@ -242,10 +240,7 @@ class Forwarding:
         await self._app(scope, receive, keep)
         return messages
 
-    async def _at_all(self, scope: Scope, receive: Receive, send: Send, forwarded: bool) -> None:
-        if forwarded:
-            await self._app(scope, receive, send)
-            return
+    async def _at_all(self, scope: Scope, receive: Receive, send: Send) -> None:
         body = bytearray()
 
         async def read() -> Message:
@@ -259,11 +254,11 @@ class Forwarding:
         for message in messages:
             await send(message)
 
-    async def _merge_all(self, scope: Scope, receive: Receive, send: Send, forwarded: bool) -> None:
+    async def _merge_all(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the merged response of all frontends. The application checks the API key and supplies this frontend's
         part."""
         messages = await self._local_response(scope, receive)
-        if forwarded or not messages or messages[0].get("status") != 200:
+        if not messages or messages[0].get("status") != 200:
             for message in messages:
                 await send(message)
             return
@@ -286,13 +281,3 @@ def _after(scope: Scope, response: Mapping[str, Any]) -> int:
     if query.get("instance") != response["instance"] or not after.isdigit():
         return -1
     return min(int(after), sys.maxsize)  # msgpack's integers have 64 bits
-
-
-def install(app: Any, others: SiblingFrontends, sessions: str, stores_responses: bool, max_bytes: int) -> None:
-    """Add the middleware as the outermost one. Call it once the application has all its routes.
-
-    ``max_bytes``: the size limit of one request body.
-    """
-    build = app.build_middleware_stack
-    routes = RouteTable(app.router.routes, stores_responses)
-    app.build_middleware_stack = lambda: Forwarding(build(), others, routes, sessions, BodyBudget(max_bytes))

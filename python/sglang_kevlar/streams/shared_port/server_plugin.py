@@ -9,12 +9,14 @@ from fastapi import FastAPI
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.server.admin_port import MARK, ExtraPort
+from sglang_kevlar.server.body_limit import BodyBudget
+from sglang_kevlar.server.middleware import add_outermost
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service, Siblings
-from sglang_kevlar.streams.shared_port import forwarding
 from sglang_kevlar.streams.shared_port.follower import Follower
+from sglang_kevlar.streams.shared_port.forwarding import FORWARDED_BY_SIBLING, Forwarding, RouteTable
 from sglang_kevlar.streams.shared_port.metrics import SharedMetrics
 from sglang_kevlar.streams.shared_port.poison import FileTrialLock, PoisonBroadcast
-from sglang_kevlar.streams.shared_port.ports import PrivatePort
 from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.weights.server_plugin import WeightsPlugin
 
@@ -45,11 +47,15 @@ class SharedPortPlugin(ServerPlugin):
         return self._others
 
     def wrap_app(self, app: FastAPI) -> None:
-        max_bytes = self._plan.kevlar.max_payload_size
-        forwarding.install(app, self._others, self._paths.sessions, self._stores_responses, max_bytes)
+        routes = RouteTable(app.router.routes, self._stores_responses)
+        bodies = BodyBudget(self._plan.kevlar.max_payload_size)
+        add_outermost(app, Forwarding, self._others, routes, self._paths.sessions, bodies)
 
     def listeners(self, app: FastAPI) -> Sequence[Service]:
-        return [PrivatePort(app, self._paths.passed_on)]
+        """The private socket for forwarded requests. They count as admin requests: the forwarding frontend has already
+        checked whether the client's port allows admin routes."""
+        marks = [MARK, FORWARDED_BY_SIBLING]
+        return [ExtraPort(app, marks, None, uds=self._paths.passed_on, log_level="error", access_log=False)]
 
     async def start(self) -> None:
         await self._others.start()

@@ -19,10 +19,10 @@ from starlette.types import Scope
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.streams.peers.forward import Forwarder, UnreachableError
+from sglang_kevlar.server.endpoints import first_success
+from sglang_kevlar.streams.peers.forward import UNIX, Forwarder, UnreachableError
 from sglang_kevlar.streams.shared_port.call_table import CALLS
 from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
-from sglang_kevlar.streams.shared_port.ports import address_of
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.rolling_plan import InUse
@@ -112,29 +112,22 @@ class SiblingFrontends:
 
     async def repeat(self, scope: Scope, body: bytes) -> None:
         """Send a client's request to all other frontends, and wait for their responses."""
-        await asyncio.gather(*(self._status_of(paths, scope, body) for paths in self._others.values()))
+        await asyncio.gather(*(self._succeeds(paths, scope, body) for paths in self._others.values()))
 
     async def any_succeeds(self, scope: Scope) -> bool:
         """Whether any other frontend responds to this bodiless request with 200."""
-        probes = [asyncio.ensure_future(self._status_of(paths, scope, b"")) for paths in self._others.values()]
-        try:
-            for status in asyncio.as_completed(probes):
-                if await status == 200:
-                    return True  # without waiting for a stalled frontend
-            return False
-        finally:
-            for probe in probes:
-                probe.cancel()
+        probes = {number: self._succeeds(paths, scope, b"") for number, paths in self._others.items()}
+        return any((await first_success(probes, RESPONSE_TIMEOUT_S)).values())
 
-    async def _status_of(self, paths: Paths, scope: Scope, body: bytes) -> int:
-        """Forward a client's request to another frontend. Returns the HTTP status, or 0 if there is no response."""
+    async def _succeeds(self, paths: Paths, scope: Scope, body: bytes) -> bool:
+        """Forward a client's request to another frontend. Returns whether that responds with 200."""
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                response = await self.forwarder.ask(address_of(paths.passed_on), scope, body)
+                response = await self.forwarder.ask(UNIX + paths.passed_on, scope, body)
         except (UnreachableError, TimeoutError):
-            return 0
+            return False
         response.release()
-        return response.status
+        return response.status == 200
 
     def frontends_status(self, seen: Mapping[int, Any]) -> list[dict[str, Any]]:
         """The field ``frontends`` of /kevlar/status. ``seen``: the other frontends that have responded."""

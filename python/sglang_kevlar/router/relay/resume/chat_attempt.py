@@ -53,7 +53,6 @@ class ResumedChoice:
             key: (JsonReplayFilter if key[0] in json_kinds else ReplayFilter)("".join(parts))
             for key, parts in texts.items()
         }
-        self._in_calls = False
         self._logprob_tokens = deque(delivered.logprob_tokens_after(kept))
 
     @property
