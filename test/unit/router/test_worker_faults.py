@@ -111,10 +111,12 @@ def fleet(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(source, "FAST_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(attempt, "PRESUMED_PREFILL_S", 0.1)
-    monkeypatch.setattr(worker_channel, "READINESS_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(worker_channel, "READINESS_TIMEOUT_S", 0.5)
 
     @asynccontextmanager
     async def start(count: int = 2, info: dict[str, Any] | None = None, **flags: Any) -> AsyncIterator[Fleet]:
+        # A poll that times out makes a healthy worker suspect, which changes the routing.
+        monkeypatch.setattr(source, "POLL_TIMEOUT_S", 0.2 if "lease" in flags else FLAGS["lease"])
         async with AsyncExitStack() as stack:
             workers = [await StandIn(info=info or {}).start() for _ in range(count)]
             for worker in workers:
@@ -242,8 +244,7 @@ async def test_fault_on_every_worker_ends_the_request_within_its_budget(
         for worker in ours.workers:
             fault(worker)
         assert (await ours.ask(stream)).status == status and sum(ours.tries) == tries
-        await eventually(lambda: ours.serving == [0, 1, 2])  # a slow poll makes a worker suspect for a moment
-        assert not ours.failovers, "nothing shows that a worker is to blame"
+        assert ours.serving == [0, 1, 2] and not ours.failovers, "nothing shows that a worker is to blame"
 
 
 @streamed_or_not
@@ -273,8 +274,9 @@ async def test_resend_to_the_only_worker_avoids_the_id_that_the_worker_still_has
 
 
 @pytest.mark.parametrize("stream", [pytest.param(True, marks=pytest.mark.slow), False])
-async def test_poison_request_crashes_two_workers_that_linger(fleet, stream: bool) -> None:
+async def test_poison_request_crashes_two_workers_that_linger(fleet, monkeypatch, stream: bool) -> None:
     async with fleet(5, **SHORT_LEASE) as ours:
+        monkeypatch.setattr(attempt, "PRESUMED_PREFILL_S", 0.5)  # after the crash, and before the lease expires
         for worker in ours.workers:
             worker.poison, worker.lingers_s = lambda body: True, 1.0
         assert "one after the other" in (await ours.ask(stream)).message and sum(ours.tries) == 2
@@ -287,6 +289,7 @@ async def test_outage_of_all_workers_is_blamed_on_no_request(fleet, monkeypatch,
 
     async def lose_in_order(workers: source.ExternalWorkers, worker: Any) -> Any:
         loss = await poll_until_lost(workers, worker)
+        workers.act(workers.table.suspect(worker, loss.cause))  # slow polls may find the loss before any suspicion
         await may_be_lost[worker.id].wait()
         return loss
 

@@ -66,6 +66,8 @@ FULL_KV_SHARE = 0.6
 POLL_INTERVAL_S = 1.0
 #: Interval between two polls of an unresponsive worker.
 FAST_POLL_INTERVAL_S = 0.1
+#: A worker that takes longer to respond to a poll is suspect.
+POLL_TIMEOUT_S = 1.0
 #: Prompt tokens that a worker prefills in one batch (SGLang's --max-prefill-tokens).
 PREFILL_BATCH_TOKENS = 16_384
 #: SGLang tokenizes a prompt on its event loop, before it checks the length. This is added to --lease for each million
@@ -349,7 +351,7 @@ class ExternalWorkers(GroupSource):
     async def _why_silent(self, g: ExternalWorker) -> str:
         """Empty if the worker's HTTP server responds. The response also updates the worker's weight version."""
         try:
-            status, model_info = await self._states[g.id].http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S)
+            status, model_info = await self._states[g.id].http.ask(*_LIVENESS_PATHS, seconds=POLL_TIMEOUT_S)
         except OSError as error:
             return f"{g.url} does not respond: {type(error).__name__} {error}"
         if status >= 500:
@@ -379,7 +381,7 @@ class ExternalWorkers(GroupSource):
         mine = channel.running
         if responds:
             try:
-                _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_INTERVAL_S)
+                _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_TIMEOUT_S)
                 channel.set_loads(content["loads"])
                 device = content.get("accelerator") or channel.place.host
                 g.lifecycle.hardware = g.lifecycle.hardware or hardware_name(device, channel.server.info)
@@ -411,7 +413,7 @@ async def _is_still_alive(lifecycle: GroupLifecycle, http: WorkerHttp) -> bool:
     """Whether the worker is alive after a connection to it broke. Waits until it responds or its epoch ends."""
     while lifecycle.is_ready:
         with suppress(OSError):
-            if (await http.ask(*_LIVENESS_PATHS, seconds=POLL_INTERVAL_S))[0] < 500:
+            if (await http.ask(*_LIVENESS_PATHS, seconds=POLL_TIMEOUT_S))[0] < 500:
                 break
         await asyncio.sleep(FAST_POLL_INTERVAL_S)
     return lifecycle.is_ready
@@ -476,7 +478,7 @@ async def _poll_readiness(worker: _EpochState) -> NoReturn:
     while True:
         await asyncio.sleep(POLL_INTERVAL_S)
         with suppress(OSError):
-            status, _ = await worker.http.ask("/ready", seconds=POLL_INTERVAL_S)  # older releases lack this route
+            status, _ = await worker.http.ask("/ready", seconds=POLL_TIMEOUT_S)  # older releases lack this route
             if status == 503 and worker.paused_since is None and await _is_paused(worker.http):
                 worker.paused_since, worker.unready = clock.monotonic(), f"{worker.http.url} is paused"
             if status != 503 or await _is_healthy(worker.http):
