@@ -46,6 +46,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.now
 
+    async def shutdown_default_executor(self, *_: object) -> None:
+        """asyncio would wait for a helper thread, which looks like a deadlock. The executor has never run a job."""
+
     def _skip(self, timeout: float | None) -> list[Any]:
         if self._has_tried_io:  # a background task or a library may have swallowed the first failure
             self._refuse_io()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -51,6 +52,14 @@ def test_io_is_refused_in_virtual_time_and_works_on_the_other_loop(use):
 def test_a_deadlock_in_virtual_time_fails_at_once():
     with pytest.raises(RuntimeError, match="deadlock"):
         run_virtual(asyncio.Event().wait())
+
+
+async def test_a_default_executor_that_is_slow_to_shut_down_is_no_deadlock():
+    class SlowExecutor(ThreadPoolExecutor):
+        def shutdown(self, wait=True, **_):
+            time.sleep(0.1 if wait else 0)
+
+    asyncio.get_running_loop().set_default_executor(SlowExecutor())
 
 
 @pytest.mark.io
