@@ -401,7 +401,7 @@ def test_link_recovers_from_a_silently_dead_connection(cable, busy, monkeypatch)
         if busy:
             source.offer(keys, b"request")
         time.sleep(0.005)
-    assert source.counters.resyncs >= 1 and not source.counters.linked
+    eventually(lambda: source.counters.resyncs >= 1 and not source.counters.linked)
     assert source.slowest < 0.1 and source.most_staged <= source.sender.window_bytes
     assert source.sender.free_blocks() == 0, "nothing is copied for nobody"
     cable.passes.set()

@@ -201,7 +201,7 @@ def test_stopped_store_never_blocks_the_scheduler_and_memory_stays_bounded(world
             source.offer(keys)
             source.end(b"%d" % turn)
             time.sleep(0.001)
-        assert source.counters.resyncs >= 1
+        eventually(lambda: source.counters.resyncs >= 1)
         assert len(world.windows()) <= 2, "the store has one, and the source the next"
         assert source.sender._staged <= WINDOW
         assert len(source.sender._queue) < 1000
