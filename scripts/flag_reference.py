@@ -29,14 +29,14 @@ _INTRODUCTION = """# Flags
 
 `python scripts/flag_reference.py` generates this page from the commands' parsers, so it matches their help.
 `--help` of a server, router or worker group shows the common flags, and `--help-all` the rest.
-[Run a server](../guides/run-a-server.md) shows how to use the flags.
+The guide [Run a server](../guides/run-a-server.md) shows how to use the flags.
 The YAML file of `--config` can contain the flags of both SGLang and SGLang-Kevlar.
 
 A *worker group* is one replica of the model, and a *rank* is one of its scheduler processes. The *frontend* is the
 process that serves the HTTP API and routes requests. An *external worker* is an unmodified SGLang server that a
 frontend routes to. Flags that begin with `--shadow` configure KV cache replication. `--stock` runs SGLang's own server
 instead of ours, without failover.
-[Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the other names.
+The page [Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the other names.
 """
 
 
