@@ -7,6 +7,7 @@ import asyncio
 import pytest
 import uvloop
 
+from kevlar_testing.event_loops import MAX_ITERATION_S
 from kevlar_testing.fakes.served_app import serving
 from sglang_kevlar.server import connections
 
@@ -56,7 +57,8 @@ def test_a_burst_of_requests_is_read_over_several_loop_iterations(new_event_loop
 
 @pytest.mark.io
 async def test_a_deferred_request_is_read_in_full_and_its_connection_stays_open(monkeypatch) -> None:
-    async with serving(echo, timeout_keep_alive=0.05) as port:
+    keep_alive_s = 30 * MAX_ITERATION_S  # the second request arrives within a few iterations, however slow they are
+    async with serving(echo, timeout_keep_alive=keep_alive_s) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(REQUEST + b"1234")
         assert await answer(reader) == b"1234"
@@ -66,7 +68,7 @@ async def test_a_deferred_request_is_read_in_full_and_its_connection_stays_open(
         while not waiting:
             await asyncio.sleep(0.001)
         writer.write(b"78")
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(2 * keep_alive_s)
         waiting.pop()()
         assert await answer(reader) == b"5678"
         monkeypatch.undo()

@@ -91,13 +91,14 @@ def test_a_thread_sees_sglangs_later_changes_to_the_tokenizer(tokenizer: Any) ->
 
 def test_a_slow_tokenizer_does_not_block_the_event_loop() -> None:
     """A slow tokenizer is Python code that holds the GIL, but the event loop still gets to run."""
-    turned = threading.Event()
+    began, turned = threading.Event(), threading.Event()
 
     class Slow:
         def __call__(self, text: str) -> dict[str, list[int]]:
             ids: list[int] = []
             while not turned.is_set():
                 ids = [ord(character) for character in text]
+                began.set()
             return {"input_ids": ids}
 
     threads = TokenizerThreads(Slow())
@@ -105,6 +106,8 @@ def test_a_slow_tokenizer_does_not_block_the_event_loop() -> None:
 
     async def test() -> None:
         task = asyncio.create_task(threads.run(manager.encode, TEXT, characters=1))
+        while not began.is_set():
+            await asyncio.sleep(0.001)
         for _ in range(20):
             await asyncio.sleep(0.001)
         turned.set()
