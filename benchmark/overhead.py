@@ -22,6 +22,7 @@ import numpy as np
 import psutil
 
 import report
+import servers
 from compare import describe_overruns
 from experiment.outage import saturated_throughput
 from experiment.systems import Deployment, SglangRouter
@@ -188,6 +189,7 @@ def run(args: argparse.Namespace, logs: Path) -> None:
     names = [BASELINE, *args.setups, *(f"{OURS} {flags}" for flags in args.variant)]
     if args.paced:
         os.environ.update({pacing.VARIABLE: args.paced, pacing.REPORT_VARIABLE: str(logs)})
+        servers.start_process = servers.start_or_fork  # most of a start is imports
     results: dict[str, list[Figures]] = defaultdict(list)
     with report.keeping("frontend-cost", args, results) as machine:
         for start in range(args.starts):
