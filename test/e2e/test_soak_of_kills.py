@@ -83,13 +83,15 @@ def growth(values: list[float]) -> float:
     return round(statistics.median(values[-10:]) - statistics.median(values[middle - 10 : middle]), 1)
 
 
+@pytest.mark.parametrize("groups", [1, 2])
 @pytest.mark.parametrize("kills", KILLS)
 def test_server_loses_no_request_and_does_not_grow(
-    models: Path, tmp_path_factory: pytest.TempPathFactory, kills: int
+    models: Path, tmp_path_factory: pytest.TempPathFactory, kills: int, groups: int
 ) -> None:
     directory = tmp_path_factory.mktemp("soak")
     run_dir, chance = directory / "run", random.Random(2)
-    with Server(models / "llama-f32", directory / "log", "--run-dir", str(run_dir), "--enable-metrics") as server:
+    flags = "--run-dir", str(run_dir), "--enable-metrics"
+    with Server(models / "llama-f32", directory / "log", *flags, groups=groups) as server:
         processes = {"launcher": server.process.pid, "frontend": server.frontend_pid()}
         processes |= {f"supervisor {group}": server.pid(group, "supervisor") for group in range(server.groups)}
 
