@@ -65,10 +65,13 @@ class Setup:
         is_ours = name.startswith(OURS)
         #: of the processes that `ROLES` does not name
         self._other_role = "launcher and supervisors" if is_ours else FRONTENDS
-        with self._adopting():
-            self.system: System = (
-                Kevlar(deployment, *shlex.split(name)[1:]) if is_ours else SglangRouter(deployment, router)
-            )
+        self.system: System
+        if is_ours:
+            with self._adopting():
+                self.system = Kevlar(deployment, *shlex.split(name)[1:])
+        else:
+            self.system = routed = SglangRouter(deployment, router)
+            self._launchers |= {psutil.Process(worker.pid) for worker in routed.workers}  # a forked one is no child
 
     def wait_ready(self) -> None:
         with self._adopting():  # the router starts last

@@ -182,6 +182,10 @@ class RestartedSglang(System):
         self._hung_at: float | None = None
         self.url = self._worker.url
 
+    @property
+    def pid(self) -> int:
+        return self._worker.server.process.pid
+
     def wait_ready(self) -> None:
         # Wait for the first start alone: a server that exits before the kill has a wrong flag or too little memory.
         self._first_server.wait_ready(self._timeout_s)
