@@ -35,7 +35,7 @@ from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
 
-CASES = [scored(length, 120, length) for length in (700, 1037, 1600)]
+CASES = [scored(length, 200, length) for length in (700, 1037, 1600)]
 PROMPT_TOKENS = 800
 slow = pytest.mark.slow
 
