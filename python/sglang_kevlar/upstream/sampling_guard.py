@@ -65,7 +65,7 @@ def check_parameters(req: Req) -> None:
 def guard(logits: torch.Tensor) -> torch.Tensor | None:
     """Make every row safe to sample. Returns a marker for each row that had no valid token, and 0 for the others.
 
-    The result has the shape (rows, 1). On a CPU it is None if all rows are valid; on a GPU that test would need a sync.
+    The result has the shape (rows, 1). On a CPU, None stands for all zeros; on a GPU that test would need a sync.
     """
     if has_kernels(logits.device.type) and logits.dim() == 2 and logits.stride(1) == 1 and logits.numel():
         return kernels().guard(logits)
@@ -74,7 +74,7 @@ def guard(logits: torch.Tensor) -> torch.Tensor | None:
 
 def guard_with_torch(logits: torch.Tensor) -> torch.Tensor | None:
     peak = logits.amax(dim=-1, keepdim=True)
-    if logits.device.type == "cpu" and all(abs(each) < MAX_ABS_LOGIT for each in peak.flatten().tolist()):
+    if logits.device.type == "cpu" and sum(map(abs, peak.flatten().tolist())) < MAX_ABS_LOGIT:
         return None
     possible = peak.abs() < MAX_ABS_LOGIT  # also false for NaN
     logits.masked_fill_(~possible, 0.0)
