@@ -145,10 +145,13 @@ def test_request_that_no_frontend_has_is_not_found():
     play(script, "abc")
 
 
-def test_expiry_reason_comes_from_the_frontend_that_had_the_stream():
+@pytest.mark.parametrize("is_news_late", [False, True])
+def test_expiry_reason_comes_from_the_frontend_that_had_the_stream(is_news_late):
     async def script(c: Cluster) -> None:
         say(c, "a", "one", None)
         rid = (await c.answer("a")).headers["x-kevlar-request-id"]
+        if is_news_late:
+            c["a"].records._publish = lambda message: 0  # so the peer still takes "a" for the owner
         c["a"].runs.requests.retention = 0.0
         await eventually(lambda: not len(c["a"].runs.requests))
         for answer in (await c.client.get(f"{c['a'].url}/kevlar/requests/{rid}"), await c.answer("a")):

@@ -145,9 +145,10 @@ class PeerTakeover:
         # If the client read that event from another frontend, the local run may have generated different output.
         if isinstance(here, Run) and (here.lineage is None or last_event is None or here.lineage.shares(last_event)):
             return here
-        # A request is forwarded at most once, which rules out loops.
-        forwarded = any(name == FORWARDED.encode() for name, _ in scope["headers"])
-        search = _Search(identity, rid, principal, last_event, begun, forwarded)
+        # A request is forwarded at most once, which rules out loops. Its sender cannot resume it, even if the records
+        # here still say so: the news of an expiry may arrive later than the request.
+        senders = {value.decode("latin-1") for name, value in scope["headers"] if name == FORWARDED.encode()}
+        search = _Search(identity, rid, principal, last_event, begun, forwarded=bool(senders), asked=senders)
         found = await self._search(search, partial(self._forward, scope=scope, body=body, receive=receive, send=send))
         if not isinstance(found, tuple):
             return found
@@ -179,9 +180,10 @@ class PeerTakeover:
                 search.on_refusal(await forward(names))
             except UnreachableError as problem:
                 return 503, f"a frontend that may have this request is unreachable ({problem})"
-            if not isinstance(where, Remote):
+            if isinstance(where, Remote):
+                search.asked.add(where.name)
+            elif not isinstance(search.next_in(self.records.directory), Local):  # unless adopted here meanwhile
                 return search.unsure or _refusal(where)
-            search.asked.add(where.name)
 
     async def _forward(
         self, names: list[str], scope: Scope, body: bytes, receive: Receive, send: Send
