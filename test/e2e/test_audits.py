@@ -34,6 +34,7 @@ from kevlar_testing.e2e.token_requests import tokens, wait_linked
 from kevlar_testing.plugins import lockstep
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
+from sglang_kevlar.integrity.candidates import CACHED_PROBE_TOKENS
 from sglang_kevlar.integrity.kv_audit import PIECE_TOKENS
 
 pytestmark = pytest.mark.gate
@@ -95,11 +96,14 @@ def test_noise_in_a_shared_prefix_is_repaired_with_default_flags(models: Path, t
 def test_a_long_context_is_recomputed_in_pieces_that_build_on_each_other(models: Path, tmp_path: Path, model) -> None:
     length = 6 * PIECE_TOKENS + 100
     with Server(models / model, tmp_path / "log", groups=1) as server:
-        generate(server.url, [tokens(length, 1)], 0, 2, return_logprob=False)
+        # SGLang keeps a sliding window only where a request has ended, and the probe begins before the context's end.
+        prompt = tokens(length, 1)
+        for end in (length - 2 * CACHED_PROBE_TOKENS, length):
+            generate(server.url, [prompt[:end]], 0, 2, return_logprob=False)
         assert ("kv", "healthy") in {(row["kind"], row["result"]) for row in audit(server)}
         prefills = [int(each) for each in re.findall(r"#new-token: (\d+)", server.log.read_text())]
         of_audit = prefills[prefills.index(max(prefills)) + 1 :]
-        assert max(prefills) >= length and sum(of_audit) >= length and max(of_audit) <= 2 * PIECE_TOKENS, of_audit
+        assert sum(of_audit) >= length and max(of_audit) <= 2 * PIECE_TOKENS, of_audit
 
 
 @pytest.fixture(scope="module")
