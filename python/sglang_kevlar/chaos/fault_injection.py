@@ -67,7 +67,9 @@ def _corrupt_kv(allocator: Any, fill: str) -> None:
             by_page.view(torch.uint8)[allocated] = 0xFF
         else:
             values = by_page[allocated].float()
-            by_page[allocated] = (torch.randn_like(values) * values.std()).to(buffer.dtype)
+            # Not the global generator: the ranks of a replica sample the same tokens only while theirs are in step.
+            noise = torch.randn(values.shape, generator=torch.Generator()).to(values.device)
+            by_page[allocated] = (noise * values.std()).to(buffer.dtype)
 
 
 def _corrupt_weights(model: Any) -> None:
