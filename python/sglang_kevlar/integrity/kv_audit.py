@@ -9,8 +9,8 @@ from sglang_kevlar.integrity.candidates import CACHED_PROBE_TOKENS, Context
 from sglang_kevlar.integrity.probe import Ask, InconclusiveError, Probe
 from sglang_kevlar.integrity.scores import HealthyLevel, Scores, difference
 
-#: The most that one probe of a routine audit recomputes. A prefill stalls the running streams, and on a GPU one of
-#: this size takes about as long as a decode step. It is a multiple of the page sizes and of the checkpoint intervals.
+#: A routine audit recomputes its context in pieces of this size, because a prefill stalls the running streams. On a
+#: GPU a piece should take about as long as a decode step, which is an estimate. A multiple of the usual page sizes.
 PIECE_TOKENS = 256
 
 
