@@ -48,8 +48,9 @@ BASELINE = "SGLang behind sglang-router"
 PROMPT_TOKENS, OUTPUT_TOKENS = 32, 32
 #: These fit into the pool of three stages. A pipeline whose pool runs out aborts requests, in SGLang itself too.
 PLACES = 24
-#: enough to keep all replicas saturated for several batches
-BURST_REQUESTS = 160
+#: The batches of each replica in a measurement of saturated throughput. In a few batches, that throughput varies by
+#: several percent with the number of prefills that happen to share a forward pass.
+SATURATING_BATCHES, QUICK_BATCHES = 12, 3
 TIMEOUT_S = 900.0
 #: With less idle CPU at saturation, the run would measure this machine and not the simulated GPUs. It then begins again
 #: at a pace that is slower by the factor, as long as the slowdown stays within its limit.
@@ -122,10 +123,10 @@ def workload(seed: int, requests: int, duration_s: float) -> Workload:
     return shared_prefix_workload(chance, requests=requests, duration_s=duration_s, prefixes=1, prefix_len=0, **lengths)
 
 
-def capacity(url: str, seed: int) -> tuple[float, float]:
+def capacity(url: str, seed: int, requests: int) -> tuple[float, float]:
     """The saturated tokens per second, and the share of the CPU that was idle meanwhile."""
     psutil.cpu_percent()
-    streams = asyncio.run(run_in_batches(url, workload(seed, BURST_REQUESTS, 0).specs, BURST_REQUESTS, TIMEOUT_S))
+    streams = asyncio.run(run_in_batches(url, workload(seed, requests, 0).specs, requests, TIMEOUT_S))
     return saturated_throughput(streams), 1 - psutil.cpu_percent() / 100
 
 
@@ -142,6 +143,7 @@ def measure(args: argparse.Namespace, pace: pacing.Pace, hosts: Hosts, values: d
     # With a fixed microbatch size, a pipeline that has lost a stage also runs fewer requests.
     flags += ["--max-running-requests", str(PLACES), "--pp-max-micro-batch-size", str(PLACES // args.stages)]
     flags += args.flags
+    replica_burst = PLACES * (QUICK_BATCHES if args.quick else SATURATING_BATCHES)
     for name in (BASELINE, KEVLAR):
         deployment = Deployment(make_model(), 30540, Path(tempfile.mkdtemp(prefix="kevlar-bench-")), flags)
         os.environ.update({pacing.VARIABLE: pace_variable(pace, args), pacing.REPORT_VARIABLE: str(deployment.log_dir)})
@@ -153,14 +155,14 @@ def measure(args: argparse.Namespace, pace: pacing.Pace, hosts: Hosts, values: d
         with contextlib.closing(system):
             system.wait_ready()
             system.settle()
-            before, idle_share = capacity(system.url, 1)
+            before, idle_share = capacity(system.url, 1, 2 * replica_burst)
             print(f"At slowdown {pace.slowdown:g}, {idle_share:.0%} of the CPU was idle at saturation.", flush=True)
             if idle_share < MIN_IDLE_SHARE and not args.quick:
                 raise BusyCpuError(f"only {idle_share:.0%} of the CPU is idle, even at slowdown {pace.slowdown:g}")
             rate = rate or round(args.load * before / OUTPUT_TOKENS, 2)
             load = workload(2, round(rate * args.duration), args.duration)
             seen = asyncio.run(run_load(system, load.specs, load.arrivals, args.kill_at, TIMEOUT_S, TIMEOUT_S))
-            after, _ = capacity(system.url, 3)
+            after, _ = capacity(system.url, 3, 2 * replica_burst if name == KEVLAR else replica_burst)
         reference = reference or [record.tokens for record in seen.records]
         runs.append(collect(name, rate, seen.records, reference, seen.began, seen.kill))
         values[name] = {**runs[-1].to_json(), "capacity": [before, after], "idle_share": idle_share}
