@@ -50,12 +50,12 @@ class CachedKv:
         config = json.loads((Path(info["model_path"]) / "config.json").read_text())
         head = config.get("head_dim") or config["hidden_size"] // config["num_attention_heads"]
         row_bytes, slots = config["num_key_value_heads"] * head * dtype.itemsize, info["max_total_num_tokens"] + 1
-        # The pieces are taken in the rank's order.
+        # The pieces are taken in the rank's order. SGLang allocates a layer's keys and values as one tensor.
         memory = PoolMemory(paths_of(server).pool(group, 0), in_use=True)
-        layers = config["num_hidden_layers"]
-        pieces = [torch.frombuffer(memory.take(layers * slots * row_bytes, name), dtype=dtype) for name in "kv"]
+        pieces = [memory.take(2 * slots * row_bytes, "") for _ in range(config["num_hidden_layers"])]
+        layers = [torch.frombuffer(piece, dtype=dtype).view(2, slots, -1) for piece in pieces]
         #: the keys of all layers, and then their values
-        self.buffers = [layer for piece in pieces for layer in piece.view(layers, slots, -1)]
+        self.buffers = [layer[half] for half in range(2) for layer in layers]
         table = PageHashTable(memory.take, slots, 1)
         namespaces = NamespaceTable(memory.take(NAMESPACES_BYTES, "")).read()
         memory.close()
