@@ -224,3 +224,10 @@ def test_events_are_counted_per_sequence(url: str) -> None:
     lines = [f"data: {json.dumps(native('a', [1]) | {'index': i % 2})}" for i in range(6)]
     ask(url, "/generate", {"stream": True, "status": 200, "lines": [*lines, DONE], "end": "proper"}, 5.0, seen.append)
     assert seen == [1, 1, 1, 2, 2, 3]
+
+
+def test_a_unicode_line_separator_in_a_token_does_not_end_its_event(url: str) -> None:
+    text = "a\x85b\u2028c"
+    event = json.dumps(native(text, [1], {"type": "length"}), ensure_ascii=False)
+    answer = streamed(url, "/generate", f"data: {event}", DONE)
+    assert (answer.error, answer.choices[0].text) == ("", text)

@@ -93,7 +93,7 @@ class EventReader:
         self.done = False
 
     def __iter__(self) -> Iterator[Event]:
-        for line in map(str.strip, self._response.iter_lines()):
+        for line in map(str.strip, self._lines()):
             if time.monotonic() > self._deadline:
                 raise httpx.ReadTimeout("the stream does not end")
             if not line or line.startswith((":", "event:", "id:", "retry:")):
@@ -110,6 +110,14 @@ class EventReader:
                 event = {"error": f"not JSON: {line[:500]}"}
             self.done = event.get("type") in _LAST_EVENTS or event.get("done") is True
             yield event
+
+    def _lines(self) -> Iterator[str]:
+        """Not httpx's `iter_lines`, which also ends a line at U+0085 and U+2028. A token may be such a character."""
+        rest = ""
+        for text in self._response.iter_text():
+            *lines, rest = (rest + text).split("\n")
+            yield from lines
+        yield rest
 
 
 def send_always(header: str) -> None:
