@@ -1,7 +1,8 @@
 description: kill -9 of a random process in a random group, as long as another group is serving
-# For the thousand-kill run, add --kills 1000. Start the server with --restart-backoff 0.1 --restart-backoff-max 0.5
-# (otherwise a group that is killed within 30 s of its start waits up to 30 s to restart), and with --max-redirects 50
-# --poison-deaths 5, because one request may lose several groups in a row.
+# The kills come so fast that one request may be running in several crashes. With default flags, the server refuses such
+# a request as the cause, and the check `refused` fails. To pass it, start the server with --poison-deaths 5
+# --max-redirects 50. For a thousand kills, add --kills 1000, and shorten the server's delay before a restart with
+# --restart-backoff 0.1 --restart-backoff-max 0.5.
 duration: 300
 load:
   clients: 6
