@@ -48,8 +48,8 @@ BASELINE = "SGLang behind sglang-router"
 PROMPT_TOKENS, OUTPUT_TOKENS = 32, 32
 #: These fit into the pool of three stages. A pipeline whose pool runs out aborts requests, in SGLang itself too.
 PLACES = 24
-#: The batches of each replica in a measurement of saturated throughput. In a few batches, that throughput varies by
-#: several percent with the number of prefills that happen to share a forward pass.
+#: The batches of each replica in a measurement of saturated throughput. With only a few batches, the result can be
+#: off by several percent.
 SATURATING_BATCHES, QUICK_BATCHES = 12, 3
 TIMEOUT_S = 900.0
 #: With less idle CPU at saturation, the run would measure this machine and not the simulated GPUs. It then begins again

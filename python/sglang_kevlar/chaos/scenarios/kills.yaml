@@ -1,8 +1,8 @@
 description: kill -9 of a random process in a random group, as long as another group is serving
 # The kills come so fast that one request may be running in several crashes. With default flags, the server refuses such
-# a request as the cause, and the check `refused` fails. To pass it, start the server with --poison-deaths 5
-# --max-redirects 50. For a thousand kills, add --kills 1000, and shorten the server's delay before a restart with
-# --restart-backoff 0.1 --restart-backoff-max 0.5.
+# a request as the cause, and the check `refused` fails. To make that rare, start the server with
+# --poison-deaths 5 --max-redirects 50. For a thousand kills, add --kills 1000, and shorten the server's delay before a
+# restart with --restart-backoff 0.1 --restart-backoff-max 0.5.
 duration: 300
 load:
   clients: 6
