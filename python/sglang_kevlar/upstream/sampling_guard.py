@@ -67,15 +67,16 @@ def guard(logits: torch.Tensor) -> torch.Tensor | None:
 
     The result has the shape (rows, 1). On a CPU, None stands for all zeros; on a GPU that test would need a sync.
     """
-    if has_kernels(logits.device.type) and logits.dim() == 2 and logits.stride(1) == 1 and logits.numel():
+    if not logits.is_cpu and has_kernels() and logits.dim() == 2 and logits.stride(1) == 1 and logits.numel():
         return kernels().guard(logits)
     return guard_with_torch(logits)
 
 
 def guard_with_torch(logits: torch.Tensor) -> torch.Tensor | None:
-    peak = logits.amax(dim=-1, keepdim=True)
-    if logits.device.type == "cpu" and sum(map(abs, peak.flatten().tolist())) < MAX_ABS_LOGIT:
+    peak = logits.amax(-1)
+    if logits.is_cpu and logits.dim() == 2 and sum(map(abs, peak.tolist())) < MAX_ABS_LOGIT:
         return None
+    peak = peak.unsqueeze(-1)
     possible = peak.abs() < MAX_ABS_LOGIT  # also false for NaN
     logits.masked_fill_(~possible, 0.0)
     return torch.where(peak < 0, IMPOSSIBLE, NON_FINITE).masked_fill_(possible, 0)
@@ -92,8 +93,9 @@ def guard_shard(logits: torch.Tensor, group: Any) -> torch.Tensor:
     return is_invalid * NON_FINITE
 
 
-def has_kernels(device: str) -> bool:
-    return device == "cuda" and bool(torch.version.cuda) and contract.holds("sampling-kernel")
+def has_kernels() -> bool:
+    """For tensors on a GPU. A step asks ``Tensor.is_cpu`` first, which is much cheaper than ``Tensor.device.type``."""
+    return bool(torch.version.cuda) and contract.holds("sampling-kernel")
 
 
 @cache
@@ -129,7 +131,7 @@ def _mark(result: Any) -> None:
     result.logits_output.kevlar_impossible = None  # SGLang may reuse the object for another step
     # The markers go into a copy, because the next forward pass may already hold this tensor.
     tokens = result.kevlar_unmarked = result.next_token_ids
-    if has_kernels(tokens.device.type) and tokens.is_contiguous() and markers.is_contiguous() and markers.numel():
+    if not tokens.is_cpu and has_kernels() and tokens.is_contiguous() and markers.is_contiguous() and markers.numel():
         result.next_token_ids = kernels().mark(tokens, markers)
     else:
         result.next_token_ids = mark_with_torch(tokens, markers)

@@ -229,7 +229,7 @@ class KevlarScheduler(_Base):
     def _due_checks(self) -> dict[str, Check]:
         assert self._switches is not None
         checks: dict[str, Check] = {}
-        if has_kernels(self.device):  # first, so that the guard is checked without them if they fail
+        if self.device == "cuda" and has_kernels():  # first, so that the guard is checked without them if they fail
             checks["sampling-kernel"] = partial(check_sampling_kernel, self.device, self.model_config.vocab_size)
         checks["sampling-guard"] = partial(check_sampling_guard, self)
         if contract.holds("forced-decode") and forced_decode.is_useful(self):

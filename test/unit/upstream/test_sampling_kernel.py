@@ -110,8 +110,6 @@ def test_a_step_on_a_gpu_takes_two_launches_and_without_the_kernels_no_triton(mo
     launches = Launches()
     for name in KERNELS:
         monkeypatch.setattr(sampling_kernel, name, launches)
-    has_kernels = sampling_guard.has_kernels
-    monkeypatch.setattr(sampling_guard, "has_kernels", lambda _: has_kernels("cuda"))
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     monkeypatch.setattr(contract, "_switched_off", set() if is_on else {"sampling-kernel"})
     logits, tokens = torch.empty(256, VOCABULARY, device="meta"), torch.empty(256, dtype=torch.int32, device="meta")
@@ -125,3 +123,11 @@ def test_a_step_on_a_gpu_takes_two_launches_and_without_the_kernels_no_triton(mo
     with launches:
         sampling_guard.relay(lambda *_: None, None, None, None, worker.forward_batch_generation())
     assert launches.names == ["triton"] * 2 if is_on else (launches.names and "triton" not in launches.names)
+
+
+def test_a_step_on_a_cpu_takes_one_operation_even_with_a_cuda_build_of_torch(monkeypatch) -> None:
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    logits = torch.zeros(4, VOCABULARY)
+    with Launches() as launches:
+        assert sampling_guard.guard(logits) is None
+    assert launches.names == ["amax.default"]
