@@ -58,6 +58,8 @@ WRAPPED = {
 #: the file of the probe, and its functions that only pass a call on
 PROBE, RELAYS = "sitecustomize.py", (".probed", ".in_sglang")
 HOOK_REGISTRY = "sglang/srt/plugins/hook_registry.py"
+#: files whose wrappers call nothing of SGLang but the function that they wrap
+WRAPPERS = (HOOK_REGISTRY, "sglang_kevlar/upstream/profiler_spans.py")
 SGLANG, OURS, REPLICATION, THREADS, LOCK = "SGLang's loop", "ours", "ours: KV", "threads", "lock"
 STORE = "another process"
 
@@ -74,7 +76,7 @@ def owner_of(stack: Sequence[str]) -> tuple[str, str] | None:
             owner, function = REPLICATION, frame
         elif frame.startswith(("sglang_kevlar/", HOOK_REGISTRY)):
             owner, function = REPLICATION if owner == REPLICATION else OURS, frame
-        elif frame.endswith(".in_sglang") or (function.startswith(HOOK_REGISTRY) and frame.startswith("sglang")):
+        elif frame.endswith(".in_sglang") or (function.startswith(WRAPPERS) and frame.startswith("sglang")):
             owner, function = SGLANG, ""
     return owner, function
 

@@ -39,5 +39,6 @@ def test_a_decode_step_makes_few_calls_and_none_for_each_request(models: Path, t
     alone, in_batch = (quietest_step(tmp_path / f"{size}.steps") for size in BATCH_SIZES)
     print(*in_batch, sep="\n")
     assert len(in_batch) <= len(alone) <= MAX_CALLS
+    assert IS_0_5 or any(call.startswith("upstream.profiler_spans") for call in in_batch), "SGLang's span has moved"
     needless = ("_messages", "worker.forced_decode:ForcedDecode", "request_hooks")
     assert not [call for call in in_batch if any(name in call for name in needless)]

@@ -51,6 +51,7 @@ from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
+from sglang_kevlar.upstream.profiler_spans import record_only_while_profiling
 from sglang_kevlar.upstream.request_hooks import add_stop_hooks
 from sglang_kevlar.upstream.sampling_guard import check_parameters, has_kernels, mark_results, watch_for_markers
 from sglang_kevlar.worker import forced_decode, resume
@@ -256,6 +257,7 @@ class KevlarScheduler(_Base):
             scheduler_api.before_queue_is_sorted(self, self._hide_outranked)
         self._forced = self.output_streamer.forced = ForcedDecode(self.model_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
+        record_only_while_profiling(GenerationBatchResult, "copy_to_cpu")
         compile_sampler(self.device, get_exec().kernel.sampling_backend)
         if contract.holds("probe-metrics"):
             self.load_inquirer: Any = without_probes(self.load_inquirer)
