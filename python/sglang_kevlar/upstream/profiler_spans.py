@@ -14,7 +14,7 @@ import torch
 
 def record_only_while_profiling(owner: type, name: str) -> None:
     """Does nothing unless the method's outermost decorator is ``record_function``: a plugin may have wrapped it."""
-    with_span = getattr(owner, name, None)
+    with_span = getattr(owner, name)
     if not inspect.isfunction(with_span):
         return
     if not isinstance(inspect.getclosurevars(with_span).nonlocals.get("self"), torch.profiler.record_function):

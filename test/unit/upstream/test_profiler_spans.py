@@ -35,8 +35,7 @@ def test_a_profile_has_the_span_once_even_after_a_second_scheduler_was_made(resu
     assert [event.name for event in profile.function_events] == ["copy"]
 
 
-def test_a_plugins_wrapper_and_a_missing_method_are_left_alone(result_class) -> None:
+def test_a_plugins_wrapper_is_left_alone(result_class) -> None:
     wrapper = result_class.copy = functools.wraps(result_class.copy)(lambda *_: "wrapped")
     record_only_while_profiling(result_class, "copy")
-    record_only_while_profiling(result_class, "renamed")
-    assert result_class.copy is wrapper and not hasattr(result_class, "renamed")
+    assert result_class.copy is wrapper
