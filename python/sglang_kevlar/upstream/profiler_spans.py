@@ -7,22 +7,24 @@ from __future__ import annotations
 
 import functools
 import inspect
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
 
-def record_only_while_profiling(owner: type, name: str) -> None:
-    """Does nothing unless the method's outermost decorator is ``record_function``: a plugin may have wrapped it."""
-    with_span = getattr(owner, name)
-    if not inspect.isfunction(with_span):
-        return
-    if not isinstance(inspect.getclosurevars(with_span).nonlocals.get("self"), torch.profiler.record_function):
-        return
+def record_only_while_profiling(owner: type) -> None:
+    """Applies to each method whose outermost decorator is ``record_function``, so no method's name is a seam."""
+    for name, method in inspect.getmembers_static(owner, inspect.isfunction):
+        if isinstance(inspect.getclosurevars(method).nonlocals.get("self"), torch.profiler.record_function):
+            setattr(owner, name, _with_optional_span(method))
+
+
+def _with_optional_span(with_span: Callable[..., Any]) -> Callable[..., Any]:
     without_span, is_profiling = vars(with_span)["__wrapped__"], torch.autograd._profiler_enabled
 
     @functools.wraps(with_span)
     def method(*args: Any, **options: Any) -> Any:
         return (with_span if is_profiling() else without_span)(*args, **options)
 
-    setattr(owner, name, method)
+    return method

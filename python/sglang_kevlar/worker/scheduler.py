@@ -257,7 +257,7 @@ class KevlarScheduler(_Base):
             scheduler_api.before_queue_is_sorted(self, self._hide_outranked)
         self._forced = self.output_streamer.forced = ForcedDecode(self.model_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
-        record_only_while_profiling(GenerationBatchResult, "copy_to_cpu")
+        record_only_while_profiling(GenerationBatchResult)
         compile_sampler(self.device, get_exec().kernel.sampling_backend)
         if contract.holds("probe-metrics"):
             self.load_inquirer: Any = without_probes(self.load_inquirer)

@@ -22,14 +22,14 @@ def result_class() -> type:
 
 
 def test_no_span_is_entered_without_a_profiler(result_class, monkeypatch) -> None:
-    record_only_while_profiling(result_class, "copy")
+    record_only_while_profiling(result_class)
     monkeypatch.setattr(torch.profiler.record_function, "__enter__", lambda _: pytest.fail("entered a span"))
     assert result_class().copy(1, plus=2) == 3
 
 
 def test_a_profile_has_the_span_once_even_after_a_second_scheduler_was_made(result_class) -> None:
     for _ in range(2):
-        record_only_while_profiling(result_class, "copy")
+        record_only_while_profiling(result_class)
     with torch.autograd.profiler.profile() as profile:
         assert result_class().copy(1, plus=2) == 3
     assert [event.name for event in profile.function_events] == ["copy"]
@@ -37,5 +37,5 @@ def test_a_profile_has_the_span_once_even_after_a_second_scheduler_was_made(resu
 
 def test_a_plugins_wrapper_is_left_alone(result_class) -> None:
     wrapper = result_class.copy = functools.wraps(result_class.copy)(lambda *_: "wrapped")
-    record_only_while_profiling(result_class, "copy")
+    record_only_while_profiling(result_class)
     assert result_class.copy is wrapper
