@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.5
 #: the least time between two rounds of audits of a group
 ROUND_INTERVAL_S = 10.0
+#: A probe delays running streams, so a round waits for an idle group, unless the group has been busy for this long.
+MAX_BUSY_S = 10.0
 #: After a takeover, resumed requests have the group to themselves for this long.
 TAKEOVER_DELAY_S = 5.0
 #: the least time between two known-answer probes of a group that has done nothing suspect
@@ -54,6 +56,8 @@ class _Schedule:
     #: when the group last gave the known answer; None makes the next round ask, whatever the budget
     answered_at: float | None = None
     inconclusive_answers: int = 0
+    #: the last poll at which the group had no request
+    idle_at: float = 0.0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
@@ -103,6 +107,10 @@ class Auditor:
                 self._remember()
                 now = clock.monotonic()
                 for schedule in self._current_schedules(now):
+                    if is_idle := self._is_idle(schedule.channel.group):
+                        schedule.idle_at = now
+                    if not (is_idle or now - schedule.idle_at >= MAX_BUSY_S or schedule.answered_at is None):
+                        continue
                     if now >= schedule.next_round_at and not schedule.lock.locked() and self._may_begin(schedule):
                         schedule.next_round_at = now + ROUND_INTERVAL_S
                         rounds.create_task(self._round(schedule))
@@ -147,6 +155,10 @@ class Auditor:
         ):
             return False
         return schedule.answered_at is None or self._is_spare(schedule)
+
+    def _is_idle(self, group: int) -> bool:
+        load = self._failover.groups.router.groups.get(group)
+        return load is None or load.all_requests == 0
 
     def _is_spare(self, schedule: _Schedule) -> bool:
         """Whether a probe would overtake no client's request, in the frontend or in the group's queue."""

@@ -17,7 +17,13 @@ from sglang.srt.managers import io_struct
 from sglang_kevlar.core.blame import CLEAN_TOKENS
 from sglang_kevlar.core.weights_name import AT_START, WeightsName
 from sglang_kevlar.integrity import traffic
-from sglang_kevlar.integrity.auditor import MAX_INCONCLUSIVE_ANSWERS, MAX_KNOWN_ANSWERS, ROUND_INTERVAL_S, Auditor
+from sglang_kevlar.integrity.auditor import (
+    MAX_BUSY_S,
+    MAX_INCONCLUSIVE_ANSWERS,
+    MAX_KNOWN_ANSWERS,
+    ROUND_INTERVAL_S,
+    Auditor,
+)
 from sglang_kevlar.integrity.memory import AuditMemory
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.repair import Repairs
@@ -108,6 +114,38 @@ def test_a_group_whose_probes_keep_failing_is_not_probed_beyond_its_budget():
         await asyncio.sleep(10 * MAX_INCONCLUSIVE_ANSWERS * ROUND_INTERVAL_S)
         running.cancel()
         assert audits.probes.count == audits.report.status()["audits"]["inconclusive"] == MAX_INCONCLUSIVE_ANSWERS
+
+    play_audits(script)
+
+
+@pytest.mark.parametrize("stream_ends", [True, False])
+def test_a_due_audit_waits_for_a_running_stream_but_not_for_ever(stream_ends):
+    async def script(audits: Audits) -> None:
+        world, running = audits.world, asyncio.create_task(audits.auditor.run())
+        await asyncio.sleep(2 * ROUND_INTERVAL_S - 1)
+        audits.traffic.of(0).budget.earn(1_000_000)
+        await audits.finish_request("to audit", prompt=200)
+        before = audits.probes.count
+        world.submit("stream", 3)
+        await asyncio.sleep(MAX_BUSY_S - 2)  # the next round becomes due meanwhile
+        assert audits.probes.count == before
+        if stream_ends:
+            await world.output(0, (world.wire("stream"), [7], "x", LENGTH))
+        await asyncio.sleep(1 if stream_ends else 3)
+        assert audits.probes.count > before
+        running.cancel()
+
+    play_audits(script)
+
+
+def test_the_first_known_answer_does_not_wait_for_a_running_stream():
+    async def script(audits: Audits) -> None:
+        running = asyncio.create_task(audits.auditor.run())
+        await asyncio.sleep(1)
+        audits.world.submit("stream", 3)
+        await asyncio.sleep(MAX_BUSY_S - 2)
+        running.cancel()
+        assert audits.probes.count == 1
 
     play_audits(script)
 
