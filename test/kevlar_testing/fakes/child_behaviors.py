@@ -33,7 +33,7 @@ def _descriptor(flag: str) -> int:
 
 def hang(child: Child) -> None:
     while True:
-        time.sleep(1000)
+        time.sleep(0.5)  # the handler of a signal that arrives just before a sleep runs only after it
 
 
 def exit_with(child: Child, status: int, delay_s: float = 0) -> None:
@@ -109,11 +109,13 @@ def serve_with_heartbeats(child: Child) -> None:
     from sglang_kevlar.runtime.monitor.loop_heartbeat import beats
 
     async def run() -> None:
+        # A handler that raises inside the loop's own code may drop a task's step, which `asyncio.run` then waits for.
+        stopped = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
         beats(Paths(child.run_dir)).start()
         child.say(status="ready")
-        await asyncio.sleep(1000)
+        await stopped.wait()
 
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     asyncio.run(run())
 
 
