@@ -142,4 +142,4 @@ def vocabulary(model: Path) -> int:
 
 def exit_on_sigterm() -> None:
     """Turn SIGTERM into SystemExit, so that ``with Server(...)`` stops its server."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    signal.signal(signal.SIGTERM, lambda *_: launch.raise_from_signal(SystemExit(143)))

@@ -33,7 +33,7 @@ import differential
 from sglang_kevlar.chaos.client import client_session, request_body
 from sglang_kevlar.install_engine import host, pins
 from sglang_kevlar.runtime.supervisor.free_port import free_port
-from sglang_kevlar.verify.launch import Launch
+from sglang_kevlar.verify.launch import Launch, raise_from_signal
 from sglang_kevlar.verify.load.streams import Stream
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -143,7 +143,7 @@ def main() -> int:
     parser.add_argument("--router-mode", choices=("auto", "relay", "token"), default="auto")
     own = list(itertools.takewhile("--".__ne__, sys.argv[1:]))
     args, flags = parser.parse_args(own), sys.argv[len(own) + 2 :]
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the servers end
+    signal.signal(signal.SIGTERM, lambda *_: raise_from_signal(SystemExit(1)))  # so that the servers end
     if (args.version is None) == (args.python is None):
         parser.error("name either a version or --python")
     if args.model_path == str(BUILT_IN) and not flags:

@@ -60,9 +60,8 @@ async def _run(args: argparse.Namespace, scenario: Scenario) -> str:
         def stop() -> None:
             run.stop()
             for number in (signal.SIGINT, signal.SIGTERM):
-                loop.remove_signal_handler(number)
                 # Make SIGTERM raise KeyboardInterrupt too: PID 1 of a container ignores its default action.
-                signal.signal(number, signal.default_int_handler)
+                loop.add_signal_handler(number, signal.default_int_handler, number, None)
             report.say(f"stopping; the verdict follows within {STOP_TIMEOUT_S:g} s. Interrupt again to exit without it")
 
         for number in (signal.SIGINT, signal.SIGTERM):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
@@ -13,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 from urllib.request import ProxyHandler, Request, build_opener
 
 import psutil
@@ -27,6 +28,18 @@ ROLES = {
     "scheduler": "sglang::scheduler",
     "detokenizer": "sglang::detokenizer",
 }
+
+
+def raise_from_signal(error: BaseException) -> None:
+    """Raise ``error`` in a signal handler, or from a callback if an event loop runs. An exception in the loop's own
+    code may drop a task's next step, and `asyncio.run` would then wait for that task forever."""
+
+    def throw() -> NoReturn:
+        raise error
+
+    if (loop := asyncio._get_running_loop()) is None:
+        throw()
+    loop.call_soon_threadsafe(throw)
 
 
 class Launch:

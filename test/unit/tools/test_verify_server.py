@@ -267,8 +267,10 @@ def test_only_the_named_processes_count_as_busy(tmp_path):
         assert launch.busy_cores(ROLES["frontend"], 0.1) == 0
 
 
-def test_ctrl_c_while_an_event_loop_is_built_prints_no_traceback():
-    run = subprocess.run([sys.executable, TESTS / "unit/programs/interrupted_verify.py"], capture_output=True)
+@pytest.mark.parametrize("point", ["constructor", "before a task's step"])
+def test_ctrl_c_inside_an_event_loop_ends_the_run_without_a_traceback(point):
+    program = TESTS / "unit/programs/interrupted_verify.py"
+    run = subprocess.run([sys.executable, program, point], capture_output=True, timeout=60)
     assert (run.stdout, run.stderr) == (b"interrupted\n", b"")
 
 

@@ -35,7 +35,7 @@ from sglang_kevlar.config import cli, flag_errors, given_flags, removed_flags
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.runtime.processes.process import adopt_orphans
 from sglang_kevlar.verify import hardware
-from sglang_kevlar.verify.launch import is_port_free
+from sglang_kevlar.verify.launch import is_port_free, raise_from_signal
 from sglang_kevlar.verify.options import bounded
 from sglang_kevlar.verify.server import duration
 from sglang_kevlar.verify.server import flags as server_flags
@@ -219,7 +219,7 @@ def _ending_all_descendants() -> Iterator[None]:
         sys.unraisablehook = lambda _: None
         warnings.simplefilter("ignore")
         logging.getLogger("asyncio").disabled = True
-        raise KeyboardInterrupt
+        raise_from_signal(KeyboardInterrupt())
 
     def kill_all(*_: object) -> None:
         for process in psutil.Process().children(recursive=True):
