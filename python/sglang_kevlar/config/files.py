@@ -14,8 +14,7 @@ _Content = TypeVar("_Content")
 
 def write_atomically(path: str, content: bytes) -> None:
     """Create or replace a file atomically, so that a reader never sees a partial write."""
-    with open(f"{path}.new", "wb") as file:
-        file.write(content)
+    Path(f"{path}.new").write_bytes(content)
     os.replace(f"{path}.new", path)
 
 
@@ -33,8 +32,7 @@ def text_of(content: bytes) -> str:
 
 def read_json(path: str, kind: type[_Content]) -> _Content:
     """Raises OSError, or msgspec.DecodeError if the content is not a ``kind``."""
-    with open(path, "rb") as file:
-        return msgspec.json.decode(file.read(), type=kind)
+    return msgspec.json.decode(Path(path).read_bytes(), type=kind)
 
 
 def read_json_if_exists(path: str, kind: type[_Content]) -> _Content | None:

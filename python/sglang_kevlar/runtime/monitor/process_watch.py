@@ -13,7 +13,7 @@ from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from sglang_kevlar.runtime.processes.process import DYING, children, open_threads, times_run
+from sglang_kevlar.runtime.processes.process import DYING, children, open_threads, split_stat, times_run
 
 _TICK_S = 1.0 / os.sysconf("SC_CLK_TCK")
 #: how many threads of a process, and how many of its descendants, are counted for its CPU time
@@ -112,7 +112,7 @@ class ProcessWatch:
     def _fields(self) -> list[bytes] | None:
         """The fields of /proc/PID/stat from the state on; None if the process is gone."""
         try:
-            return _split_stat(os.pread(self._stat, 1024, 0))
+            return split_stat(os.pread(self._stat, 1024, 0))
         except ProcessLookupError:
             return None
 
@@ -161,15 +161,10 @@ def observe(
     return Observation(beats, frozenset(stopped), cpu, frozenset(traced), stopped, compiling), dead
 
 
-def _split_stat(data: bytes) -> list[bytes]:
-    """Split the fields after the process name, which is in parentheses and may contain anything."""
-    return data[data.rfind(b")") + 2 :].split(b" ", 20)
-
-
 def _stat_fields(pid: int) -> list[bytes] | None:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
-            return _split_stat(file.read())
+            return split_stat(file.read())
     except OSError:
         return None
 

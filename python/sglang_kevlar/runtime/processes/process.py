@@ -57,14 +57,17 @@ class _Stat(NamedTuple):
     start_ticks: int
 
 
+def split_stat(content: bytes) -> list[bytes]:
+    """The fields of /proc/PID/stat after the process name, which is in parentheses and may contain anything."""
+    return content[content.rfind(b")") + 2 :].split()
+
+
 def _stat(pid: int | str) -> _Stat | None:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
-            content = file.read()
+            fields = split_stat(file.read())
     except (FileNotFoundError, ProcessLookupError):
         return None
-    # The second field is the process name, which may contain anything. The fields after its last ")" are simple.
-    fields = content[content.rindex(b")") + 2 :].split()
     return _Stat(fields[0].decode(), int(fields[1]), int(fields[6]), int(fields[3]), int(fields[19]))
 
 
@@ -218,7 +221,7 @@ class Child:
         """The exit status of a process that is `ending`, as far as it can be known."""
         try:
             with open(f"/proc/{self.pid}/stat", "rb") as file:
-                return os.waitstatus_to_exitcode(int(file.read().rpartition(b") ")[2].split()[49]))
+                return os.waitstatus_to_exitcode(int(split_stat(file.read())[49]))
         except (OSError, ValueError, IndexError):
             return -signal.SIGKILL
 

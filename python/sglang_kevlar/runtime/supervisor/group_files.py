@@ -7,18 +7,14 @@ import glob
 import os
 from collections.abc import Collection
 
-from sglang_kevlar.config.files import write_atomically
+from sglang_kevlar.config.files import read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.runtime.processes.run_dir import remove_shared_memory
 
 
 def read_epoch(paths: Paths, group: int) -> int:
     """The number of the last epoch that was started, or 0 before the first."""
-    try:
-        with open(paths.epoch_file(group), encoding="utf-8") as file:
-            return int(file.read())
-    except FileNotFoundError:
-        return 0
+    return read_json_if_exists(paths.epoch_file(group), int) or 0
 
 
 def next_epoch(paths: Paths, group: int) -> int:
