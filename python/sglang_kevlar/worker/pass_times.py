@@ -30,6 +30,7 @@ class PassTimes:
         self._in_flight: deque[tuple[str | None, int, int, float, Prefill | None] | None] = deque(maxlen=MAX_IN_FLIGHT)
         #: the estimated seconds of the timed ones; 0 if unknown
         self._estimates: deque[float] = deque(maxlen=MAX_IN_FLIGHT)
+        self._last_result_at = 0.0
 
     @property
     def usual_s(self) -> float:
@@ -55,6 +56,8 @@ class PassTimes:
         self._in_flight.append(None)
 
     def on_result(self, now: float) -> None:
+        previous_result_at = self._last_result_at
+        self._last_result_at = now
         if not self._in_flight or (launch := self._in_flight.popleft()) is None:
             return
         kind, tokens, pairs, launched_at, prefill = launch
@@ -62,7 +65,8 @@ class PassTimes:
         if kind is None:
             return
         if prefill is not None:
-            self.prefill_time.on_prefill(prefill, took_s)
+            # With the overlap schedule, the GPU was still busy with the previous pass at the launch.
+            self.prefill_time.on_prefill(prefill, now - max(launched_at, previous_result_at))
             self._parity_tokens = min(self.prefill_time.parity_tokens, DEFAULT_PARITY_TOKENS) / ATTENTION_MARGIN
         if 0 < limit_s < took_s:
             took_s = limit_s

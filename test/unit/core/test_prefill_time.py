@@ -24,8 +24,8 @@ def predicted(model: PrefillTime, prefill: Prefill) -> float:
 def test_the_passes_of_a_rank_predict_a_longer_context_although_some_were_delayed(parameters: float) -> None:
     pace, times = Pace(parameters=parameters, weight_bytes=2 * parameters), PassTimes()
     for chunk in range(12):
-        times.on_launch("prefill", 2048, 24_576, 0.0, Prefill.of([chunk * 2048], [2048]))
-        times.on_result(pace.pass_s([(chunk * 2048, 2048)]) * (1 if chunk % 3 else 5))
+        times.on_launch("prefill", 2048, 24_576, 100.0 * chunk, Prefill.of([chunk * 2048], [2048]))
+        times.on_result(100.0 * chunk + pace.pass_s([(chunk * 2048, 2048)]) * (1 if chunk % 3 else 5))
     predicted_s = predicted(times.prefill_time, Prefill.of([0], [100_000]))
     assert predicted_s == pytest.approx(pace.pass_s([(0, 100_000)]), rel=0.05)
 
@@ -54,3 +54,14 @@ def test_load_reports_count_after_the_first_large_prefill_and_not_across_a_resta
     assert not model.token_s
     model.on_load_reports([report(4010, 2.1)])
     assert predicted(model, Prefill(1000)) == pytest.approx(0.5)
+
+
+def test_a_chunk_that_overlaps_the_previous_one_is_timed_from_its_result() -> None:
+    pace, times, now = Pace(parameters=8e9, weight_bytes=16e9), PassTimes(), 0.0
+    for chunk in range(13):
+        times.on_launch("prefill", 2048, 24_576, now, Prefill.of([chunk * 2048], [2048]))
+        if chunk:
+            now += pace.pass_s([((chunk - 1) * 2048, 2048)])
+            times.on_result(now)
+    predicted_s = predicted(times.prefill_time, Prefill.of([0], [100_000]))
+    assert predicted_s == pytest.approx(pace.pass_s([(0, 100_000)]), rel=0.05)
