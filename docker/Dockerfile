@@ -35,4 +35,4 @@ EXPOSE 30000
 STOPSIGNAL SIGTERM
 # Where it is served elsewhere than on port 30000, SGLANG_KEVLAR_HEALTH_URL says so.
 HEALTHCHECK --interval=15s --timeout=30s --start-period=30m --retries=3 \
-    CMD ["python3", "-c", "import os, urllib.request as u; u.urlopen(os.environ.get('SGLANG_KEVLAR_HEALTH_URL') or 'http://127.0.0.1:30000/health', timeout=25)"]
+    CMD ["python3", "-c", "import os, urllib.request as u; u.build_opener(u.ProxyHandler({})).open(os.environ.get('SGLANG_KEVLAR_HEALTH_URL') or 'http://127.0.0.1:30000/health', timeout=25)"]

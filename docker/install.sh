@@ -29,6 +29,12 @@ echo 'import sglang_kevlar.upstream.command as command; command.replace()' >"$pa
 python3 -c 'import sglang.launch_server'
 python3 -m sglang_kevlar.launch_server --version
 
+# SGLang's image has no bytecode, and the server's user cannot write any, so each start would compile thousands of modules.
+# Some packages ship templates that are not valid Python.
+python3 -c 'import compileall, os, sys
+for folder in filter(os.path.isdir, {*sys.path, sys.argv[1]}):
+    compileall.compile_dir(folder, quiet=2, workers=0)' "$upstream/sglang"
+
 # FlashInfer creates links and lock files among its cubins, which belong to root if the base image has them as a package.
 cubins=$(python3 -c 'import flashinfer_cubin; print(flashinfer_cubin.get_cubin_dir())' 2>/dev/null || true)
 if [ -d "$cubins" ]; then

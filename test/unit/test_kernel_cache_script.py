@@ -36,7 +36,7 @@ class Pod:
         for age_s, stamp in enumerate((".polled", ".published"), 1):
             os.utime(self.kernels / stamp, (0, (self.kernels / stamp).stat().st_mtime - 10 * age_s))
         for name in names:
-            (self.kernels / name).parent.mkdir(exist_ok=True)
+            (self.kernels / name).parent.mkdir(parents=True, exist_ok=True)
             (self.kernels / name).write_text(name)
             os.utime(self.kernels / name, (0, (self.kernels / ".polled").stat().st_mtime + 1))
 
@@ -64,12 +64,12 @@ def start(tmp_path: Path) -> Iterator[Callable[[str], Pod]]:
 
 def test_finished_kernels_reach_later_pods_and_those_of_one_host_stay_on_it(start, tmp_path: Path) -> None:
     first = start("a")
-    first.compile("triton/kernel", "p2p.json")
+    first.compile("triton/kernel", "p2p.json", ".cache/flashinfer/kernel")
     first.end_interval()
     assert start("a").files() == set(), "a compiler may still be writing"
     first.end_interval()
     assert [path.name for path in (tmp_path / "claim/snapshots").iterdir()] == ["a.tar"]
-    assert start("a").files() == {"triton/kernel", "p2p.json"}
+    assert start("a").files() == {"triton/kernel", "p2p.json", ".cache/flashinfer/kernel"}
     assert start("b").files() == {"triton/kernel"}
 
 

@@ -25,9 +25,10 @@ changed_since() {
 }
 
 # A snapshot gets its name only if no compiler has written anything during the last interval and during the copy.
+# FlashInfer's kernels are in a hidden folder.
 publish() {
-  mkdir -p "$snapshots" $portable && tar -cf "$own.$POD_NAME" $(ls) && ! changed_since .polled &&
-    mv "$own.$POD_NAME" "$own" && touch -r .polled .published
+  mkdir -p "$snapshots" $portable && tar -cf "$own.$POD_NAME" --exclude=.polled --exclude=.published $(ls -A) &&
+    ! changed_since .polled && mv "$own.$POD_NAME" "$own" && touch -r .polled .published
   rm -f "$own.$POD_NAME"
 }
 
