@@ -57,6 +57,16 @@ def measure(steps: int) -> dict[str, str]:
     return rows
 
 
+def measure_pods(steps: int) -> dict[str, str]:
+    from kevlar_testing.real_geometry import LLAMA_70B, QWEN3_8B, Replica
+
+    rows = {}
+    for model, streams, prompt in (QWEN3_8B, 128, 2000), (LLAMA_70B, 8, 100_000):
+        coverage = Replica(model, in_pod=True).run(streams, prompt, 500, steps).coverage
+        rows[f"{model.name}, {streams} streams of {prompt + 500:,} tokens"] = f"{100 * coverage:.0f} %"
+    return rows
+
+
 def measure_checkpoints(steps: int) -> list[dict[str, str]]:
     from kevlar_testing import real_checkpoints as models
 
@@ -153,12 +163,14 @@ def main() -> None:
     hybrids: list[dict[str, str]] = []
     links: list[dict[str, str]] = []
     pools: dict[str, dict[str, str]] = {}
-    results = {"versions": columns, "checkpoints": hybrids, "links": links, "promotion": pools}
+    pods: dict[str, str] = {}
+    results = {"versions": columns, "pods": pods, "checkpoints": hybrids, "links": links, "promotion": pools}
     with report.keeping("shadow-scale", args, results) as machine:
         if args.against:
             columns[args.against] = measure_commit(args.against, args.steps)
         if not args.only_promotion:
             columns["this version"] = measure(args.steps)
+            pods |= measure_pods(args.steps)
             hybrids += [] if IS_0_5 else measure_checkpoints(args.steps)
             links += [] if IS_0_5 else measure_links(args.steps)
         pools |= measure_promotion(args.quick)
@@ -170,6 +182,8 @@ def main() -> None:
     print(report.describe(machine))
     if columns:
         print_columns("simulated", columns)
+    if pods:
+        print_columns("simulated, with the Helm chart's memory limit", {"KV covered": pods})
     if hybrids:
         print(f"\nCovered up to the last whole checkpoint, over a link of {LINK_BYTES_PER_S / 1e9:g} GB/s:\n")
         print(report.markdown([*hybrids[0]], [[*row.values()] for row in hybrids]))

@@ -129,7 +129,7 @@ class Group:
 
         from sglang_kevlar.config.plan import Paths
         from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
-        from sglang_kevlar.runtime.processes.process import identify
+        from sglang_kevlar.runtime.processes.linux import identify
         from sglang_kevlar.runtime.supervisor import group_files
         from sglang_kevlar.streams.shared_port.output_demux import ToOwners, further_frontends
 

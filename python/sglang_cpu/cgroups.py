@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 from pathlib import Path
 
 _PROCESS = Path("/proc/self")
 _MEMORY = Path("/proc/meminfo")
+_NODES = Path("/sys/devices/system/node")
+_SIZE = re.compile(r"(\S+): +(\d+) kB")
 #: more than any machine has
 _UNLIMITED = 1 << 62
 
@@ -40,17 +43,55 @@ def free_memory() -> int:
 
 def available_memory() -> int:
     """How many bytes new processes can use, given this process's cgroups and the host's available memory."""
-    free = free_memory()
-    for line in _MEMORY.read_text(encoding="utf-8").splitlines():
-        if line.startswith("MemAvailable:"):
-            free = min(free, int(line.split()[1]) << 10)
-    return free
+    on_host = _memory_sizes(_MEMORY).get("MemAvailable", _UNLIMITED)
+    on_host -= _on_device_nodes("MemFree", "Active(file)", "Inactive(file)")
+    return max(0, min(free_memory(), on_host))
 
 
 def total_memory() -> int:
     """The bytes of the host's memory, or the lowest limit of this process's cgroups."""
-    host = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min([host, *(limit for group in _groups("memory") for limit in _memory_limits(group))])
+    return memory_limit() or _host_memory()
+
+
+def memory_limit() -> int | None:
+    """The lowest limit of this process's cgroups. None unless that is less than the host's memory."""
+    lowest = min((limit for group in _groups("memory") for limit in _memory_limits(group)), default=_UNLIMITED)
+    return lowest if lowest < _host_memory() else None
+
+
+def _host_memory() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") - _on_device_nodes("MemTotal")
+
+
+def _on_device_nodes(*names: str) -> int:
+    """The sum of these sizes over the NUMA nodes without CPUs. On a GH200 or GB200, those are the GPUs' memory."""
+    nodes = [_memory_sizes(file) for file in _find_device_nodes(_NODES)]
+    return sum(sizes.get(name, 0) for sizes in nodes for name in names)
+
+
+@functools.cache
+def _find_device_nodes(nodes: Path) -> list[Path]:
+    """The ``meminfo`` file of each such node."""
+    try:
+        without_cpus = [file for file in nodes.glob("node*/cpulist") if not file.read_bytes().strip()]
+        files = [file.with_name("meminfo") for file in without_cpus]
+        # In a container, /proc/meminfo may show only the container's share, which does not include these nodes.
+        on_all_nodes = sum(_memory_sizes(file)["MemTotal"] for file in nodes.glob("node*/meminfo"))
+        if not files or _memory_sizes(_MEMORY)["MemTotal"] < on_all_nodes:
+            return []
+        return [file for file in files if _memory_sizes(file)["MemTotal"]]
+    except (OSError, KeyError):
+        return []
+
+
+def _memory_sizes(meminfo: Path) -> dict[str, int]:
+    """In bytes."""
+    return {name: int(kib) << 10 for name, kib in _SIZE.findall(meminfo.read_text(encoding="utf-8"))}
+
+
+def is_killed_together() -> bool:
+    """Whether the OOM killer kills all processes of this cgroup along with its victim, as Kubernetes asks it to."""
+    return any(_numbers(group / "memory.oom.group") == [1] for group in _groups("memory"))
 
 
 def _memory_limits(group: Path) -> list[int]:

@@ -26,7 +26,7 @@ from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool
 from kevlar_testing.fakes.scheduler_fakes import TextRequest
 from sglang_cpu.pacing import Pace
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.kv.replication import pool_rows
+from sglang_kevlar.kv.replication import host_memory, pool_rows
 from sglang_kevlar.kv.replication.exporter import Exporter
 from sglang_kevlar.kv.replication.host_memory import MAX_SHARE
 from sglang_kevlar.kv.replication.index import StoreIndex
@@ -37,6 +37,9 @@ from sglang_kevlar.kv.replication.sender import ShadowSender
 
 BLOCK, CHUNK_TOKENS = 16, 8192
 FREE_HOST_BYTES = 1800 << 30
+#: the defaults of the Helm chart
+POD_BYTES_PER_GPU = 64 << 30
+POD_SHM_BYTES = 8 << 30
 #: what weights and KV take of one GPU
 GPU_BYTES = 72e9
 #: What a link between hosts carries with four cores on each side: the least that `benchmark/shadow_link.py --threads`
@@ -80,6 +83,18 @@ class Model:
     def streams(self, context_tokens: int) -> int:
         """As many as fill three quarters of the pool."""
         return int(0.75 * self.pool_tokens / context_tokens)
+
+    def store_blocks_in_pod(self) -> int:
+        """With one group under the Helm chart's default limits."""
+        plan = SimpleNamespace(kevlar=KevlarArgs(worker_groups=1), ranks=range(self.tp_size))
+        plan.host_budget = empty_host(self.tp_size * POD_BYTES_PER_GPU) | {
+            "ranks": self.tp_size * host_memory.RANK_BYTES,
+            "pinned": self.tp_size * host_memory.PINNED_BYTES,
+            "has_own_limit": True,
+            "shared_memory": POD_SHM_BYTES,
+        }
+        rows = SimpleNamespace(replicated=False, capacity_tokens=self.pool_tokens)
+        return Place(plan, None, 0, 1, 0, rows, self.layout, weight_bytes=self.weight_bytes).store_blocks
 
     def store_blocks(self, free_bytes: int = FREE_HOST_BYTES, **flags) -> int:
         """With as many groups as fit eight GPUs."""
@@ -257,7 +272,7 @@ class SimulatedReplica:
 
 
 class Replica(SimulatedReplica):
-    def __init__(self, model: Model, **flags) -> None:
+    def __init__(self, model: Model, in_pod: bool = False, **flags) -> None:
         pace = Pace(
             parameters=model.active_parameters,
             weight_bytes=model.weight_bytes,
@@ -271,7 +286,13 @@ class Replica(SimulatedReplica):
         rows.capacity_tokens, self.launches = model.pool_tokens, Launches()
         if hasattr(pool_rows, "CopyKernel"):
             rows.kernel = pool_rows.CopyKernel(self.launches.mock_kernel, rows.buffers)
-        super().__init__(rows, model.layout, model.store_blocks(**flags), pace, model.tp_size)
+        super().__init__(
+            rows,
+            model.layout,
+            model.store_blocks_in_pod() if in_pod else model.store_blocks(**flags),
+            pace,
+            model.tp_size,
+        )
 
 
 def _described(pool):

@@ -45,6 +45,7 @@ import setproctitle
 
 from kevlar_testing import shared_memory
 from kevlar_testing.plugins import lockstep
+from sglang_kevlar.runtime.processes.linux import ProcessHandle
 
 #: the modules that are forked when a server starts them; all others are executed normally
 MODULES = {
@@ -409,17 +410,17 @@ def _serve(channel: socket.socket) -> None:
     ends: dict[int, Callable[[], None]] = {}
 
     def watch(pid: int, ending: int) -> None:
-        pidfd = os.pidfd_open(pid)
+        exit_fd = ProcessHandle(pid).exit_fd
 
         def ended() -> None:
             status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
             with contextlib.suppress(BrokenPipeError):
                 os.write(ending, str(status).encode())
             os.close(ending)
-            os.close(pidfd)
-            del ends[pidfd]
+            os.close(exit_fd)
+            del ends[exit_fd]
 
-        ends[pidfd] = ended
+        ends[exit_fd] = ended
 
     while True:
         for ready in select.select([channel, *ends], [], [])[0]:
@@ -444,14 +445,14 @@ class _Forked(_Popen):
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._pidfd = os.pidfd_open(pid)
+        self._handle = ProcessHandle(pid)
         self._status: int | None = None
 
     def wait(self, timeout: float | None = None) -> int:
         if self._status is None:
-            if not select.select([self._pidfd], [], [], timeout)[0]:
+            if not self._handle.wait(timeout):
                 raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
-            os.close(self._pidfd)
+            self._handle.close()
             self._status = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         return self._status
 

@@ -98,3 +98,12 @@ def test_cpu_limit_is_read_in_a_container_that_sees_only_its_own_cgroup(
 def test_without_cgroups_all_cores_and_memory_of_the_host_are_used(limits: Limits) -> None:
     (limits.root / "mountinfo").unlink()
     assert seen() == (15, 16, 64)
+
+
+def test_gpu_memory_that_shows_as_a_numa_node_is_not_host_memory(limits: Limits, monkeypatch) -> None:
+    for name, cpus, total, free in ("node0", "0-71", 59, 30), ("node1", "", 40, 34), ("node2", "", 0, 0):
+        (node := limits.root / name).mkdir()
+        (node / "cpulist").write_text(f"{cpus}\n")
+        (node / "meminfo").write_text(f"Node 1 MemTotal:   {total << 20} kB\nNode 1 MemFree:   {free << 20} kB\n")
+    monkeypatch.setattr(cgroups, "_NODES", limits.root)
+    assert cgroups.available_memory() == 30 * GIB

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from sglang_kevlar.runtime.processes.process import ProcessId, identify
+from sglang_kevlar.runtime.processes.linux import ProcessId, identify
 
 HOME = Path(os.environ.get("KEVLAR_CLUSTER", "/var/tmp/kevlar-cluster"))
 TOOLS = HOME / "tools/bin"

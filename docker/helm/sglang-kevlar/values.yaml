@@ -90,7 +90,7 @@ groups:
     # auto: 4 cores and 32Gi per GPU, and at least 8 cores and 64Gi. If the pod downloads the model to its own disk,
     # also 20Gi of ephemeral-storage per GPU; give the size of a model that is larger.
     requests: {cpu: auto, memory: auto, ephemeral-storage: auto}
-    # auto: 64Gi per GPU. Replicated KV takes up to a quarter of what is free.
+    # auto: 64Gi per GPU. Replicated KV takes up to half of the limit.
     limits: {memory: auto}
   # Flags of `sglang-kevlar worker-group`, such as [--shadow-min-context=1024].
   extraArgs: []

@@ -42,7 +42,8 @@ from sglang_kevlar.chaos.scenario import (
 from sglang_kevlar.chaos.waiting import unless
 from sglang_kevlar.chaos.watch import Group, Status, Watch
 from sglang_kevlar.config.plan import group_plan
-from sglang_kevlar.runtime.processes.process import ProcessId, spawn
+from sglang_kevlar.runtime.processes.linux import ProcessId
+from sglang_kevlar.runtime.processes.process import spawn
 
 #: Time allowed for the groups to become ready again, after which the run stops injecting faults.
 READY_TIMEOUT_S = 900.0

@@ -6,7 +6,6 @@ run directory has a record of it, with a matching process start time.
 
 from __future__ import annotations
 
-import os
 import signal
 from pathlib import Path
 
@@ -17,7 +16,7 @@ import zmq
 from sglang_kevlar.chaos.protocol import Command, CommandReply
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import LaunchPlan, Paths, member_record
-from sglang_kevlar.runtime.processes.process import ProcessId, identify, open_pidfd
+from sglang_kevlar.runtime.processes.linux import ProcessId, identify, send_signal
 
 _SUPERVISOR = "sglang_kevlar.entrypoints.supervisor"
 
@@ -67,18 +66,10 @@ class Processes:
 
 def send(process: ProcessId, number: signal.Signals) -> bool:
     """Signal exactly this process. Returns False if it has exited. Raises NotLocalError if another user owns it."""
-    pidfd = open_pidfd(process)
-    if pidfd is None:
-        return False
     try:
-        signal.pidfd_send_signal(pidfd, number)
-    except ProcessLookupError:
-        return False
+        return send_signal(process, number)
     except PermissionError:
         raise NotLocalError(f"pid {process.pid} belongs to another user: run this as the server's user") from None
-    finally:
-        os.close(pidfd)
-    return True
 
 
 def _run_dir(supervisor: int) -> str:

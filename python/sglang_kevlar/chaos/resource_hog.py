@@ -11,9 +11,10 @@ import argparse
 import mmap
 import os
 import time
-from pathlib import Path
 
 import psutil
+
+from sglang_kevlar.runtime.processes import linux
 
 CHUNK_BYTES = 64 << 20
 
@@ -27,7 +28,7 @@ def use_cpu(cpus: list[int]) -> None:
 def use_memory(leave: int) -> None:
     """Allocate memory until only ``leave`` bytes are available, and maintain that level until this process exits."""
     # Make the OOM killer choose this process rather than the server.
-    Path("/proc/self/oom_score_adj").write_text("1000", encoding="utf-8")
+    linux.raise_oom_score(linux.FIRST_OOM_VICTIM)
     allocated: list[mmap.mmap] = []
     while True:
         available = psutil.virtual_memory().available

@@ -16,7 +16,7 @@ import psutil
 
 from sglang_kevlar.chaos.responses import BROKEN, RequestResult, describe_ends
 from sglang_kevlar.chaos.scenario import Checks
-from sglang_kevlar.runtime.processes.process import ProcessId
+from sglang_kevlar.runtime.processes.linux import ProcessId
 
 #: Bad responses beyond this number are only counted, not recorded individually.
 MAX_RECORDED_RESPONSES = 1000

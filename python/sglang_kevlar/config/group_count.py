@@ -87,6 +87,19 @@ def weight_bytes(args: Any, model_config: Any) -> float:
     return growth * size_of_weights(_directory(args.model_path, args.revision))
 
 
+def cached_weight_bytes(args: Any) -> int:
+    """Bytes of the weight files that a restart would read from the page cache. ``args``: SGLang's arguments."""
+    reads_files = args.load_format != "dummy" and args.weight_cache_mode == "off"
+    if not reads_files or args.weight_loader_drop_cache_after_load:
+        return 0
+    try:
+        if os.path.isfile(args.model_path):
+            return os.path.getsize(args.model_path)
+        return size_of_weights(_directory(args.model_path, args.revision))
+    except (OSError, ValueError):  # such as the URL of an object store
+        return 0
+
+
 def _directory(model_path: str, revision: str | None) -> Path:
     if os.path.isdir(model_path):
         return Path(model_path)
@@ -136,6 +149,18 @@ def _device_count(device: str) -> int | None:
     import torch
 
     return int(torch.get_device_module(device).device_count())
+
+
+def has_unified_memory(device: str) -> bool:
+    """Whether the GPUs' memory is the host's, as on a GB10."""
+    import torch
+
+    if device != "cuda" or not torch.backends.cuda.is_built():
+        return False
+    try:
+        return bool(torch.cuda.get_device_properties(0).is_integrated)
+    except RuntimeError:  # the GPU is broken
+        return False
 
 
 class GroupCount(msgspec.Struct, frozen=True):

@@ -118,6 +118,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     makes_next: bool = False
     #: Whether the ranks run on GPUs rather than CPUs.
     on_device: bool = False
+    #: Whether those GPUs use the host's memory, from which the stores take theirs too.
+    has_unified_memory: bool = False
     host: str
     port: int
     #: File with SGLang's resolved ServerArgs. `runtime.launcher.prepare` pickles them, only for the same user on the
@@ -191,7 +193,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def pools(self) -> list[str]:
         """Memory names of all ranks' KV pools. If the pools are not persistent, only their sizes outlive the ranks."""
-        needed = (self.kevlar.keep_kv == "on" and not self.is_displaced) or self.makes_next
+        needed = (self.kevlar.keep_kv == "on" and not self.is_displaced) or self.makes_next or self.has_unified_memory
         ranks = range(self.tp_size * self.pp_size if needed else 0)
         return [pool_name(group, rank) for group in range(self.kevlar.worker_groups) for rank in ranks]
 
@@ -245,6 +247,8 @@ class Paths:
         self.server_args = f"{run_dir}/server_args.pickle"
         self.control = f"ipc://{run_dir}/control{self._of_frontend}"
         self.prometheus = f"{run_dir}/metrics"
+        #: SGLang's cache, for a user without a writable home.
+        self.kernel_cache = f"{run_dir}/kernels"
         #: Directory with one file per process ("pid start_ticks"), which the janitor reads.
         self.processes = f"{run_dir}/processes"
         #: Run-time updates of weights and adapters, which a restarted frontend reads back.

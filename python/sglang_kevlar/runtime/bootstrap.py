@@ -15,9 +15,8 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, partial
-from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +26,7 @@ import zmq
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, group_plan, instance_id, process_name
 from sglang_kevlar.runtime import local_address
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
+from sglang_kevlar.runtime.processes.linux import raise_oom_score, raised_oom_score
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 from sglang_kevlar.runtime.processes.shutdown import outlast_drain
 from sglang_kevlar.runtime.processes.status import StatusWriter
@@ -38,9 +38,6 @@ if TYPE_CHECKING:
 
     from sglang_kevlar.upstream.contract import Role
 
-#: what is added to the OOM score, in thousandths of the memory, and the kernel's upper limit
-_OOM_SCORE_STEP, _OOM_SCORE_MAX = 300, 1000
-_OOM_SCORE_FILE = Path("/proc/self/oom_score_adj")
 #: A stream interval, in tokens, that no response reaches.
 _NEVER = 1 << 62
 
@@ -303,25 +300,6 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(status)
-
-
-def raise_oom_score() -> None:
-    """Raise the OOM score, so that the kernel kills this process rather than one that all clients depend on."""
-    with contextlib.suppress(OSError):
-        _OOM_SCORE_FILE.write_text(
-            str(min(_OOM_SCORE_MAX, int(_OOM_SCORE_FILE.read_text(encoding="utf-8")) + _OOM_SCORE_STEP)),
-            encoding="utf-8",
-        )
-
-
-@contextlib.contextmanager
-def raised_oom_score() -> Iterator[None]:
-    """Raise the OOM score by one more step for the duration of the block, above that of ordinary members."""
-    before = _OOM_SCORE_FILE.read_text(encoding="utf-8")
-    raise_oom_score()
-    yield
-    with contextlib.suppress(OSError):
-        _OOM_SCORE_FILE.write_text(before, encoding="utf-8")
 
 
 def describe(error: BaseException) -> str:

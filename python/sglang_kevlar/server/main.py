@@ -14,7 +14,6 @@ import gc
 import os
 import socket
 import sys
-import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -22,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
-from sglang_kevlar.runtime.bootstrap import check_upstream, describe, import_upstream, name_semaphores, raised_oom_score
-from sglang_kevlar.runtime.processes.port_probe import reach
+from sglang_kevlar.runtime.bootstrap import check_upstream, describe, import_upstream, name_semaphores
+from sglang_kevlar.runtime.processes.linux import raised_oom_score
 from sglang_kevlar.runtime.processes.status import StatusWriter
 
 if TYPE_CHECKING:
@@ -127,6 +126,7 @@ def serve(
         request_ids,
         routing_hints,
         tool_call_text,
+        warmup,
     )
     from sglang_kevlar.server.engine_launch import GroupsEngine
     from sglang_kevlar.server.fast_path import ClientConnections
@@ -172,6 +172,7 @@ def serve(
     if plan.frontends > 1 or inherited:
         listen_sockets.share_port([socket.socket(fileno=each) for each in inherited])
     optional = (
+        warmup.install(manager, server_args),
         *(listener for plugin in plugins for listener in plugin.listeners(app)),
         *admin_port.install(app, plan, server_args),
         *(service for plugin in plugins for service in plugin.services()),
@@ -188,7 +189,7 @@ def serve(
             log_startup_banner(server_args, plan.kevlar, manager, templates)
         on_ready()
 
-    warmup = {"execute_warmup_func": skip_warmup} if plan.kevlar.only_routes else {}
+    options = {"execute_warmup_func": warmup.skip} if plan.kevlar.only_routes else {}
     http_server._setup_and_run_http_server(
         server_args,
         manager,
@@ -197,7 +198,7 @@ def serve(
         init_result.scheduler_infos,
         watchdog,
         launch_callback=ready,
-        **warmup,
+        **options,
     )
 
 
@@ -206,26 +207,6 @@ def count_requests(manager: KevlarTokenizerManager) -> None:
     router = manager.failover.groups.router
     manager.metrics.requests({group: router.requests_on(group) for group in manager.groups.ids()})
     manager.metrics.frontend_queue(manager.served_model_name, manager.count_held(), manager.paths.frontend)
-
-
-def skip_warmup(server_args: ServerArgs) -> bool:
-    """Replaces SGLang's warm-up in a router, whose workers are warm already: only wait until the port is open."""
-    from sglang.srt.entrypoints import http_server
-    from sglang.srt.managers.tokenizer_manager import ServerStatus
-
-    while not is_listening(server_args):
-        time.sleep(0.05)
-    http_server.get_global_state().tokenizer_manager.server_status = ServerStatus.Up
-    return True
-
-
-def is_listening(server_args: ServerArgs) -> bool:
-    host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(server_args.host, server_args.host)
-    try:
-        reach(host, server_args.port, 5.0)
-        return True
-    except OSError:
-        return False
 
 
 def collect_garbage(threshold: list[int] | None) -> None:
@@ -241,7 +222,6 @@ def lifespan_with(
     inner: Callable[[Any], Any], manager: Any, services: Sequence[Service], plugins: Sequence[ServerPlugin] = ()
 ) -> Callable[[Any], Any]:
     """Wrap SGLang's lifespan ``inner``. ``services`` run as long as the main port is open."""
-    from sglang.srt.entrypoints import http_server
 
     @contextlib.asynccontextmanager
     async def lifespan(app: Any) -> AsyncIterator[Any]:
@@ -254,7 +234,6 @@ def lifespan_with(
             for service in services:
                 service.start()
             yield state
-            http_server.requests = _ExitWarmupThread()
             for service in services:
                 await service.close()
         for plugin in reversed(plugins):
@@ -268,14 +247,3 @@ class _NonBlockingExecutor(ThreadPoolExecutor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait=False, cancel_futures=True)
-
-
-class _ExitWarmupThread:
-    """Replaces the name ``requests`` in SGLang's module during shutdown.
-
-    SGLang joins its warm-up thread, which keeps polling a server that was stopped right after its start, for up to two
-    minutes.
-    """
-
-    def __getattr__(self, name: str) -> Any:
-        raise SystemExit

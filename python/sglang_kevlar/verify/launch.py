@@ -53,7 +53,7 @@ class Launch:
             command,
             stdout=self._output,
             stderr=subprocess.STDOUT,
-            env={**os.environ, **(variables or {})},
+            env={**os.environ, "no_proxy": _no_proxy_with_loopback(), **(variables or {})},
             start_new_session=True,
         )
 
@@ -213,3 +213,9 @@ def is_port_free(port: int) -> bool:
     except (OSError, OverflowError):
         return False
     return True
+
+
+def _no_proxy_with_loopback() -> str:
+    """SGLang's warm-up and sglang-router would send their requests for this host to $http_proxy."""
+    given = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
+    return given if given == "*" else f"{given},127.0.0.1,localhost".lstrip(",")

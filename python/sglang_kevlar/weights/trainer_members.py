@@ -26,6 +26,7 @@ from torch.distributed import Backend, PrefixStore, rendezvous
 from torch.distributed.distributed_c10d import _new_process_group_helper
 
 from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.runtime.processes.process import PARENT_ENV, die_with_parent, end_process
 from sglang_kevlar.weights.rank.trainer_tensors import TensorPlaces
 from sglang_kevlar.weights.trainer_protocol import Broadcast, JoinTrainer, Outcome
@@ -89,7 +90,7 @@ def _serve(connection: socket.socket, members: Sequence[Connection], received: s
 @contextlib.contextmanager
 def _memory(path: str, size: int) -> Iterator[None]:
     """Allocate new memory for each broadcast, because a model may still refer to tensors of the previous one."""
-    file = os.memfd_create("kevlar trainer", os.MFD_CLOEXEC)
+    file = linux.memory_file("kevlar trainer")
     try:
         os.ftruncate(file, size)
         os.symlink(f"/proc/{os.getpid()}/fd/{file}", path)

@@ -58,6 +58,10 @@ class NoGainError(Exception):
     """The feature works, but is slower than doing without it."""
 
 
+class UnavailableError(Exception):
+    """The feature lacks something that it needs of this host."""
+
+
 class NextStepReq:
     """The first rank has finished the requests of the current step."""
 
@@ -174,6 +178,8 @@ class SelfCheck:
             return Switch("on", reason=f"was not checked, because {reason}")
         except NoGainError as reason:
             return Switch("off", "no gain", f"gains nothing: {reason}")
+        except UnavailableError as reason:
+            return Switch("off", "self-check", f"cannot work on this host: {reason}")
         except WrongResultError as reason:
             return Switch("off", "self-check", f"gave a wrong result: {reason}")
 

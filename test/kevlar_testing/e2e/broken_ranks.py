@@ -20,7 +20,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from kevlar_testing import stand_ins, warm
+from kevlar_testing import limited_hosts, stand_ins, warm
 from kevlar_testing.e2e import garbage, hybrid_drafts, ordered_faults, planted_faults, planted_models, step_calls
 from sglang_cpu import pacing
 from sglang_kevlar.core import prefill_time
@@ -33,6 +33,7 @@ from sglang_kevlar.kv.replication import (
     rank,
     sender,
     speed_check,
+    store_client,
 )
 from sglang_kevlar.kv.replication.description import Description, Slots
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
@@ -396,3 +397,17 @@ def no_memory_for_copies() -> None:
         raise torch.OutOfMemoryError("CUDA out of memory")
 
     PoolRows._read = read  # type: ignore[method-assign, assignment]
+
+
+conda_in_gvisor = limited_hosts.conda_in_gvisor
+no_memfds = limited_hosts.no_memfds
+
+
+def unreachable_stores() -> None:
+    """A sandbox refuses a call that a rank needs to attach to its store."""
+
+    def attach(*arguments: object) -> None:
+        raise PermissionError("refused by a sandbox")
+
+    store_client.StoreClient._attach = attach
+    store_client.START_TIMEOUT_S = 1.0

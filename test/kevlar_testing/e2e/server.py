@@ -46,8 +46,11 @@ class Server:
         private_shm: bool = False,
         cold: bool = False,
         origin: warm.Origin | None = None,
+        prefix: Sequence[str] = (),
     ) -> None:
-        """``private_shm`` and ``origin``: see `warm.popen`. ``cold``: not forked from `warm`."""
+        """``private_shm`` and ``origin``: see `warm.popen`. ``cold``: not forked from `warm`. ``prefix``: a command
+        that executes the server's, which is then cold too."""
+        cold = cold or bool(prefix)
         self.port = free_port()
         #: enters the network namespace from which the server is reachable
         self.network = contextlib.nullcontext if host is None else host.network
@@ -71,7 +74,7 @@ class Server:
         self._output = log.open("wb")
         start = subprocess.Popen if cold else functools.partial(warm.popen, private_shm=private_shm, origin=origin)
         self.process = (start if host is None else functools.partial(host.popen, start=start))(
-            command,
+            [*prefix, *command],
             stdout=self._output,
             stderr=subprocess.STDOUT,
             env={**os.environ, "OMP_NUM_THREADS": "1", "KEVLAR_TEST_SERVER": str(self.port), **(env or {})},

@@ -19,7 +19,8 @@ import msgspec
 from aiohttp import web
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
-from sglang_kevlar.runtime.processes.process import identify, record
+from sglang_kevlar.runtime.processes.linux import identify
+from sglang_kevlar.runtime.processes.process import record
 
 _SLEEP = [sys.executable, "-S", "-c", "import time; time.sleep(600)"]
 #: Seconds until a group that lost a process is ready again. At least one status shows it as not ready before.

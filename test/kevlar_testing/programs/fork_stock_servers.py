@@ -26,6 +26,7 @@ import sglang.srt.managers.detokenizer_manager
 import sglang_cpu
 from kevlar_testing.e2e import event_per_step
 from kevlar_testing.plugins import lockstep
+from sglang_kevlar.runtime.processes.linux import ProcessHandle
 
 
 def preload() -> None:
@@ -37,7 +38,7 @@ def preload() -> None:
 
 
 def main() -> None:
-    address, pytest_exit = sys.argv[1], os.pidfd_open(int(sys.argv[2]))
+    address, pytest_exit = sys.argv[1], ProcessHandle(int(sys.argv[2])).exit_fd
     preload()
     lockstep.install(sglang.srt.managers.scheduler.Scheduler)
     start_method = multiprocessing.set_start_method

@@ -17,7 +17,7 @@ from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.failure_detection import HELD_UP_EXTENSION_S, Loss
 from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
-from sglang_kevlar.runtime.processes.process import identify
+from sglang_kevlar.runtime.processes.linux import identify
 
 pytestmark = pytest.mark.gate
 

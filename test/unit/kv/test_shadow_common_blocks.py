@@ -16,6 +16,7 @@ from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.kv.replication import common_blocks
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks
 from sglang_kevlar.kv.replication.store import ShadowStore
+from sglang_kevlar.runtime.processes import linux
 
 KEYS = names("a", 6)
 
@@ -38,7 +39,7 @@ class Ranks:
 
 
 def shared_store(capacity: int) -> ShadowStore:
-    descriptor = os.memfd_create("store")
+    descriptor = linux.memory_file("store")
     os.ftruncate(descriptor, capacity * BLOCK)
     store = ShadowStore(capacity, BLOCK, descriptor)
     weakref.finalize(store, os.close, descriptor)

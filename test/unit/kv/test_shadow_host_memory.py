@@ -13,8 +13,12 @@ import torch
 from kevlar_testing.fakes.frontend_fakes import plan
 from kevlar_testing.fakes.shadow_world import LAYOUT
 from kevlar_testing.invariants import check_invariants
-from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.kv.preparation import host_budget
+from sglang_cpu import cgroups
+from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.kv.persistent import startup
+from sglang_kevlar.kv.persistent.memory import PoolMemory
+from sglang_kevlar.kv.preparation import has_own_limit, host_budget
+from sglang_kevlar.kv.replication.connector import ReplicationConnector
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.host_memory import GIB, INDEX_BYTES, Allowance, allowance
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
@@ -22,14 +26,16 @@ from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
 from sglang_kevlar.kv.replication.rank import Place
 from sglang_kevlar.kv.replication.store import RELEASE_BLOCKS, ShadowStore
 from sglang_kevlar.kv.transport import checksums
+from sglang_kevlar.runtime.processes import linux
 
 BLOCK_BYTES = 8192
 
 
-def budget(free_gib, groups=1, tp_size=8, **flags):
+def budget(free_gib, groups=1, tp_size=8, is_unified=False, **flags):
     view = {"enable_hierarchical_cache": "hicache" in str(flags), "hicache_size": 0, "cpu_offload_gb": 0}
     view |= {"hicache_host_memory_fraction": None, "hicache_ratio": 2.0, "tp_size": tp_size, "pp_size": 1}
     launch = msgspec.structs.replace(plan(KevlarArgs(worker_groups=groups)), tp_size=tp_size, on_device=True)
+    launch = msgspec.structs.replace(launch, has_unified_memory=is_unified)
     return host_budget(launch, SimpleNamespace(**view | flags), free_gib * GIB)
 
 
@@ -72,9 +78,69 @@ def test_a_given_size_that_cannot_fit_is_warned_of_with_the_sums():
     )
 
 
+@pytest.mark.parametrize(
+    ("limit_gib", "shm_gib", "weights_gib", "stores_gib"),
+    [
+        (64, 8, 0, 32),
+        (32, 8, 0, 15),  # the rank, its restart and /dev/shm come first
+        (64, 500, 0, 16),  # the host's own /dev/shm
+        (64, 8, 16, 32),
+        (64, 8, 30, 25),  # the page cache keeps the weights
+        (64, 8, 60, 32),  # it could not anyway
+    ],
+)
+def test_the_stores_under_a_limit_of_the_launchs_own(limit_gib, shm_gib, weights_gib, stores_gib):
+    pod = budget(limit_gib, tp_size=1)._replace(has_own_limit=True, shared_memory=shm_gib * GIB)
+    assert pod._replace(weight_files=weights_gib * GIB).for_stores == stores_gib * GIB
+
+
+@pytest.mark.parametrize(
+    ("limit", "free_gib", "is_own"), [(None, 63, False), (64 * GIB, 63, True), (64 * GIB, 30, False)]
+)
+def test_a_limit_that_others_use_is_not_the_launchs_own(monkeypatch, limit, free_gib, is_own):
+    monkeypatch.setattr(cgroups, "memory_limit", lambda: limit)
+    monkeypatch.setattr(cgroups, "available_memory", lambda: free_gib * GIB)
+    assert has_own_limit() == is_own
+
+
+def test_with_unified_memory_a_restart_beside_full_stores_gets_the_same_pool(tmp_path, monkeypatch):
+    """Simulated: 120 GiB, of which the weights take 80. The pool is measured with SGLang's formula."""
+    from sglang.srt.mem_cache.kv_cache_configurator import KVCacheConfigurator
+
+    launch = msgspec.structs.replace(plan(KevlarArgs(worker_groups=1)), on_device=True, has_unified_memory=True)
+    (tmp_path / "pools").mkdir()
+    (tmp_path / "pools" / launch.pools[0]).touch()
+    monkeypatch.setattr(KVCacheConfigurator, "_profile_available_bytes", lambda _, free: int((0.75 * free - 80) * GIB))
+    monkeypatch.setattr(startup, "min_over_ranks", lambda numbers: numbers)
+    monkeypatch.setattr(startup, "resolving_view", lambda _: SimpleNamespace(mem_fraction_static=0.75))
+    monkeypatch.setattr(startup, "why_not", lambda *_: "--keep-kv auto")
+
+    def pool_gib(free_gib):
+        monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=int((free_gib - 80) * GIB)))
+        start = startup.PoolStart(launch, Paths(str(tmp_path)), 0, 0, SimpleNamespace(ahead=False, afresh=False))
+        with start.in_persistent_memory(None):
+            return KVCacheConfigurator._profile_available_bytes(None, free_gib) / GIB
+
+    stores_gib = budget(120, tp_size=1, is_unified=True, mem_fraction_static=0.75).for_stores / GIB
+    assert stores_gib == 7.5
+    assert pool_gib(120) == pool_gib(120 - stores_gib) == 10
+    assert pool_gib(100) == 7.5, "another program has taken memory"
+    with pytest.raises(ValueError, match="no memory for a KV pool"):
+        pool_gib(85)
+
+
+def test_a_smaller_layout_gives_up_the_stores_that_it_has_no_rank_for(tmp_path):
+    for name in ("store0.0", "store0.1", "store0.2", "store0.3", "store1.3"):
+        (tmp_path / name).touch()
+        (tmp_path / f"{name}.label").touch()
+    reduced = SimpleNamespace(plan=SimpleNamespace(ranks=range(2)), paths=Paths(str(tmp_path)), group=0, afresh=False)
+    ReplicationConnector(reduced, 0, None, None).around_init(None)
+    assert {label.stem for label in tmp_path.glob("*.label")} == {"store0.0", "store0.1", "store1.3"}
+
+
 class Store(ShadowStore):
     def __init__(self, capacity):
-        self.file = open(os.memfd_create("store"))  # noqa: SIM115
+        self.file = open(linux.memory_file("store"))  # noqa: SIM115
         os.ftruncate(self.file.fileno(), capacity * BLOCK_BYTES)
         super().__init__(capacity, BLOCK_BYTES, self.file.fileno())
 
@@ -125,6 +191,25 @@ def test_a_flush_gives_all_memory_back_in_bounded_steps():
     steps = [(store.follow_allowance(allowance(GIB, GIB)), store.used) for _ in range(3)]
     assert steps == [(True, RELEASE_BLOCKS + 1), (True, 1), (False, 0)]
     assert store.count(store.add("new", 10, is_running=True)) == 10
+
+
+def test_without_madv_remove_a_store_keeps_its_kv_and_gives_its_memory_back_when_empty(monkeypatch):
+    monkeypatch.setattr(linux, "advise", lambda *_: False)
+    store = Store(100)
+    old = store.add("old", 10, is_running=False)
+    store.allow(finished=-50, running=-50)
+    assert (store.count(old), store.capacity(for_running=True)) == (10, 10)
+    store.clear()
+    store.allow(finished=50, running=50)
+    assert store.used == 0
+    assert len(store.pin(store.add("new", 10, is_running=True))) == 10
+
+
+def test_without_madv_remove_a_discarded_persistent_pool_reads_as_zeros(tmp_path, monkeypatch):
+    monkeypatch.setattr(linux, "advise", lambda *_: False)
+    (pool := tmp_path / "pool").write_bytes(b"x" * 3_000_000)
+    PoolMemory(str(pool), afresh=True).close()
+    assert pool.read_bytes() == bytes(3_000_000)
 
 
 def test_64_stores_never_exhaust_a_host_and_those_that_come_late_get_memory_for_running_requests():

@@ -197,9 +197,19 @@ def test_a_store_without_a_rank_and_a_label_gives_its_memory_back(launcher):
         data, run = np.ones((1, 4096 * LAYOUT.block_tokens), np.uint8), Run(1, None, (None, None))
         fields = {"runs": [run], "keys": KEYS[:1], "checksums": checksums(data), "tokens": b""}
         pair.store.put(ParcelMessage(session="", sequence=0, offset=0, **fields), data)
+        pair.store.pin(KEYS[:1])
     assert store_bytes(launcher.pid)
     launcher.label.unlink()
     eventually(lambda: not store_bytes(launcher.pid))
+
+
+def test_a_store_whose_rank_never_returns_is_abandoned(tmp_path_factory):
+    process = store_process.StoreProcess(Launcher(tmp_path_factory.mktemp("run")).paths, NAME, None)
+    with process._listener:
+        process._detached_at = time.monotonic() - store_process.ABANDONED_AFTER_S / 2
+        assert not process._is_abandoned()
+        process._detached_at -= store_process.ABANDONED_AFTER_S
+        assert process._is_abandoned()
 
 
 def test_a_rank_that_does_not_exit_is_displaced_by_its_successor_for_good(launcher):
@@ -270,7 +280,7 @@ def test_without_a_process_the_store_is_empty_and_only_the_self_check_waits(tmp_
 def test_the_self_check_stops_waiting_for_a_process_that_never_starts(tmp_path_factory, monkeypatch):
     monkeypatch.setattr(store_client, "START_TIMEOUT_S", 0.1)
     with Pair(Launcher(tmp_path_factory.mktemp("run"))) as pair:
-        pair.store.wait_until_started()
+        assert "FileNotFoundError" in pair.store.wait_until_started()
         assert pair.store.capacity() == 0
 
 

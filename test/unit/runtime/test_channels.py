@@ -22,7 +22,7 @@ from sglang_kevlar.runtime.monitor import channels
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
 from sglang_kevlar.runtime.monitor.loads import LoadFile
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
-from sglang_kevlar.runtime.processes.process import identify
+from sglang_kevlar.runtime.processes.linux import identify
 
 
 def channel_of(paths: Paths, epoch: int) -> GroupChannel:

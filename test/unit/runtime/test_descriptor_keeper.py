@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing.processes import opened
-from sglang_kevlar.runtime.processes import persistent_memory
+from sglang_kevlar.runtime.processes import linux, persistent_memory
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper, drop, find, keep
 
 
@@ -34,7 +34,7 @@ def path(tmp_path: Path) -> Iterator[str]:
 
 
 def put(path: str, name: str, text: bytes) -> None:
-    file = os.memfd_create("test")
+    file = linux.memory_file("test")
     os.write(file, text)
     keep(path, name, len(text), file)
     os.close(file)

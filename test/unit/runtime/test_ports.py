@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import select
 import socket
 import urllib.error
 from collections.abc import Callable, Iterator
@@ -173,3 +174,12 @@ def test_a_group_that_waits_for_its_frontend_does_not_connect_to_itself(monkeypa
     with zmq.Context() as context, pytest.raises(query.NoReplyError, match="nobody listens"):
         # ZMQ binds the connection to what follows the semicolon.
         query.ask(context, f"127.0.0.1:{port};127.0.0.1:{port}", None, AskMessage(session=query.session()))
+
+
+def test_a_loopback_address_is_reached_without_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as proxy, socket.create_server(("127.0.0.1", 0)) as server:
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.getsockname()[1]}")
+        monkeypatch.setenv("no_proxy", "")
+        with pytest.raises(OSError, match="timed out"):
+            port_probe.open_url(f"http://127.0.0.1:{server.getsockname()[1]}", timeout=0.05)
+        assert select.select([proxy, server], [], [], 5)[0] == [server]

@@ -17,7 +17,8 @@ import pytest
 from kevlar_testing.processes import alive
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.runtime.processes import run_dir as rundir
-from sglang_kevlar.runtime.processes.process import ProcessId, identify, kill_recorded, open_pidfd, record, spawn
+from sglang_kevlar.runtime.processes.linux import ProcessId, identify, send_signal
+from sglang_kevlar.runtime.processes.process import kill_recorded, record, spawn
 from sglang_kevlar.runtime.processes.run_dir import RunDirError
 
 pytestmark = pytest.mark.gate
@@ -188,7 +189,7 @@ def test_recorded_pid_of_another_process_is_not_killed(tmp_path: Path) -> None:
     identity = identify(bystander.pid)
     assert identity is not None
     impostor = ProcessId(identity.pid, identity.start_ticks - 1)
-    assert open_pidfd(impostor) is None
+    assert not send_signal(impostor, 0)
     record(str(tmp_path), "g0.rank0", impostor)
     assert kill_recorded(str(tmp_path))
     assert bystander.poll() is None
@@ -253,3 +254,13 @@ def test_a_resource_tracker_that_outlives_its_rank_cleans_up_without_a_warning()
     done = subprocess.run([sys.executable, program, "kevlar-0a1b2c3d-g0e2"], capture_output=True, text=True, timeout=60)
     assert done.stdout.strip() and done.stdout.strip() not in os.listdir("/dev/shm")
     assert done.stderr == ""
+
+
+@pytest.mark.parametrize("tmpdir", ["x" * 69, "missing"])
+def test_the_default_avoids_a_tmpdir_that_would_not_work_and_is_still_swept(base: Path, monkeypatch, tmpdir) -> None:
+    (base / ("x" * 69)).mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(base / tmpdir))
+    monkeypatch.setattr(rundir, "_FALLBACK_BASES", ("/proc", str(base)))
+    assert Path(crashed_launch().path).parent == base
+    rundir.create(None, 2).remove()
+    assert not list(base.glob("kevlar-*"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import resource
+import select
 import sys
 import time
 from typing import Any
@@ -47,8 +48,8 @@ def test_standby_frontend_waits_for_resources_and_restarts_with_capped_backoff(m
     for _ in range(8):
         waiting.spawn()
         assert waiting.pids
-        ((pidfd, on_exit),) = watched.items()
-        os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOWAIT)
+        ((exit_fd, on_exit),) = watched.items()
+        select.select([exit_fd], [], [])
         on_exit()
         pauses.append(round(waiting.due - time.monotonic()))
     assert not watched and pauses == [min(RETRY_DELAY_S * 2**n, MAX_RETRY_DELAY_S) for n in range(8)]

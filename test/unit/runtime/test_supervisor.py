@@ -16,7 +16,7 @@ from kevlar_testing.fakes.supervised_group import LAUNCH_ID, Group, pid_of
 from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_WEIGHTS_GONE, Paths, instance_id
-from sglang_kevlar.runtime.processes.process import identify
+from sglang_kevlar.runtime.processes.linux import identify
 from sglang_kevlar.runtime.processes.shutdown import SIGNAL_GRACE_S, Stage
 
 pytestmark = pytest.mark.gate

@@ -12,7 +12,8 @@ import pytest
 
 from kevlar_testing.fakes.chaos_world import FakeServer
 from sglang_kevlar.chaos.processes import NotLocalError, Processes, send
-from sglang_kevlar.runtime.processes.process import ProcessId, identify, record
+from sglang_kevlar.runtime.processes.linux import ProcessId, identify
+from sglang_kevlar.runtime.processes.process import record
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ import pytest
 
 from kevlar_testing import warm
 from sglang_cpu import torchvision_shim
+from sglang_kevlar.runtime.processes.linux import ProcessHandle
 
 torchvision_shim.install()
 
@@ -80,9 +81,9 @@ def test_a_blocked_logger_does_not_prevent_the_exit(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(os, "_exit", ended.append)
     monkeypatch.setattr(cache_daemon.logger, "critical", lambda why: held_up.wait())
     with subprocess.Popen(["true"]) as gone:
-        watched = os.pidfd_open(gone.pid)
+        watched = ProcessHandle(gone.pid)
         cache_daemon._watch(watched, gone.pid)
-        os.close(watched)
+        watched.close()
     held_up.set()
     assert ended == [EXIT_WEIGHTS_GONE]
 

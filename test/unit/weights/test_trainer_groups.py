@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import mmap
 import os
-import select
 import socket
 from datetime import timedelta
 from pathlib import Path
@@ -18,6 +17,7 @@ import torch
 
 from kevlar_testing.ports import free_port
 from sglang_cpu import torchvision_shim
+from sglang_kevlar.runtime.processes.linux import ProcessHandle
 
 torchvision_shim.install()
 
@@ -99,7 +99,7 @@ def test_broadcast_stays_available_until_the_ranks_have_read_it(tmp_path: Path, 
         assert "create the process group again" in str(await send(update(TENSORS), []))
         assert groups.has(NAME)  # the trainer may still ask to destroy the process group
         with contextlib.suppress(ProcessLookupError):
-            select.select([os.pidfd_open(members.pid)], [], [], 20)
+            ProcessHandle(members.pid).wait(20)
         refused, trainer = await meet("another")  # the trainer has restarted, under a new name
         assert refused is None and not groups.has(NAME)
         await groups.leave("another")

@@ -134,7 +134,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 3
-          # Memory: what loading takes, and /dev/shm. Replicated KV takes up to a quarter of what is free.
+          # Memory: what loading takes, and /dev/shm. Replicated KV takes up to half of the limit.
           # A part of a GPU (MIG) has a name such as nvidia.com/mig-3g.40gb. Some clusters need
           # `runtimeClassName: nvidia` for the pod.
           resources:

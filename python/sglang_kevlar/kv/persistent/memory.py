@@ -10,9 +10,13 @@ from hashlib import blake2b
 
 import numpy as np
 
+from sglang_kevlar.runtime.processes import linux
+
 logger = logging.getLogger(__name__)
 
 _DIGEST_BYTES = 16
+#: how much is overwritten at a time on a host that cannot free pages
+_ZEROING_BYTES = 1 << 20
 #: Header words: the signature (two words), the pool's memory budget in bytes, 1 from a restore until the rank has
 #: served, and the restored tokens.
 _DIGEST, _BUDGET, _UNPROVEN, _RESTORED, _WORDS = slice(0, 2), 2, 3, 4, 5
@@ -109,9 +113,16 @@ class PoolMemory:
     def _free_from(self, begin: int) -> None:
         """Free the memory from offset ``begin`` on. It reads as zeros afterwards."""
         size = os.fstat(self._file).st_size - begin
-        if size > 0:
-            with mmap.mmap(self._file, size, offset=begin) as rest:
-                rest.madvise(mmap.MADV_REMOVE)
+        if size <= 0:
+            return
+        with mmap.mmap(self._file, size, offset=begin) as rest:
+            if linux.release_pages(rest):
+                return
+        for offset in range(begin, begin + size, _ZEROING_BYTES):
+            chunk = os.pread(self._file, _ZEROING_BYTES, offset)
+            zeros = bytes(len(chunk))
+            if chunk != zeros:  # a write would allocate the pages that were never used
+                os.pwrite(self._file, zeros, offset)
 
     @property
     def budget(self) -> int:

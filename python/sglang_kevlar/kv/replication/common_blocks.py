@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from sglang_kevlar.kv.transport import checksums
+from sglang_kevlar.runtime.processes import linux
 
 if TYPE_CHECKING:
     from sglang_kevlar.kv.replication.store import Store
@@ -140,5 +141,5 @@ class CommonBlocks:
                 mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
         except (FileNotFoundError, PermissionError):  # also without a path
             return None if self._store is None else self._store.memory
-        mapped.madvise(mmap.MADV_SEQUENTIAL)  # the kernel then does not mark each page as used when it is unmapped
+        linux.advise(mapped, "MADV_SEQUENTIAL")  # the kernel then does not mark each page as used when it is unmapped
         return np.frombuffer(mapped, np.uint8).reshape(-1, self._block_bytes)

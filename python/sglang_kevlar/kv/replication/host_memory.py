@@ -11,6 +11,10 @@ from typing import NamedTuple
 GIB = 1 << 30
 #: the most of the free memory that the stores of one launch take by default
 MAX_SHARE = 0.25
+#: the same under a memory limit that the launch shares with nobody, such as its container's
+MAX_SHARE_OF_OWN_LIMIT = 0.5
+#: The stores shrink to this part of their size at most, so that the weight files stay in the page cache.
+MIN_SHARE_BESIDE_WEIGHTS = 0.5
 #: They always get this much, because the estimate for HiCache is an upper bound.
 MIN_SHARE = 0.02
 #: Estimates for one rank on a GPU: its process, and the pinned memory in which it stages KV for sending and promotion.
@@ -27,7 +31,7 @@ GROWTH_SHARE = 1 / 16
 class HostBudget(NamedTuple):
     """Bytes of one launch's host memory."""
 
-    #: before any rank has started
+    #: Before any rank has started. With unified memory, only the part that the weights and the KV pool leave.
     free: int
     ranks: int
     pinned: int
@@ -37,6 +41,12 @@ class HostBudget(NamedTuple):
     reserved: int
     #: If --hicache-ratio sizes HiCache: how many KV pools' bytes all ranks' HiCaches take. Only a rank knows its pool.
     hicache_pools: float = 0.0
+    #: whether `free` is under a limit that the launch shares with nobody
+    has_own_limit: bool = False
+    #: how much more /dev/shm can take; its files count against that limit
+    shared_memory: int = 0
+    #: The files that a restart reads, from the page cache if they are still there. A rank adds this after the download.
+    weight_files: int = 0
 
     def with_pool(self, pool_bytes: int) -> HostBudget:
         return self._replace(hicache=self.hicache + int(self.hicache_pools * pool_bytes), hicache_pools=0.0)
@@ -48,7 +58,16 @@ class HostBudget(NamedTuple):
     @property
     def for_stores(self) -> int:
         """The default for all stores together, with their indexes."""
-        return int(max(MIN_SHARE * self.free, min(MAX_SHARE * self.free, self.left)))
+        restart_peak = self.ranks  # new ranks start while the old ones still exit
+        size = min(MAX_SHARE * self.free, self.left)
+        if self.has_own_limit:
+            spare = self.left - restart_peak - self.shared_memory
+            size = max(size, min(MAX_SHARE_OF_OWN_LIMIT * self.free, spare))
+        beside_weights = self.left - restart_peak - self.weight_files
+        both_fit = beside_weights >= MIN_SHARE_BESIDE_WEIGHTS * size
+        if self.weight_files and both_fit:
+            size = min(size, beside_weights)
+        return int(max(MIN_SHARE * self.free, size))
 
     def warning(self, stores: int, given_gib: float) -> str:
         """For a given --shadow-memory. Empty if the stores fit."""

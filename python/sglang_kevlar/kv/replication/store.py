@@ -7,9 +7,9 @@ blocks are neither evicted nor moved, so the rank reads their bytes directly.
 from __future__ import annotations
 
 import abc
-import contextlib
 import itertools
 import mmap
+import os
 import threading
 from array import array
 from collections.abc import Sequence
@@ -22,6 +22,7 @@ from sglang_kevlar.kv.replication.host_memory import INDEX_BYTES, Allowance
 from sglang_kevlar.kv.replication.index import StoreIndex
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
 from sglang_kevlar.kv.transport import TransportError, checksum, checksums, digest
+from sglang_kevlar.runtime.processes import linux
 
 #: KV that is written with one hold of the lock, for which a lookup may have to wait; at least one block
 WRITE_BYTES = 2 << 20
@@ -113,8 +114,8 @@ class ShadowStore(Store):
         self.descriptor = descriptor
         memory = self._mapped = mmap.mmap(descriptor, capacity * block_bytes)
         # On virtual machines, the first write to small pages is slower. By default, Linux ignores this for a memfd.
-        with contextlib.suppress(OSError):
-            memory.madvise(mmap.MADV_HUGEPAGE)
+        linux.advise(memory, "MADV_HUGEPAGE")
+        self._can_release_pages = linux.can_release_pages()
         self.memory = np.frombuffer(memory, np.uint8).reshape(capacity, block_bytes)
         #: the same memory; a slice of this is cheaper to make than a row of the array
         self._bytes = memoryview(memory)
@@ -141,11 +142,15 @@ class ShadowStore(Store):
         index, block_bytes = self._index, self.memory.shape[1]
         finished, running = (size // (block_bytes + INDEX_BYTES) for size in allowance)
         batch = max(1, min(RELEASE_BLOCKS, RELEASE_BYTES // block_bytes))
+        slots: list[int] = []
         with self._lock:
-            for evicted in range(min(batch, len(index) - (index.allocated + finished))):
-                self._dropped += index.evict(live=evicted < -running)
-            slots = index.release_slots(batch)
-            self._release(sorted(slots))
+            if self._can_release_pages:
+                for evicted in range(min(batch, len(index) - (index.allocated + finished))):
+                    self._dropped += index.evict(live=evicted < -running)
+                slots = index.release_slots(batch)
+                self._release(sorted(slots))
+            elif index.allocated and not len(index):
+                self._release_all()
             index.finished_limit = min(index.capacity, index.allocated + max(0, finished))
             index.running_limit = min(index.capacity, index.allocated + max(0, running))
         return len(slots) == batch
@@ -157,7 +162,13 @@ class ShadowStore(Store):
             run = [slot for _, slot in consecutive]
             begin, end = -(-run[0] * block_bytes // page) * page, (run[-1] + 1) * block_bytes // page * page
             if begin < end:
-                self._mapped.madvise(mmap.MADV_REMOVE, begin, end - begin)
+                linux.release_pages(self._mapped, begin, end - begin)
+
+    def _release_all(self) -> None:
+        """Give back the memory of an empty store, on a host that cannot free single pages."""
+        self._index.release_slots(self._index.capacity)
+        os.ftruncate(self.descriptor, 0)
+        os.ftruncate(self.descriptor, self.memory.nbytes)
 
     def hand_over(self) -> None:
         """A new rank takes the store. Its predecessor reads nothing any more, and no source is connected."""

@@ -14,7 +14,6 @@ import os
 import pickle
 import signal
 import socket
-import struct
 import threading
 import weakref
 from array import array
@@ -30,7 +29,9 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.kv.common.keys import Origin
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.store import Pinned, Store
-from sglang_kevlar.kv.replication.store_service import StoreMemory, StoreSpec
+from sglang_kevlar.kv.replication.store_service import StoreMemory, StoreSpec, recorded_owner
+from sglang_kevlar.runtime.bootstrap import describe
+from sglang_kevlar.runtime.processes import linux
 
 logger = logging.getLogger(__name__)
 
@@ -61,8 +62,8 @@ class StoreClient(Store):
         self._lock = threading.RLock()
         #: None unless a process is attached
         self._channel: BufferedRWPair | None = None
-        #: a pidfd of the process
-        self._process = -1
+        #: the process of the last connection; None if a full disk has kept it from being recorded
+        self._process: linux.ProcessId | None = None
         self._stored_in = StoreMemory("", 0)
         #: The memory is mapped only while this is not 0, so that the kernel frees it when the process is killed.
         #: Another process does not know these pins, so the rank does not attach meanwhile.
@@ -71,6 +72,8 @@ class StoreClient(Store):
         self._is_clear_due = False
         #: set when the first attempt to attach has ended, and when any attempt has succeeded
         self._has_tried, self._has_attached = threading.Event(), threading.Event()
+        #: why the last attempt has failed
+        self._problem = "no reply"
         self._start_deadline = clock.monotonic() + START_TIMEOUT_S
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kevlar-shadow-store", daemon=True)
@@ -80,8 +83,10 @@ class StoreClient(Store):
         self._thread.start()
         self._has_tried.wait(CALL_TIMEOUT_S)
 
-    def wait_until_started(self) -> None:
-        self._has_attached.wait(max(0.0, self._start_deadline - clock.monotonic()))
+    def wait_until_started(self) -> str:
+        """Returns why no process has attached in time, or "" if one has."""
+        has_attached = self._has_attached.wait(max(0.0, self._start_deadline - clock.monotonic()))
+        return "" if has_attached else self._problem
 
     def stop(self) -> None:
         """The stored KV stays for the next rank."""
@@ -175,10 +180,11 @@ class StoreClient(Store):
         """The launcher replaces a process that has exited."""
         with self._lock:
             self._channel = None
-            if isinstance(error, TimeoutError):
+            self._problem = describe(error)
+            if isinstance(error, TimeoutError) and self._process is not None:
                 logger.error("The process of the KV replica store does not reply; killing it")
-                with contextlib.suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(self._process, signal.SIGKILL)
+                with contextlib.suppress(OSError):
+                    linux.send_signal(self._process, signal.SIGKILL)
 
     # -- the thread
 
@@ -186,22 +192,22 @@ class StoreClient(Store):
         while True:
             self._publish_counters()
             if not self._pinned_blocks:
-                # Without a process, the connection is refused. Closing a channel sends what a failed call has left.
-                with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
-                    connection.settimeout(CALL_TIMEOUT_S)
-                    connection.connect(self._address)
-                    self._use(connection)
+                try:
+                    with socket.socket(socket.AF_UNIX) as connection:
+                        connection.settimeout(CALL_TIMEOUT_S)
+                        connection.connect(self._address)
+                        self._use(connection)
+                except OSError as error:
+                    # Without a process, the connection is refused. Closing a channel sends what a failed call has left.
+                    self._problem = describe(error)
             self._has_tried.set()
             if self._stopping.wait(POLL_INTERVAL_S):
                 return
 
     def _use(self, connection: socket.socket) -> None:
         """Attach to the process, and follow it until it fails or the rank stops."""
-        (pid,) = struct.unpack("i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4))
-        self._process = os.pidfd_open(pid)
-        with contextlib.ExitStack() as stack:
-            stack.callback(os.close, self._process)
-            channel = stack.enter_context(connection.makefile("rwb"))
+        self._process = recorded_owner(self._address)
+        with connection.makefile("rwb") as channel:
             try:
                 self._attach(connection, channel)
             except _CHANNEL_ERRORS as error:

@@ -38,7 +38,8 @@ from sglang_cpu import cgroups
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.replication.host_memory import GIB, allowance
-from sglang_kevlar.kv.replication.store_service import StoreService, StoreSpec
+from sglang_kevlar.kv.replication.store_service import StoreService, StoreSpec, record_owner
+from sglang_kevlar.runtime.processes import linux
 
 logger = logging.getLogger("sglang_kevlar.kv.replication.store_process")
 
@@ -50,6 +51,8 @@ MAX_LOG_RECORDS = 100
 MEMORY_INTERVAL_S, WARNING_INTERVAL_S = 0.25, 600.0
 #: how long a rank that has connected may take to say what it asks for
 HELLO_TIMEOUT_S = 1.0
+#: How long KV is kept without a rank. That is far longer than a restart, so the group has lost its devices.
+ABANDONED_AFTER_S = 3600.0
 _RANK_HAS_ENDED = (EOFError, ConnectionError, TimeoutError, pickle.UnpicklingError)
 
 
@@ -65,6 +68,7 @@ class StoreProcess:
     def __init__(self, paths: Paths, name: str, records: queue.Queue[logging.LogRecord]) -> None:
         self._label, self._records = Path(paths.store_label(name)), records
         Path(paths.store(name)).unlink(missing_ok=True)
+        record_owner(paths.store(name))
         self._listener = socket.create_server(paths.store(name), family=socket.AF_UNIX)
         #: None until the first rank has attached
         self._service: StoreService | None = None
@@ -72,6 +76,7 @@ class StoreProcess:
         self._rank: socket.socket | None = None
         #: of the rank that has attached last
         self._epoch = 0
+        self._detached_at = 0.0
         self._measure_at = self._warn_at = 0.0
 
     def run(self) -> None:
@@ -109,7 +114,7 @@ class StoreProcess:
         if service is None or not service.can_serve(spec):
             if service is not None:
                 service.close()
-            service = self._service = StoreService(spec, os.memfd_create("kevlar-shadow"))
+            service = self._service = StoreService(spec, linux.memory_file("kevlar-shadow"))
         memory = service.attach(spec)
         rank.settimeout(None)
         self._rank, self._epoch = rank, spec.epoch
@@ -122,6 +127,7 @@ class StoreProcess:
         if self._rank is not None and self._service is not None:
             self._rank.close()
             self._rank = None
+            self._detached_at = clock.monotonic()
             self._service.server.stop()
 
     def _answer(self, rank: socket.socket) -> None:
@@ -134,9 +140,16 @@ class StoreProcess:
     def _reply(self, rank: socket.socket, result: object) -> None:
         rank.sendall(pickle.dumps((result, [self._records.get() for _ in range(self._records.qsize())])))
 
+    def _is_abandoned(self) -> bool:
+        """Whether no rank will inherit the stored KV."""
+        if self._rank is not None:
+            return False
+        return not self._label.exists() or clock.monotonic() - self._detached_at > ABANDONED_AFTER_S
+
     def _follow_memory(self, service: StoreService) -> None:
-        if self._rank is None and len(service.store) and not self._label.exists():
-            service.store.clear()  # no rank will inherit this KV
+        if len(service.store) and self._is_abandoned():
+            service.store.hand_over()  # a rank that crashed during a promotion has left pins
+            service.store.clear()
         available, total, now = cgroups.available_memory(), cgroups.total_memory(), clock.monotonic()
         allowed = allowance(available, total)
         self._measure_at = now if service.store.follow_allowance(allowed) else now + MEMORY_INTERVAL_S
@@ -171,8 +184,7 @@ def main() -> None:
     threading.excepthook = lambda failure: _exit_after(failure.exc_value)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # If memory runs out all the same, the kernel kills a store: that costs no request, and frees the most.
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000", encoding="utf-8")
+    linux.raise_oom_score(linux.FIRST_OOM_VICTIM)
     records: queue.Queue[logging.LogRecord] = queue.Queue(MAX_LOG_RECORDS)
     logging.basicConfig(handlers=[_LogBuffer(records)], level=logging.INFO, format="%(message)s")
     StoreProcess(Paths(args.run_dir), args.name, records).run()

@@ -14,6 +14,8 @@ from sglang_kevlar.kv.replication.protocol import Layout, ShadowCounters
 from sglang_kevlar.kv.replication.server import Port, ShadowServer
 from sglang_kevlar.kv.replication.sockets import Network, TcpPort, listen
 from sglang_kevlar.kv.replication.store import ShadowStore
+from sglang_kevlar.runtime.processes.linux import ProcessId, identify
+from sglang_kevlar.runtime.processes.process import record, recorded
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +42,22 @@ class StoreMemory(NamedTuple):
     #: where a process of the same user opens the memory
     path: str
     blocks: int
+
+
+def record_owner(address: str) -> None:
+    """Record that this process listens at the socket ``address``, so that a rank can kill it if it hangs.
+
+    The socket's credentials would not do: under gVisor, they may name the rank itself.
+    """
+    directory, name = os.path.split(address)
+    process = identify(os.getpid())
+    assert process is not None
+    record(directory, f"{name}.owner", process)
+
+
+def recorded_owner(address: str) -> ProcessId | None:
+    directory, name = os.path.split(address)
+    return next(iter(recorded(directory, f"{name}.owner")), None)
 
 
 class StoreService:

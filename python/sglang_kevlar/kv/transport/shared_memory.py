@@ -14,6 +14,7 @@ from contextlib import ExitStack
 import numpy as np
 
 from sglang_kevlar.kv.transport.base import Incoming, Outgoing, TransportError
+from sglang_kevlar.runtime.processes import linux
 
 #: the source's path of the memfd, and the memfd's name
 _DESCRIPTOR = re.compile(r"(/proc/\d+/fd/\d+):(kevlar-[0-9a-f]{8}-g\d+e\d+\.window\d+\.\d+)")
@@ -60,7 +61,7 @@ class OutgoingWindow(Outgoing):
     def __init__(self, name: str, size: int) -> None:
         self._cleanup = ExitStack()
         try:
-            file = os.memfd_create(name, os.MFD_CLOEXEC)
+            file = linux.memory_file(name)
             self._cleanup.callback(os.close, file)
             os.ftruncate(file, size)
             super().__init__(np.frombuffer(mmap.mmap(file, size), dtype=np.uint8))

@@ -1,6 +1,6 @@
 """The launcher starts, monitors, restarts and stops all other processes of a server.
 
-It imports neither torch nor SGLang. Its only thread waits for pidfds, status pipes and signals with a selector.
+It imports neither torch nor SGLang. One loop waits for exits, status pipes and signals with a selector.
 """
 
 from __future__ import annotations
@@ -44,17 +44,9 @@ from sglang_kevlar.runtime.launcher.startup_progress import StartupProgress
 from sglang_kevlar.runtime.processes import full_disks, persistent_memory
 from sglang_kevlar.runtime.processes import run_dir as rundir
 from sglang_kevlar.runtime.processes.held_ports import HeldPorts, PortTakenError
+from sglang_kevlar.runtime.processes.linux import ProcessHandle
 from sglang_kevlar.runtime.processes.persistent_memory import DescriptorKeeper
-from sglang_kevlar.runtime.processes.process import (
-    PARENT_ENV,
-    Child,
-    describe_exit,
-    identify,
-    open_pidfd,
-    reap_adopted,
-    record,
-    spawn,
-)
+from sglang_kevlar.runtime.processes.process import PARENT_ENV, Child, describe_exit, reap_adopted, record, spawn
 from sglang_kevlar.runtime.processes.shutdown import HOW_TO_CUT, DrainDeadline, Interrupts, Stage
 from sglang_kevlar.runtime.processes.status import StatusReader, StatusWriter
 from sglang_kevlar.version import __version__
@@ -63,6 +55,8 @@ from sglang_kevlar.version import __version__
 OPEN_FILES_LIMIT = 65535
 #: how long the supervisors have to stop their groups, after the frontend has exited
 STOP_TIMEOUT_S = 30.0
+#: where SGLang keeps compiled kernels
+_DEFAULT_CACHE = "~/.cache/sglang"
 
 
 class MultiNodeLauncher(Protocol):
@@ -197,12 +191,12 @@ class Launcher:
         command = self._commands("prepare", 0)
         child = self._preparation = spawn("prepare", command, pass_fds=self._ports.listening)
         record(self._paths.processes, "prepare", child.identity)
-        self._watch(child.pidfd, lambda: None)
+        self._watch(child.exit_fd, lambda: None)
         while (status := child.reap()) is None:
             self._step()
             if self._ending is not None:
                 child.kill()
-        self._selector.unregister(child.pidfd)
+        self._selector.unregister(child.exit_fd)
         self._preparation = None
         if self._ending is not None:
             return self._exit_status
@@ -241,7 +235,7 @@ class Launcher:
         standby = self._standby.promote() if role.group is None else None
         role.child, role.status, role.output = standby or self._spawn(role)
         record(self._paths.processes, role.name, role.child.identity)
-        self._watch(role.child.pidfd, lambda: self._on_exit(role))
+        self._watch(role.child.exit_fd, lambda: self._on_exit(role))
         self._watch(role.status.fileno(), lambda: self._on_status(role))
 
     def _spawn(self, role: _Role, promotion_fd: int | None = None) -> Started:
@@ -351,7 +345,7 @@ class Launcher:
     def _on_exit(self, role: _Role) -> None:
         child = role.child
         assert child is not None
-        self._selector.unregister(child.pidfd)
+        self._selector.unregister(child.exit_fd)
         status = child.reap()
         assert status is not None
         role.child = None
@@ -507,18 +501,18 @@ class Launcher:
     def _watch_owner(self) -> None:
         if self._internal.owner_pid is None:
             return
-        owner = identify(self._internal.owner_pid)
-        pidfd = None if owner is None else open_pidfd(owner)
-        if pidfd is None:
+        try:
+            owner = ProcessHandle(self._internal.owner_pid)
+        except ProcessLookupError:
             self._ending = "groups"
             return
 
         def gone() -> None:
-            self._selector.unregister(pidfd)
+            self._selector.unregister(owner.exit_fd)
             self._end_frontend()
             self._kill_all()
 
-        self._watch(pidfd, gone)
+        self._watch(owner.exit_fd, gone)
 
     def _log_progress(self, what: str) -> None:
         """Explain a long silence during startup. An offline engine logs nothing, like SGLang's."""
@@ -566,6 +560,20 @@ def _set_environment(paths: Paths) -> None:
     # SGLang would create one directory per process. All must share one, set before they import prometheus_client.
     os.makedirs(paths.prometheus, mode=0o700, exist_ok=True)
     os.environ["PROMETHEUS_MULTIPROC_DIR"] = paths.prometheus
+    if "SGLANG_CACHE_DIR" not in os.environ and not _can_create(_DEFAULT_CACHE):  # SGLang's import would fail
+        os.environ["SGLANG_CACHE_DIR"] = paths.kernel_cache
+        log(f"cannot create {_DEFAULT_CACHE}, so compiled kernels are lost at exit; set SGLANG_CACHE_DIR to keep them")
+
+
+def _can_create(directory: str) -> bool:
+    path = os.path.expanduser(directory)
+    if not os.path.isabs(path):  # the user has no home
+        return False
+    try:
+        os.makedirs(path, exist_ok=True)
+    except OSError:
+        return False
+    return True
 
 
 def _raise_file_limit() -> None:

@@ -52,6 +52,7 @@ from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
 from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.runtime.launcher import upstream_check
 from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, LaunchRequest, PreparationPlugin, ResolvedLaunch
+from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.upstream import contract, saved_args, without_platform
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import is_untested
@@ -63,6 +64,8 @@ logger = logging.getLogger(__name__)
 
 #: Paths that are polled every few seconds, and would flood the access log.
 PROBES = ("/ready", "/readiness", "/liveness", "/health", "/metrics", "/kevlar/status", "/kevlar/history")
+
+_PREFETCH_ENV = "SGLANG_ENABLE_WEIGHT_PAGE_CACHE_PREFETCH"
 
 #: the start of the warning for each field of `config.plan.Unparsed`
 _RELAYED = {
@@ -183,6 +186,8 @@ def prepare(
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_atomically(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
 
+    if kevlar.worker_groups:
+        _warn_of_host_limits()
     if join is None:
         text = summary(kevlar, plan.gpu_ids, capacity.devices, why_no_more_groups, why_no_gpu, plan.makes_next)
         logger.info("SGLang-Kevlar: %s.", text)
@@ -294,13 +299,15 @@ def _resolve_like_replicas(launch: FrontendLaunch, plugins: Sequence[Preparation
 
 
 def _why_no_kv_reuse(kevlar: KevlarArgs, server_args: ServerArgs, used: list[Served], kinds: list[Kind]) -> str:
-    """The flags, the model or the SGLang release that rule out KV reuse, or "". Logs the features the release lacks."""
+    """The flags, model, SGLang release or host that rule out KV reuse, or "". Logs the features the release lacks."""
     causes = [support_matrix.option(row.field) for row in used if row.recovery_mode == RECOMPUTED or row.alone]
     causes += [kind.name.lower() for kind in kinds if kind.recovery_mode == RECOMPUTED]
     if not kevlar.only_routes:
         upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
         if not causes and not contract.holds_or_warn("kv-reuse"):
             causes.append("this SGLang release")
+        if not linux.has_memfds():  # the stores would fill the disk
+            causes.append("a host that refuses memfd_create")
     return f"KV is not reused with {' or '.join(causes)}" if causes else ""
 
 
@@ -332,6 +339,17 @@ def _with_process_environments(plan: LaunchPlan, kevlar: KevlarArgs, server_args
         hides = media_device.hides_gpus(kevlar, model_config.hf_config.architectures or ())
         plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
     return plan
+
+
+def _warn_of_host_limits() -> None:
+    for limitation in linux.limitations():
+        logger.warning("%s.", limitation)
+    if os.environ.get(_PREFETCH_ENV, "").lower() in ("1", "true", "y", "yes"):
+        logger.warning(
+            "%s has no effect, because only SGLang's own launcher reads it. Use --weight-loader-prefetch-checkpoints, "
+            "which also applies to restarts.",
+            _PREFETCH_ENV,
+        )
 
 
 def _warn_of_frontend_limits(plan: LaunchPlan, why_fewer: str) -> None:
@@ -595,6 +613,7 @@ def _plan(
         attn_dp_size=flags_api.attn_dp_size(view),
         gpu_ids=[[0] * first + ids + [0] * (ranks - first - share) for ids in devices],
         on_device=view.device != "cpu",
+        has_unified_memory=bool(devices) and group_count.has_unified_memory(view.device),
         host=server_args.host,
         port=server_args.port,
         server_args_file=paths.server_args,

@@ -76,7 +76,7 @@ class StandbyFrontend:
         if self._started is None:
             self._spawn_in(RETRY_DELAY_S)
         else:
-            self._watch(self._started.child.pidfd, self._on_exit)
+            self._watch(self._started.child.exit_fd, self._on_exit)
 
     def _start_waiting(self) -> Started:
         """Raises OSError."""
@@ -95,7 +95,7 @@ class StandbyFrontend:
         if self._started is None or self._started.child.ended():
             return None
         started, self._started = self._started, None
-        self._unwatch(started.child.pidfd)
+        self._unwatch(started.child.exit_fd)
         with contextlib.suppress(BrokenPipeError):  # the standby has just exited; the caller will notice
             os.write(self._promotion_fd, b"1")
         os.close(self._promotion_fd)
@@ -104,7 +104,7 @@ class StandbyFrontend:
     def _on_exit(self) -> None:
         assert self._started is not None
         child, status, output = self._started
-        self._unwatch(child.pidfd)
+        self._unwatch(child.exit_fd)
         child.reap()
         status.close()
         os.close(self._promotion_fd)

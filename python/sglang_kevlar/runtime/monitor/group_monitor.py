@@ -180,7 +180,7 @@ class GroupMonitor(GroupSource):
                     self._log(f"watch {report.group}", "cannot watch %s of group %d: %s", ref, report.group, e)
                     continue
                 watched.processes[ref] = watch
-                self._loop.add_reader(watch.pidfd, self._on_exit, report.group, ref)
+                self._loop.add_reader(watch.exit_fd, self._on_exit, report.group, ref)
         return frozenset(gone)
 
     # Processes
@@ -208,8 +208,8 @@ class GroupMonitor(GroupSource):
             self._on_exit(group, ref)
 
     def _unwatch(self, watch: ProcessWatch) -> None:
-        for pidfd in (watch.pidfd, *watch.thread_pidfds):
-            self._loop.remove_reader(pidfd)
+        for descriptor in (watch.exit_fd, *watch.thread_pidfds):
+            self._loop.remove_reader(descriptor)
         watch.close()
 
     async def _observe(self) -> None:

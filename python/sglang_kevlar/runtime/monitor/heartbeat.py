@@ -16,6 +16,7 @@ from functools import lru_cache
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.heartbeat import LAYOUT, MAGIC, PAGE_SIZE, Heartbeat, Phase, unpack
+from sglang_kevlar.runtime.processes import linux
 
 _SEQUENCE = struct.Struct("<I")
 _SEQUENCE_OFFSET = 4
@@ -37,7 +38,7 @@ class HeartbeatWriter:
         self._phase = Phase.STARTING
         self._phase_start = time.monotonic_ns()
         self._tokens, self._usual_s = 0, 0.0
-        self._file = os.memfd_create("kevlar heartbeat", os.MFD_CLOEXEC)
+        self._file = linux.memory_file("kevlar heartbeat")
         os.ftruncate(self._file, PAGE_SIZE)
         self._page = mmap.mmap(self._file, PAGE_SIZE)
         _SEQUENCE.pack_into(self._page, 0, MAGIC)

@@ -13,7 +13,8 @@ from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from sglang_kevlar.runtime.processes.process import DYING, children, open_threads, split_stat, times_run
+from sglang_kevlar.runtime.processes.linux import ProcessHandle, open_threads, split_stat
+from sglang_kevlar.runtime.processes.process import DYING, children, times_run
 
 _TICK_S = 1.0 / os.sysconf("SC_CLK_TCK")
 #: how many threads of a process, and how many of its descendants, are counted for its CPU time
@@ -30,8 +31,9 @@ class ProcessWatch:
 
     def __init__(self, ref: ProcessRef, heartbeat: str | None = None) -> None:
         self.ref = ref
+        self._handle = ProcessHandle(ref.pid, ref.start_ticks)
         #: becomes readable when the process has exited
-        self.pidfd = os.pidfd_open(ref.pid)
+        self.exit_fd = self._handle.exit_fd
         self.sampled_at = 0.0
         #: each becomes readable when a thread exits (`watch_threads`)
         self.thread_pidfds: set[int] = set()
@@ -40,23 +42,23 @@ class ProcessWatch:
         try:
             self._stat = os.open(f"/proc/{ref.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
-            os.close(self.pidfd)
+            self._handle.close()
             raise ProcessLookupError(f"{ref.name} (pid {ref.pid}) is gone") from None
         except OSError:
-            os.close(self.pidfd)
+            self._handle.close()
             raise
-        # The pidfd was opened first. If it belonged to a later process with this pid, the start ticks would too.
         fields = self._fields()
         if fields is None or int(fields[19]) != ref.start_ticks or self._is_dead(fields):
             self.close()
             raise ProcessLookupError(f"{ref.name} (pid {ref.pid}) is gone")
 
     def close(self) -> None:
-        for fd in (self.pidfd, self._stat, *self.thread_pidfds):
+        self._handle.close()
+        for fd in (self._stat, *self.thread_pidfds):
             if fd >= 0:
                 os.close(fd)
         self.thread_pidfds.clear()
-        self.pidfd = self._stat = -1
+        self.exit_fd = self._stat = -1
         if self._reader is not None:
             self._reader.close()
 
@@ -107,7 +109,7 @@ class ProcessWatch:
     def kill(self) -> None:
         """Send SIGKILL. Nothing happens if the process is dead."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+            self._handle.signal(signal.SIGKILL)
 
     def _fields(self) -> list[bytes] | None:
         """The fields of /proc/PID/stat from the state on; None if the process is gone."""

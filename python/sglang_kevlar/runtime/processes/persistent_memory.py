@@ -14,6 +14,8 @@ import os
 import socket
 from collections.abc import Iterable, Iterator
 
+from sglang_kevlar.runtime.processes import linux
+
 
 def create(directory: str, names: Iterable[str]) -> list[int]:
     """Create empty memfds, each with a symlink in ``directory`` through which this user's processes open it.
@@ -24,7 +26,7 @@ def create(directory: str, names: Iterable[str]) -> list[int]:
     os.makedirs(directory, mode=0o700, exist_ok=True)
     descriptors = []
     for name in names:
-        descriptor = os.memfd_create(f"kevlar {name}", os.MFD_CLOEXEC)
+        descriptor = linux.memory_file(f"kevlar {name}")
         os.symlink(f"/proc/{os.getpid()}/fd/{descriptor}", f"{directory}/{name}")
         descriptors.append(descriptor)
     return descriptors

@@ -11,8 +11,11 @@ import http.client
 import socket
 import ssl
 import struct
+import urllib.parse
 import urllib.request
 from typing import Any
+
+from sglang_kevlar.config.addresses import is_loopback
 
 NOT_LISTENING = "nobody listens there"
 
@@ -75,8 +78,12 @@ def open_url(
     *,
     by_proxy: bool = True,
 ) -> Any:
-    """Like `urllib.request.urlopen`. ``by_proxy``: whether a proxy from the environment may be used."""
+    """Like `urllib.request.urlopen`. ``by_proxy``: whether a proxy from the environment may be used.
+
+    A loopback address is always reached directly, because a proxy would connect to its own host.
+    """
     handlers: list[Any] = [_Handler, _SecureHandler(context)]
-    if not by_proxy:
+    url = request if isinstance(request, str) else request.full_url
+    if not by_proxy or is_loopback(urllib.parse.urlsplit(url).hostname or ""):
         handlers.append(urllib.request.ProxyHandler({}))
     return urllib.request.build_opener(*handlers).open(request, timeout=timeout)

@@ -9,24 +9,29 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import os
 import re
-import select
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import IO, NamedTuple, NoReturn
+from typing import IO, NoReturn
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.runtime.processes.linux import (
+    ProcessHandle,
+    ProcessId,
+    Stat,
+    identify,
+    kill_when_parent_exits,
+    read_stat,
+    split_stat,
+)
 
 #: pid of the process that started this one with `spawn`
 PARENT_ENV = "SGLANG_KEVLAR_PARENT"
 
 _SWITCHES = re.compile(rb"^voluntary_ctxt_switches:\s*(\d+)", re.MULTILINE)
-_PR_SET_PDEATHSIG = 1
-_PR_SET_CHILD_SUBREAPER = 36
 #: Tools send these to a whole service to make it reload its configuration or reopen its log, as with ``systemctl kill
 #: -s HUP``. By default they terminate a process.
 RELOAD_SIGNALS = (signal.SIGHUP, signal.SIGUSR1)
@@ -36,45 +41,10 @@ _TERM_GRACE_S = 1.0
 DUMP_STACKS = signal.SIGRTMIN + 7
 
 
-class ProcessId(NamedTuple):
-    """A pid with the time its process started (field 22 of /proc/PID/stat), which makes it unique."""
-
-    pid: int
-    start_ticks: int
-
-
-#: Flags in /proc/PID/stat of a process that has received a fatal signal, or has begun to exit. The pidfd becomes
-#: readable only when the exit is complete, which takes seconds with much memory or a core dump.
+#: Flags in /proc/PID/stat of a process that has received a fatal signal, or has begun to exit. The exit is
+#: reported only when it is complete, which takes seconds with much memory or a core dump.
 _EXITING = 0x4  # PF_EXITING
 DYING = _EXITING | 0x400  # PF_SIGNALED
-
-
-class _Stat(NamedTuple):
-    state: str
-    parent: int
-    flags: int
-    session: int
-    start_ticks: int
-
-
-def split_stat(content: bytes) -> list[bytes]:
-    """The fields of /proc/PID/stat after the process name, which is in parentheses and may contain anything."""
-    return content[content.rfind(b")") + 2 :].split()
-
-
-def _stat(pid: int | str) -> _Stat | None:
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = split_stat(file.read())
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    return _Stat(fields[0].decode(), int(fields[1]), int(fields[6]), int(fields[3]), int(fields[19]))
-
-
-def identify(pid: int) -> ProcessId | None:
-    """The process that has this pid now, or None."""
-    stat = _stat(pid)
-    return None if stat is None else ProcessId(pid, stat.start_ticks)
 
 
 def times_run(pid: int) -> int:
@@ -112,9 +82,13 @@ def names_of_descendants(roots: Collection[int]) -> set[str]:
     return names
 
 
-def _all_processes() -> Iterator[tuple[int, _Stat]]:
+def _all_processes() -> Iterator[tuple[int, Stat]]:
     for entry in os.listdir("/proc"):
-        if entry.isdecimal() and (stat := _stat(int(entry))) is not None:
+        try:
+            stat = read_stat(entry) if entry.isdecimal() else None
+        except PermissionError:  # another user's process, where /proc is mounted with hidepid=1
+            continue
+        if stat is not None:
             yield int(entry), stat
 
 
@@ -123,7 +97,7 @@ def die_with_parent() -> None:
 
     Entry points call this first. Imports take seconds, and a parent that exited during them would leave an orphan.
     """
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    kill_when_parent_exits()
     if os.getppid() != int(os.environ.get(PARENT_ENV, os.getppid())):
         os._exit(1)
 
@@ -139,46 +113,8 @@ def end_process(status: int = 0) -> NoReturn:
     os._exit(status)
 
 
-def adopt_orphans() -> None:
-    """Become the subreaper of all descendants. The caller must reap those that it adopts (`reap_adopted`)."""
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
-
-
-def open_pidfd(process: ProcessId) -> int | None:
-    """A pidfd of exactly this process, or None if it is gone."""
-    try:
-        pidfd = os.pidfd_open(process.pid)
-    except ProcessLookupError:
-        return None
-    # The pid may have been reused before the pidfd was opened.
-    if identify(process.pid) != process:
-        os.close(pidfd)
-        return None
-    return pidfd
-
-
-#: flag of pidfd_open(2) for a handle to a thread, which becomes readable when the thread exits (Linux 6.9)
-_PIDFD_THREAD = os.O_EXCL
-#: How many threads of a process are watched. The last thread to exit frees the memory, which may take long.
-_THREADS_WATCHED = 3
 #: When a thread exits, its process may be exiting too. The process is checked after these delays, in seconds.
 THREAD_END_CHECKS = (0.0, 0.001, 0.003, 0.01)
-
-
-def open_threads(pid: int) -> set[int]:
-    """Pidfds of a few threads besides the main thread; none on kernels without thread pidfds.
-
-    The pidfd of a process becomes readable only when its memory is freed, which may be seconds after it was killed. Its
-    other threads exit immediately. But a thread may also exit while its process keeps running.
-    """
-    opened: set[int] = set()
-    try:
-        threads = [int(name) for name in os.listdir(f"/proc/{pid}/task") if int(name) != pid]
-        for thread in threads[:_THREADS_WATCHED]:
-            opened.add(os.pidfd_open(thread, _PIDFD_THREAD))
-    except OSError:
-        pass  # the process is gone, or the kernel has no thread pidfds; the process's pidfd reports the exit
-    return opened
 
 
 class Child:
@@ -193,20 +129,20 @@ class Child:
         self.pid = pid
         self._wait = wait
         self._status: int | None = None
-        self.pidfd = os.pidfd_open(pid)
-        identity = identify(pid)
-        assert identity is not None, "a child that was not reaped has a /proc entry"
-        self.identity = identity
+        self._handle = ProcessHandle(pid)
+        self.identity = self._handle.process
+        #: becomes readable when the process has exited; `reap` closes it
+        self.exit_fd = self._handle.exit_fd
 
     def signal(self, number: int) -> None:
         """Send a signal to the process. Nothing happens if it has exited."""
         if self._status is None:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self.pidfd, number)
+                self._handle.signal(number)
 
     def stopped(self) -> bool:
         """Whether the process is stopped (/proc state T), as after SIGSTOP."""
-        stat = _stat(self.pid)
+        stat = read_stat(self.pid)
         return stat is not None and stat.state == "T"
 
     def times_run(self) -> int:
@@ -214,7 +150,7 @@ class Child:
 
     def ending(self) -> bool:
         """Whether the process is dead or exiting. A large process may need seconds to exit completely."""
-        stat = _stat(self.pid)
+        stat = read_stat(self.pid)
         return stat is None or stat.state in "ZX" or bool(stat.flags & DYING)
 
     def early_status(self) -> int:
@@ -234,7 +170,7 @@ class Child:
             threads = os.listdir(f"/proc/{self.pid}/task")
         except OSError:
             return False
-        stats = [_stat(f"{self.pid}/task/{thread}") for thread in threads]
+        stats = [read_stat(f"{self.pid}/task/{thread}") for thread in threads]
         return any(stat is not None and stat.state not in "ZX" and not stat.flags & _EXITING for stat in stats)
 
     def kill(self) -> None:
@@ -250,28 +186,21 @@ class Child:
                 os.killpg(self.pid, signal.SIGTERM)
 
     def ended(self) -> bool:
-        return self._status is not None or _is_readable(self.pidfd)
+        return self._status is not None or self._handle.wait(0)
 
     def reap(self) -> int | None:
         """The exit status, or None while the process runs. A negative status is the number of a signal."""
         if self._status is None and self.ended():
             self.kill()
             self._status = self._wait()
-            os.close(self.pidfd)
+            self._handle.close()
         return self._status
 
     def wait(self) -> int:
         """Like `reap`, but blocks until the process has exited."""
         while (status := self.reap()) is None:
-            _is_readable(self.pidfd, None)
+            self._handle.wait()
         return status
-
-
-def _is_readable(descriptor: int, timeout_ms: int | None = 0) -> bool:
-    """`select` cannot take the high descriptors of a process with many open files."""
-    poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
-    return bool(poll.poll(timeout_ms))
 
 
 @contextlib.contextmanager
@@ -408,27 +337,13 @@ def kill_recorded(directory: str, prefix: str = "", wait: float = 10.0) -> bool:
 def _send(processes: Iterable[ProcessId], number: int, wait: float) -> bool:
     """Send a signal to these processes, except to the caller.
     Returns whether they were gone within ``wait`` seconds."""
-    pidfds = []
-    for process in processes:
-        if process.pid != os.getpid() and (pidfd := open_pidfd(process)) is not None:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                signal.pidfd_send_signal(pidfd, number)
-            pidfds.append(pidfd)
-    try:
-        return _wait_all(pidfds, wait)
-    finally:
-        for pidfd in pidfds:
-            os.close(pidfd)
-
-
-def _wait_all(pidfds: Iterable[int], timeout: float) -> bool:
-    poller = select.poll()
-    waiting = set(pidfds)
-    for pidfd in waiting:
-        poller.register(pidfd, select.POLLIN)
-    deadline = clock.monotonic() + timeout
-    while waiting and (left := deadline - clock.monotonic()) > 0:
-        for pidfd, _ in poller.poll(left * 1000):
-            poller.unregister(pidfd)
-            waiting.discard(pidfd)
-    return not waiting
+    with contextlib.ExitStack() as stack:
+        handles = []
+        for process in processes:
+            if process.pid != os.getpid():
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    handle = stack.enter_context(contextlib.closing(ProcessHandle(*process)))
+                    handles.append(handle)
+                    handle.signal(number)
+        deadline = clock.monotonic() + wait
+        return all(handle.wait(max(0.0, deadline - clock.monotonic())) for handle in handles)

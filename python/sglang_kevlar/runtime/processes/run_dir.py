@@ -14,18 +14,22 @@ import os
 import re
 import secrets
 import shutil
+import socket
 import stat
 import tempfile
 import time
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.runtime.processes.process import identify, kill_recorded, recorded
+from sglang_kevlar.runtime.processes.linux import identify
+from sglang_kevlar.runtime.processes.process import kill_recorded, recorded
 
 #: longest path of a unix socket: sun_path of unix(7) without its last zero
 MAX_SOCKET_PATH_BYTES = 107
 #: how long to wait while the janitor of the previous launch still cleans a run directory
 _HANDOVER_TIMEOUT_S = 15.0
+#: where the default run directory goes if it would not work in $TMPDIR
+_FALLBACK_BASES = ("/tmp", "/var/tmp", "/dev/shm")
 _LAUNCH_ID = re.compile("[0-9a-f]{8}")
 
 
@@ -56,13 +60,14 @@ class RunDir:
 def create(override: str | None, groups: int) -> RunDir:
     """Remove the run directories of dead launches, and make a new one with mode 0700.
 
-    ``override``: use this path in place of a new one under the temporary directory. What a dead launch has left there
+    ``override``: use this path in place of a new one under a temporary directory. What a dead launch has left there
     is removed. Raises RunDirError.
     """
-    base = tempfile.gettempdir()
-    sweep(base)
     launch_id = secrets.token_hex(4)
-    path = os.path.abspath(override) if override is not None else f"{base}/{_prefix()}{launch_id}"
+    name = f"{_prefix()}{launch_id}"
+    base = _choose_base(name, groups)
+    sweep(base)
+    path = os.path.abspath(override) if override is not None else f"{base}/{name}"
     _check_length(path, groups)
     deadline = clock.monotonic() + _HANDOVER_TIMEOUT_S
     while clock.monotonic() < deadline:
@@ -71,6 +76,27 @@ def create(override: str | None, groups: int) -> RunDir:
             return run_dir
         time.sleep(0.05)
     raise RunDirError(f"run directory {path} is in use by another launch")
+
+
+def _choose_base(name: str, groups: int) -> str:
+    """The first temporary directory in which a run directory of this name works, or else $TMPDIR."""
+    for base in (tempfile.gettempdir(), *_FALLBACK_BASES):
+        if _excess_length(f"{base}/{name}", groups) <= 0 and _supports_run_dir(base):
+            return base
+    return tempfile.gettempdir()
+
+
+def _supports_run_dir(base: str) -> bool:
+    """A batch job's $TMPDIR may be on a shared file system without sockets, symbolic links or locks."""
+    try:
+        with tempfile.TemporaryDirectory(dir=base) as trial, socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(f"{trial}/socket")
+            os.symlink("socket", f"{trial}/link")
+            with open(f"{trial}/lock", "wb") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
 
 
 def sweep(base: str) -> None:
@@ -143,14 +169,18 @@ def _clean(path: str, launch_id: str) -> None:
         os.rmdir(path)
 
 
-def _check_length(path: str, groups: int) -> None:
+def _excess_length(path: str, groups: int) -> int:
     # The longest file name is that of a socket in weights/rank/transfer.py.
     longest = Paths(path).channel(max(0, groups - 1), 9_999_999, "weights99.12345678").removeprefix("ipc://")
-    excess = len(os.fsencode(longest)) - MAX_SOCKET_PATH_BYTES
+    return len(os.fsencode(longest)) - MAX_SOCKET_PATH_BYTES
+
+
+def _check_length(path: str, groups: int) -> None:
+    excess = _excess_length(path, groups)
     if excess > 0:
         raise RunDirError(
             f"run directory {path} is {excess} characters too long: unix sockets in it are limited to "
-            f"{MAX_SOCKET_PATH_BYTES} characters; use --run-dir or TMPDIR to place it elsewhere"
+            f"{MAX_SOCKET_PATH_BYTES} characters; give --run-dir a shorter path"
         )
 
 

@@ -7,7 +7,7 @@ Otherwise it reports why, and the supervisor starts members cold.
 The supervisor sends ``{"module": "...", "argv": [...]}`` over a socket, with three file descriptors: the member's
 standard error, the pipe for its status messages, and the pipe for its orders. The reply is ``{"pid": N}`` or
 ``{"error": "..."}``. The member's parent exits immediately, so that the supervisor adopts the member
-(`runtime.processes.process.adopt_orphans`). The member then waits for one byte in the pipe of orders. If the pipe
+(`runtime.processes.linux.adopt_orphans`). The member then waits for one byte in the pipe of orders. If the pipe
 closes instead, the supervisor does not know of the member, which exits.
 """
 

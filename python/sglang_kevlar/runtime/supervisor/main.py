@@ -42,14 +42,8 @@ from sglang_kevlar.core.group_messages import (
     KillGroupMessage,
     ProcessRef,
 )
-from sglang_kevlar.runtime.processes.process import (
-    DUMP_STACKS,
-    adopt_orphans,
-    forget,
-    identify,
-    reap_adopted,
-    record,
-)
+from sglang_kevlar.runtime.processes.linux import adopt_orphans, identify
+from sglang_kevlar.runtime.processes.process import DUMP_STACKS, forget, reap_adopted, record
 from sglang_kevlar.runtime.processes.run_dir import end_recorded
 from sglang_kevlar.runtime.processes.shutdown import SIGNAL_GRACE_S, Stage
 from sglang_kevlar.runtime.processes.status import StatusWriter
@@ -255,7 +249,7 @@ class Supervisor(EpochController[Member]):
     def _new_member(self, slot: str) -> Member:
         member = self._start_process(slot)
         record(self._paths.processes, f"g{self._group}.{member.record_name}", member.process.identity)
-        self._watch(member.process.pidfd, partial(self._on_exit, member))
+        self._watch(member.process.exit_fd, partial(self._on_exit, member))
         self._watch(member.ready_fd, partial(self._read_status, member))
         self._watch(member.stderr.fileno(), partial(self._on_stderr, member))
         return member
@@ -316,8 +310,7 @@ class Supervisor(EpochController[Member]):
             self._unwatch(self._terminal.fileno())
 
     def _on_exit(self, member: Member) -> None:
-        pidfd = member.process.pidfd
-        self._unwatch(pidfd)
+        self._unwatch(member.process.exit_fd)
         status = member.process.reap()
         assert status is not None
         self._read_status(member)  # its last message may say more than its exit status

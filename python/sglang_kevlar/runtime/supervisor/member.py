@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE, member_record
 from sglang_kevlar.core import clock
-from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS, describe_exit, open_threads, spawn
+from sglang_kevlar.runtime.processes.linux import open_threads
+from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS, describe_exit, spawn
 from sglang_kevlar.runtime.processes.status import StatusReader
 from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
 from sglang_kevlar.runtime.supervisor.orders import Order, OrderWriter

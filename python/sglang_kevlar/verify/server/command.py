@@ -33,7 +33,7 @@ import psutil
 from sglang_kevlar import demo, serve_command
 from sglang_kevlar.config import cli, flag_errors, given_flags, removed_flags
 from sglang_kevlar.runtime import engine_required
-from sglang_kevlar.runtime.processes.process import adopt_orphans
+from sglang_kevlar.runtime.processes.linux import adopt_orphans
 from sglang_kevlar.verify import hardware
 from sglang_kevlar.verify.launch import is_port_free, raise_from_signal
 from sglang_kevlar.verify.options import bounded

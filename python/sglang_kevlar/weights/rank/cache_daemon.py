@@ -10,9 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
-import select
 import socket
-import struct
 import threading
 import time
 from pathlib import Path
@@ -23,6 +21,7 @@ from sglang.srt.weight_cache.protocol import get_socket_path, recv_msg, send_msg
 
 from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE
 from sglang_kevlar.core import clock
+from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.upstream.adapter import kv_api
 
 logger = logging.getLogger(__name__)
@@ -87,7 +86,7 @@ def _daemon_at(path: str) -> int | None:
         connection.settimeout(_REPLY_TIMEOUT_S)
         try:
             connection.connect(path)
-            pid, user, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            pid, user = linux.peer_credentials(connection)
             if user != os.getuid():
                 return None
             send_msg(connection, {"type": "ping"})
@@ -106,7 +105,8 @@ def _exit_with(path: str, daemon: int | None) -> None:
     seen = _daemon_at(path)
     if seen is None:
         raise RuntimeError(f"the weight cache daemon at {path} no longer responds")
-    if daemon != seen:
+    is_pid_unknown = seen == os.getpid()  # see `linux.peer_credentials`
+    if daemon is None or not (daemon == seen or is_pid_unknown):
         raise RuntimeError(
             f"the weight cache daemon at {path} says that it is process {daemon}, and from here it is {seen}: its "
             "exit would not be noticed. Both must be in one PID namespace"
@@ -114,7 +114,7 @@ def _exit_with(path: str, daemon: int | None) -> None:
     if daemon in _watched:
         return
     try:
-        watched = os.pidfd_open(daemon)
+        watched = linux.ProcessHandle(daemon)
     except OSError as error:
         raise RuntimeError(f"the weight cache daemon (pid {daemon}) cannot be watched: {error}") from error
     _watched.add(daemon)
@@ -122,10 +122,8 @@ def _exit_with(path: str, daemon: int | None) -> None:
     logger.info("Mapped the weights from the weight cache daemon (pid %d).", daemon)
 
 
-def _watch(watched: int, daemon: int) -> None:
-    dead = select.poll()
-    dead.register(watched, select.POLLIN)
-    dead.poll()
+def _watch(watched: linux.ProcessHandle, daemon: int) -> None:
+    watched.wait()
     why = f"The weight cache daemon (pid {daemon}) has exited, and this rank's weights with it; exiting too."
     log_thread = threading.Thread(target=logger.critical, args=(why,), daemon=True)
     log_thread.start()

@@ -26,6 +26,7 @@ import torch
 import xxhash
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.weights.layout import difference
 from sglang_kevlar.weights.protocol import WeightLayout
 from sglang_kevlar.weights.rank.memory import PIECE_BYTES, WeightMemory, tensors_of
@@ -156,7 +157,7 @@ def _map(file: int, there: WeightLayout, model: torch.nn.Module) -> None:
         raise ValueError(f"their layout differs: {reason}")
     offsets = _Offsets([storage.nbytes() for storage in memory.storages])
     whole = mmap.mmap(file, offsets.end, access=mmap.ACCESS_COPY)
-    whole.madvise(mmap.MADV_WILLNEED)
+    linux.advise(whole, "MADV_WILLNEED")
     for number, tensors in enumerate(_by_storage(model, memory)):
         _bind(tensors, offsets.storage(whole, number))
     logger.info(
