@@ -126,3 +126,10 @@ def test_nothing_is_sent_to_the_proxy_of_the_environment(models, tmp_path):
         proxy.setblocking(False)
         with pytest.raises(BlockingIOError):
             proxy.accept()
+
+
+@slow
+def test_without_subreapers_starts_are_cold(models, tmp_path):
+    with lone_server(models, tmp_path, "--next-epoch", "off", prefix=command_prefix("no_subreapers")) as server:
+        check_kill(server)
+    assert server.log.read_text().count("adopt orphans") == 1

@@ -1,6 +1,6 @@
 """Makes this process, and those that it starts, behave as on a host that lacks something.
 
-As a program: ``python -m kevlar_testing.limited_hosts FUNCTION COMMAND...``. Only the seccomp filters outlast the exec.
+`command_prefix` does that for a new program, in which only the seccomp filters remain.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ import struct
 import sys
 
 _PIDFD_CALLS = (424, 434, 438)
-_MADVISE, _MEMFD_CREATE = {"x86_64": (28, 319), "aarch64": (233, 279)}[platform.machine()]
+_MADVISE, _MEMFD_CREATE, _PRCTL = {"x86_64": (28, 319, 157), "aarch64": (233, 279, 167)}[platform.machine()]
 _MADV_REMOVE = 9
 _SO_PEERCRED = 17
+_PR_SET_CHILD_SUBREAPER = 36
 #: offsets in ``struct seccomp_data``
-_CALL_NUMBER, _THIRD_ARGUMENT = 0, 32
+_CALL_NUMBER, _FIRST_ARGUMENT, _THIRD_ARGUMENT = 0, 16, 32
 _BPF_LOAD, _BPF_JUMP_IF_EQUAL, _BPF_RETURN = 0x20, 0x15, 0x06
 _RETURN_ERRNO, _RETURN_ALLOW = 0x0005_0000, 0x7FFF_0000
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _MODE_FILTER = 22, 38, 2
@@ -55,6 +56,11 @@ def no_memfds() -> None:
 
 def no_madv_remove() -> None:
     _refuse({_CALL_NUMBER: _MADVISE, _THIRD_ARGUMENT: _MADV_REMOVE}, errno.ENOSYS)
+
+
+def no_subreapers() -> None:
+    """The call succeeds, and does nothing."""
+    _refuse({_CALL_NUMBER: _PRCTL, _FIRST_ARGUMENT: _PR_SET_CHILD_SUBREAPER}, 0)
 
 
 def conda_in_gvisor() -> None:

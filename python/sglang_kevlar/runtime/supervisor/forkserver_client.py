@@ -7,6 +7,7 @@ from __future__ import annotations
 import json
 import os
 import select
+import signal
 import socket
 import sys
 import time
@@ -15,6 +16,7 @@ from collections.abc import Callable, Sequence
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
+from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.runtime.processes.process import Child, adopted, spawn
 from sglang_kevlar.runtime.supervisor.forkserver import ARROW, MAX_MESSAGE_BYTES, OMP_ENV, TORCH
 
@@ -138,11 +140,21 @@ class ForkServerClient:
             socket.send_fds(self._channel, [request], [stderr, ready, orders])
             reply = self._receive()
             if isinstance(pid := reply.get("pid"), int):
-                return adopted(name, pid)
+                return self._adopt(name, pid)
             reason = str(reply.get("error", "no reply"))
         except OSError as error:
             reason = str(error)
         self._discard(f"it does not fork: {reason}")
+        return None
+
+    def _adopt(self, name: str, pid: int) -> Child | None:
+        """None if the member has not become this process's child. gVisor may accept a subreaper, and ignore it."""
+        stat = linux.read_stat(pid)
+        if stat is None or stat.parent == os.getpid():
+            return adopted(name, pid)
+        linux.send_signal(linux.ProcessId(pid, stat.start_ticks), signal.SIGKILL)
+        self.warm = False
+        self._give_up("this host does not let a process adopt orphans (PR_SET_CHILD_SUBREAPER)")
         return None
 
     def succeeded(self) -> None:
