@@ -12,6 +12,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from kevlar_testing.fakes.upstream_app import StubManager, serving
+from sglang_kevlar.server import warmup
 from sglang_kevlar.server.main import lifespan_with
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
@@ -40,16 +41,17 @@ async def test_frontend_exit_does_not_wait_for_the_warm_up(monkeypatch: pytest.M
         asleep = SimpleNamespace(**{**vars(time), "sleep": lambda _: port.closed.wait(60)})
         monkeypatch.setattr(http_server, "time", asleep)
         monkeypatch.setattr(http_server, "kill_process_tree", given_up.append)
-        monkeypatch.setattr(http_server, "requests", http_server.requests)  # so that it is restored afterwards
+        for name in ("requests", "execute_warmups"):  # so that they are restored afterwards
+            monkeypatch.setattr(http_server, name, getattr(http_server, name))
         monkeypatch.setattr(http_server, "_global_state", MagicMock())
         args = ServerArgs(model_path="none", device="cpu", port=nobody_listens.getsockname()[1])
         for name, value in {"server_args": args, "warmup_thread_kwargs": {"server_args": args}}.items():
             monkeypatch.setattr(app, name, value, raising=False)
         monkeypatch.setattr(app, "is_single_tokenizer_mode", True, raising=False)
-        manager: Any = SimpleNamespace(auto_create_handle_loop=lambda: None)
+        manager: Any = SimpleNamespace(auto_create_handle_loop=lambda: None, serves=lambda: True)
 
         async def start_and_end() -> None:
-            async with lifespan_with(http_server.lifespan, manager, [port])(app):
+            async with lifespan_with(http_server.lifespan, manager, [warmup.install(manager, args), port])(app):
                 assert any("_wait_and_warmup" in thread.name for thread in threading.enumerate())
 
         await start_and_end()
