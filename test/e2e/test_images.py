@@ -313,7 +313,9 @@ def video() -> bytes:
 @pytest.mark.parametrize(
     ("model", "place", "data"),
     [
-        ("audio-f32", "<|audio_bos|><|AUDIO|><|audio_eos|>", {"audio_data": sound()}),
+        pytest.param(
+            "audio-f32", "<|audio_bos|><|AUDIO|><|audio_eos|>", {"audio_data": sound()}, marks=pytest.mark.slow
+        ),
         ("vision-f32", "<|vision_start|><|video_pad|><|vision_end|>", {"video_data": video()}),
     ],
 )

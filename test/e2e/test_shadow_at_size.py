@@ -25,7 +25,7 @@ DP_ATTENTION = "--dp-size 2 --enable-dp-attention --tp-size"
     ("model", "flags"),
     [
         pytest.param("llama-f32", EAGLE, id="EAGLE"),
-        pytest.param("llama-f32", f"{DRAFTS} NGRAM", id="NGRAM"),
+        pytest.param("llama-f32", f"{DRAFTS} NGRAM", id="NGRAM", marks=pytest.mark.slow),
         pytest.param("mla-moe-f32", f"{DP_ATTENTION} 2", id="DP attention"),
         pytest.param("mla-moe-f32", f"{DP_ATTENTION} 4", id="DP ranks that share a store", marks=pytest.mark.slow),
         pytest.param("llama-f32", f"{EAGLE} --page-size 16", id="EAGLE with pages", marks=pytest.mark.slow),

@@ -87,7 +87,7 @@ def check_kills(server: Server, kills: int, requests: int = 3) -> None:
     ("family", "kills"),
     [
         ("qwen3.5", 1),
-        ("gpt-oss", 1),
+        pytest.param("gpt-oss", 1, marks=pytest.mark.slow),
         *(pytest.param(family, 5, marks=pytest.mark.slow) for family in ("qwen3.5", "gpt-oss", "nemotron-h")),
     ],
 )
