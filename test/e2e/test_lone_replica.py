@@ -64,7 +64,7 @@ def through_two_kills(server: Server, cases: list[Case], kill_rank) -> list[Answ
     ("model", "flags"),
     [
         ("llama-f32", ""),
-        pytest.param("qwen3.5-f32", "", marks=needs_checkpoints),
+        pytest.param("qwen3.5-f32", "", marks=[slow, needs_checkpoints]),
         pytest.param("gpt-oss-f32", "", marks=needs_checkpoints),
         pytest.param("llama-f32", "--tp-size 2", marks=slow),
         pytest.param("qwen3.5-f32", "--tp-size 2", marks=[slow, needs_checkpoints]),
@@ -148,8 +148,8 @@ def test_an_operators_restart_empties_the_store(lone: Server) -> None:
     assert cached_after(lone, 30, lambda: ctl(lone, "restart", "--all", "--force").check_returncode()) == 0
 
 
-def test_other_weight_files_empty_the_store(lone: Server, model: Path) -> None:
-    assert cached_after(lone, 32, lambda: ((model / "model.safetensors").touch(), kill(lone))) == 0
+def test_other_weight_files_empty_the_store(lone: Server, model: Path, other_weights: Path) -> None:
+    assert cached_after(lone, 32, lambda: (shutil.copy(other_weights / "model.safetensors", model), kill(lone))) == 0
 
 
 def test_a_hung_store_costs_a_restarted_rank_only_its_kv(lone: Server) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 from pathlib import Path
 
 import httpx
 import pytest
 
 from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.old_source import export_source
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens
@@ -22,20 +22,13 @@ OLD_COMMIT = "b1a0a0e19631ccb0fa1e10afe7b06c5b139d694e"
 pytestmark = [pytest.mark.slow, only_on("v0_5", "version 0.1.0 does not run on SGLang 1.0")]
 
 
-def export_old_source(directory: Path) -> Path:
-    git = ["git", "archive", OLD_COMMIT, "python"]
-    archive = subprocess.run(git, cwd=Path(__file__).parents[2], capture_output=True, check=True)
-    subprocess.run(["tar", "-x"], cwd=directory, input=archive.stdout, check=True)
-    return directory / "python"
-
-
 @pytest.mark.timeout(900)
 def test_streams_migrate_from_the_older_group_and_to_it(models: Path, tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     with Server(models / "llama-f32", tmp_path / "log", *cluster.listen, groups=1) as server:
         cases = [request(tokens(length, length), 300) for length in (40, 300, 100, 200)]
         expected = run_all(server, cases)
-        old = cluster.join("old", env={"PYTHONPATH": str(export_old_source(tmp_path))})
+        old = cluster.join("old", env={"PYTHONPATH": str(export_source(OLD_COMMIT, tmp_path))})
         try:
             old.wait_ready(server)
             assert old.group(server)["version"] == "0.1.0"

@@ -23,7 +23,7 @@ ShadowCounters ranks to linked lag_tokens lag_ms token_bytes sent_tokens sent_by
 Identity kind name host instance url
 Configuration version upstream model model_digest tp pp dtype quantization kv_cache_dtype page_size context_length other
   flags
-Flags given agreed decided
+Flags given agreed decided commits
 GroupState epoch phase init_info cause kind primary suspicions pids role loads shadow shadow_endpoints shadow_ranks busy
 Setup argv kevlar
 ask session version

@@ -25,6 +25,7 @@ from sglang.srt.server_args import ServerArgs
 from sglang_kevlar.cluster.protocol import clip
 from sglang_kevlar.config.configuration import SECRETS, Configuration, Flags
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.upstream import hub
 from sglang_kevlar.version import __version__
 
 #: Flags in which the nodes of one group may differ: host-local paths, devices, ports and logging. All others must be
@@ -146,6 +147,7 @@ def of(server_args: ServerArgs, transfers_kv: bool = False) -> Configuration:
             given=_given(server_args) | {name: of_files for name, (_, of_files) in digests.items()},
             agreed=_agreed(view) | _shown(of_model),
             decided=_decided(server_args),
+            commits=hub.commits(),
         ),
     )
 

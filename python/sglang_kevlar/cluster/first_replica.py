@@ -39,13 +39,16 @@ class FirstReplica(Sessions):
         given: Configuration,
         setup: Setup,
         resolve_here: Callable[[], Configuration],
+        adopts_commits: bool = False,
     ) -> None:
         """``given``: the frontend's configuration, as far as its flags and the model tell it.
 
         ``resolve_here``: resolves the flags on this host, for a group of an older version, which reports no decisions.
+        ``adopts_commits``: accept a group that has another commit of the model, whose configuration may differ.
         """
         super().__init__(launch_id, given, kevlar.lease, setup)
         self._kevlar = kevlar
+        self._adopts_commits = adopts_commits
         self._resolve_here = cache(resolve_here)
         self._found: Configuration | None = None
 
@@ -65,7 +68,21 @@ class FirstReplica(Sessions):
             listener.close("the frontend is starting", RECONNECT_DELAY_S)
         return self._found
 
+    def needs_other_commits(self, there: Configuration) -> bool:
+        """Whether the frontend has to read the model again, from the commits of a group with this configuration."""
+        if not self._adopts_commits or self.configuration.flags is None or there.flags is None:
+            return False
+        theirs = there.flags.commits
+        return any(
+            theirs.get(reference, commit) != commit for reference, commit in self.configuration.flags.commits.items()
+        )
+
     def _differences(self, join: JoinMessage) -> list[str]:
+        if self.needs_other_commits(join.configuration):
+            own, there = self.configuration, join.configuration
+            tokenizer = {name: digest for name, digest in own.other.items() if name == "tokenizer"}
+            there = msgspec.structs.replace(there, model_digest=own.model_digest, other=there.other | tokenizer)
+            join = msgspec.structs.replace(join, configuration=there)
         if join.configuration.flags is not None:
             return super()._differences(join)
         try:

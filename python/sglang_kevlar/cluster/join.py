@@ -14,6 +14,7 @@ import zmq
 
 from sglang_kevlar.cluster import hosts, join_config, lookup, query
 from sglang_kevlar.cluster.protocol import (
+    COMMITS,
     GROUPS,
     UPSTREAM,
     AskMessage,
@@ -74,13 +75,25 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
                     replies.append(f"{name}: {error}")
             replies += pool.map(ask_one, addresses)
             if setups := [reply for reply in replies if isinstance(reply, Setup)]:
-                return min(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
+                return _choose(setups)
             if refusals := [reply for reply in replies if isinstance(reply, JoinRefusedError)]:
                 raise refusals[0]
             if clock.monotonic() - logged_at >= LOG_INTERVAL_S:
                 logged_at = clock.monotonic()
                 log(f"waiting for a frontend ({'; '.join(map(str, replies))})")
             time.sleep(backoff.failed(0.0))
+
+
+def _choose(setups: list[Setup]) -> Setup:
+    """The flags of the frontend with the fewest groups, and the commits that most groups serve."""
+    by_groups = sorted(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
+    commits = {reference: commit for setup in by_groups for reference, commit in _commits(setup).items()}
+    chosen = by_groups[0]
+    return msgspec.structs.replace(chosen, kevlar={**chosen.kevlar, COMMITS: commits}) if commits else chosen
+
+
+def _commits(setup: Setup) -> dict[str, str]:
+    return msgspec.convert(setup.kevlar.get(COMMITS, {}), dict[str, str])
 
 
 def _setup(frame: bytes) -> Setup:
@@ -144,6 +157,7 @@ def run(argv: Sequence[str]) -> int:
             node=flags.node,
             cloud_notices=flags.cloud_notices,
             spare=flags.spare,
+            commits=_commits(setup),
         )
         return engine_commands(run_dir, kevlar, internal, upstream_argv, join)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -14,13 +16,17 @@ from sglang_kevlar.cluster.protocol import Setup
 from sglang_kevlar.config import cli, given_flags
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.configuration import Configuration, Flags
-from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
+from sglang_kevlar.config.plan import EXIT_NEW_PLAN, KevlarArgs, LaunchPlan
 from sglang_kevlar.kv.disaggregation import launch as disaggregation
 from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, LaunchRequest, PreparationPlugin, ResolvedLaunch
 from sglang_kevlar.runtime.launcher.prepare import describe_error
+from sglang_kevlar.runtime.processes.process import end_process
+from sglang_kevlar.upstream import hub
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
+
+logger = logging.getLogger(__name__)
 
 
 class ClusterPreparation(PreparationPlugin):
@@ -31,6 +37,7 @@ class ClusterPreparation(PreparationPlugin):
         self._taken_over: Configuration | None = None
 
     def complete_flags(self, kevlar: KevlarArgs, request: LaunchRequest) -> KevlarArgs:
+        self._adopted = Path(request.paths.adopted_commits)
         return hosts.completed(kevlar, request.join)
 
     def decisions_of_replicas(self, launch: FrontendLaunch) -> Mapping[str, object]:
@@ -41,12 +48,18 @@ class ClusterPreparation(PreparationPlugin):
         first = FirstReplica(
             launch.launch_id,
             launch.kevlar,
-            msgspec.structs.replace(given, flags=Flags(given=given.flags.given)),
+            msgspec.structs.replace(given, flags=Flags(given=given.flags.given, commits=given.flags.commits)),
             Setup.of(_flags_of_groups(launch.argv, launch.server_args, launch.view), launch.kevlar),
             lambda: _configuration(launch.resolve_here()),
+            adopts_commits=launch.server_args.revision is None and not self._adopted.exists(),
         )
         self._taken_over = first.wait()
         assert self._taken_over.flags is not None
+        if first.needs_other_commits(self._taken_over):
+            logger.info("The serving replicas have another commit of the model. This frontend uses theirs.")
+            hub.adopt(self._taken_over.flags.commits)
+            self._adopted.touch()
+            end_process(EXIT_NEW_PLAN)  # this process has cached the configuration, and may have imported remote code
         return configuration.for_frontend(self._taken_over.flags.decided)
 
     def extend_plan(self, plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:

@@ -90,6 +90,8 @@ class _Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 #: Keys of `Setup.kevlar` that are not flags: the number of groups that have joined, and the frontend's SGLang version.
 GROUPS, UPSTREAM = "joined_groups", "sglang"
+#: Another such key, for the frontend's `upstream.hub.commits`.
+COMMITS = "commits"
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -97,7 +99,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     #: SGLang's flags.
     argv: Annotated[list[Text], Meta(max_length=1024)]
-    #: SGLang-Kevlar's flags by field of `config.flag_table.KevlarArgs`, plus `GROUPS` and `UPSTREAM`.
+    #: SGLang-Kevlar's flags by field of `config.flag_table.KevlarArgs`, plus `GROUPS`, `UPSTREAM` and `COMMITS`.
     kevlar: dict[Short, object]
 
     @classmethod

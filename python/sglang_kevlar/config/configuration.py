@@ -39,6 +39,8 @@ class Flags(msgspec.Struct, frozen=True, kw_only=True):
     agreed: Values = {}
     #: SGLang's decisions, by field of ``ServerArgs``. A frontend without groups of its own takes them over.
     decided: Annotated[dict[Short, object], Meta(max_length=1024)] = {}
+    #: The launch's `upstream.hub.commits`, which such a frontend takes over too.
+    commits: Values = {}
 
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -40,12 +40,3 @@ def read_json_if_exists(path: str, kind: type[_Content]) -> _Content | None:
         return read_json(path, kind)
     except FileNotFoundError:
         return None
-
-
-def weight_files(model_path: str) -> list[str]:
-    """The name, size and modification time of each model file, which show whether the weights were replaced.
-
-    Empty for a model from a hub: its revision identifies it.
-    """
-    files = sorted(Path(model_path).glob("*")) if os.path.isdir(model_path) else []
-    return [f"{file.name} {(status := file.stat()).st_size} {status.st_mtime_ns}" for file in files if file.is_file()]

@@ -87,19 +87,6 @@ def weight_bytes(args: Any, model_config: Any) -> float:
     return growth * size_of_weights(_directory(args.model_path, args.revision))
 
 
-def cached_weight_bytes(args: Any) -> int:
-    """Bytes of the weight files that a restart would read from the page cache. ``args``: SGLang's arguments."""
-    reads_files = args.load_format != "dummy" and args.weight_cache_mode == "off"
-    if not reads_files or args.weight_loader_drop_cache_after_load:
-        return 0
-    try:
-        if os.path.isfile(args.model_path):
-            return os.path.getsize(args.model_path)
-        return size_of_weights(_directory(args.model_path, args.revision))
-    except (OSError, ValueError):  # such as the URL of an object store
-        return 0
-
-
 def _directory(model_path: str, revision: str | None) -> Path:
     if os.path.isdir(model_path):
         return Path(model_path)

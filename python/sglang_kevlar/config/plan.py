@@ -24,6 +24,7 @@ EXIT_FAILED_START = 79
 #: Exit status of a rank whose weights were mapped from a weight cache daemon that crashed.
 EXIT_WEIGHTS_GONE = 80
 #: Exit status of a supervisor whose group has got another plan (`group_plan`). The next supervisor starts at once.
+#: A preparation exits with it to be run again.
 EXIT_NEW_PLAN = 81
 
 #: Default number of seconds that requests may keep running on a draining group before they are migrated.
@@ -78,6 +79,8 @@ class JoinArgs(msgspec.Struct, frozen=True, kw_only=True):
     cloud_notices: str | None = None
     #: Whether this node belongs to no group until it replaces a lost node.
     spare: bool = False
+    #: The commits that the frontends use (`upstream.hub`).
+    commits: dict[str, str] = {}
 
 
 class DeviceArgs(msgspec.Struct, frozen=True, kw_only=True):
@@ -255,6 +258,10 @@ class Paths:
         self.changes = f"{run_dir}/changes.pickle"
         #: Directory with copies of the LoRA adapters that this host's ranks have loaded.
         self.adapters = f"{run_dir}/adapters"
+        #: Directory with the commit of each name on the Hub (`upstream.hub`).
+        self.hub = f"{run_dir}/hub"
+        #: This file exists once a frontend has taken over the commits of its first group.
+        self.adopted_commits = f"{run_dir}/commits.adopted"
         #: All weight versions so far, in order.
         self.versions = f"{run_dir}/versions.json"
         #: The current external workers. Written once a worker is added or removed at run time.
@@ -352,6 +359,10 @@ class Paths:
     def mapped(self, group: int, rank: int) -> str:
         """This file exists once the rank has used the weights of a weight cache daemon."""
         return f"{self.run_dir}/g{group}.rank{rank}.mapped"
+
+    def daemon_weights_id(self, pid: int, start_ticks: int) -> str:
+        """The id of the weights that this weight cache daemon holds."""
+        return f"{self.run_dir}/daemon.{pid}.{start_ticks}"
 
     def trainer_members(self, process_group: str) -> str:
         """Where a frontend reaches this server's members of a trainer's process group."""

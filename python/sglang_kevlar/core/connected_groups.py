@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.context_limits import ContextLimits
-from sglang_kevlar.core.group_lifecycle import choose_serving
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle, choose_serving
 from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.core.group_messages import (
     ADAPTER_SLOTS,
@@ -19,6 +20,7 @@ from sglang_kevlar.core.group_messages import (
     QUEUE_RULES,
     REDUCED_LAYOUT,
     REQUEST_PLACES,
+    WEIGHTS_ID,
     WEIGHTS_NAME,
 )
 from sglang_kevlar.core.group_source import Channel, ChannelFullError
@@ -28,7 +30,9 @@ from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.routing import RequestRouter
-from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName, may_be_same
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
@@ -52,6 +56,8 @@ class ConnectedGroups:
         self.queue_rules = QueueRules()
         #: whether some groups may still have KV from before a flush; no KV may be copied between groups meanwhile
         self.flushing = False
+        #: the name of the weights that were last compared, and the id of the first group that had them
+        self._first_weights = CHANGING, ""
 
     def open(self, ready: GroupReady) -> Channel:
         group, epoch = ready.group, ready.epoch
@@ -75,6 +81,7 @@ class ConnectedGroups:
             ready.lifecycle.prompts.capacity_tokens = math.inf
         ready.lifecycle.gpu_name = str(ready.init_info.get(GPU_NAME) or "")
         ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
+        ready.lifecycle.weights_id = str(ready.init_info.get(WEIGHTS_ID) or "")
         for hook in self.hooks:
             hook.on_group_connected(channel, ready)
         # The group's counters exist from now on, so that Prometheus sees them rise from zero.
@@ -138,6 +145,28 @@ class ConnectedGroups:
             channel.lifecycle.weights = weights
             self.router.forget_prefixes(channel.group)
         self.notify_hooks()
+
+    def compare_weights(self, lifecycle: GroupLifecycle) -> None:
+        """Note whether a group that has just loaded its weights has found other files than the first such group."""
+        name, first_id = self._first_weights
+        if name != lifecycle.weights or not first_id:
+            first_id = lifecycle.weights_id
+            self._first_weights = lifecycle.weights, first_id
+        was_known = lifecycle.has_replaced_weights
+        lifecycle.has_replaced_weights = not may_be_same(first_id, lifecycle.weights_id)
+        if lifecycle.has_replaced_weights and not was_known:
+            logger.warning(
+                "The model's files were replaced: %s has the weights %s instead of %s. It serves new requests, but "
+                "gets no KV and no stream of the earlier weights. `ctl weights` gives all groups the same weights.",
+                lifecycle,
+                lifecycle.weights_id,
+                first_id,
+            )
+
+    def may_serve_weights(self, weights_id: str) -> bool:
+        """Whether a group has weights with this id, or is due back and may have them then."""
+        having = (channel.lifecycle.weights_id for channel in self.channels.values())
+        return any(may_be_same(weights_id, each) for each in having) or self.any_recovers()
 
     def set_flushing(self, flushing: bool) -> None:
         self.flushing = flushing

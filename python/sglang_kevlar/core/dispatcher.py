@@ -33,7 +33,7 @@ from sglang_kevlar.core.reservations import Reservations
 from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.trials import SuspectTrials
-from sglang_kevlar.core.weights_name import WeightsName
+from sglang_kevlar.core.weights_name import WeightsName, may_be_same
 
 RequestT = TypeVar("RequestT", bound=InFlight)
 
@@ -54,6 +54,7 @@ MAX_REFUSALS = 3
 MAX_MESSAGE_LENGTH = 500
 
 NOT_SERVED = "the weights that it began with are no longer served"
+WEIGHTS_REPLACED = "the model's files were replaced, and no worker group serves the weights on which it began"
 
 
 @dataclass(eq=False, repr=False)
@@ -274,14 +275,16 @@ class Dispatcher(Generic[RequestT]):
 
     def candidates(self, entry: Entry) -> dict[int, GroupLoad]:
         """The serving groups that have the weights for this request, and fit it (`core.context_limits`)."""
-        limits, loads = self.groups.limits, self.groups.router.with_weights(self.weights_for(entry))
+        limits = self.groups.limits
+        loads = _with_weights_id(entry, self.groups.router.with_weights(self.weights_for(entry)))
         return limits.candidates(self._context_need(self.in_flight[entry.rid]), loads) if limits.steps else loads
 
     def supporting(self, request: RequestT, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
-        """Those of ``loads`` to which a request may move by choice: they support its context, or all that its group
-        does."""
+        """Those of ``loads`` to which a request may move by choice: they have its weights, and support its context or
+        all that its group does."""
         if len(request.refused_by) >= MAX_REFUSALS:
             return {}
+        loads = _with_weights_id(request.entry, loads)
         if request.refused_by:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
         if not self.groups.limits.steps:
@@ -297,7 +300,7 @@ class Dispatcher(Generic[RequestT]):
         return self.groups.router.in_role(entry, self.candidates(entry))
 
     def is_served(self, entry: Entry) -> bool:
-        if self.groups.limits.steps:
+        if self.groups.limits.steps or entry.needed_weights_id:
             return bool(self.candidates(entry))
         return self.groups.router.any_serves(self.weights_for(entry))
 
@@ -318,6 +321,23 @@ class Dispatcher(Generic[RequestT]):
                     call.weights = weights
         self.hold.queue_key_changed(changed)
 
+    def _lacks_weights(self, rid: str) -> bool:
+        """Whether groups serve, but none with the weights on which this stream began."""
+        serving = self.groups.router.groups
+        return bool(serving) and not _with_weights_id(self.in_flight[rid].entry, serving)
+
+    def _end_streams_without_weights(self) -> None:
+        """End the held streams whose weights no group has any more, because the model's files were replaced."""
+
+        def is_hopeless(rid: str) -> bool:
+            needed = self.in_flight[rid].entry.needed_weights_id
+            return bool(needed) and self._lacks_weights(rid) and not self.groups.may_serve_weights(needed)
+
+        while (held := self.hold.first(is_hopeless)) is not None:
+            self._release(held.rid)
+            failure = Failure(500, f"request {held.rid}: {WEIGHTS_REPLACED}", "weights")
+            self._endings.enter(partial(self.refuse, self.in_flight[held.rid], failure))
+
     def call_ended(self, call: Call) -> None:
         self.calls.discard(call)
 
@@ -326,7 +346,12 @@ class Dispatcher(Generic[RequestT]):
     def _queue_key(self, rid: str) -> Hashable:
         """Held requests queue by their weights, length and standing."""
         request = self.in_flight[rid]
-        return request.entry.weights, self._size_class(request), self.trials.standing(rid)
+        return (
+            request.entry.weights,
+            request.entry.needed_weights_id,
+            self._size_class(request),
+            self.trials.standing(rid),
+        )
 
     def _size_class(self, request: RequestT) -> Hashable:
         limits = self.groups.limits
@@ -408,7 +433,8 @@ class Dispatcher(Generic[RequestT]):
         def can_dispatch(rid: str) -> bool:
             request = self.in_flight[rid]
             entry = request.entry
-            if (needs := (self.weights_for(entry), self._size_class(request))) not in served:
+            needs = self.weights_for(entry), entry.needed_weights_id, self._size_class(request)
+            if needs not in served:
                 served[needs] = self.is_served(entry)
             if not served[needs]:
                 return False
@@ -457,6 +483,7 @@ class Dispatcher(Generic[RequestT]):
         self.follow_verdicts()
         if self.groups.limits_may_lapse:
             self.follow_limits()
+        self._end_streams_without_weights()
         self.pump()
         now = clock.monotonic()
         # A scheduler's own timer begins again with each move, and does not run in the hold queue.
@@ -468,7 +495,9 @@ class Dispatcher(Generic[RequestT]):
         for held in self.hold.expired(now):
             self.trials.remove(held.rid)
             waited = f"waited {self.hold.timeout_s:g} s for a worker group to serve it"
-            if self.groups.limits.steps and self.groups.router.any_serves():
+            if self._lacks_weights(held.rid):
+                waited += f"; {WEIGHTS_REPLACED}"
+            elif self.groups.limits.steps and self.groups.router.any_serves():
                 waited += "; those with a KV cache large enough for it are starting or drained"
             failure = Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
             self._endings.enter(partial(self.refuse, self.in_flight[held.rid], failure))
@@ -595,6 +624,8 @@ class Dispatcher(Generic[RequestT]):
         origin = request.origin
         if origin is None or origin in request.refused_by or origin.weights != self.weights_for(request.entry):
             return None
+        if not may_be_same(request.entry.needed_weights_id, origin.weights_id):
+            return None
         is_sound = origin.is_up_to_date and not origin.is_updating_weights and "audit" not in origin.known.drains
         return origin if is_sound else None
 
@@ -620,6 +651,7 @@ class Dispatcher(Generic[RequestT]):
         if request.call is not None:
             request.call.begun = True
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
+        self.journal.note_weights_id(entry, channel.lifecycle.weights_id)
         request.found_group_full = router.load_of(group).is_full
         prefill_tokens = router.started(group, self.demand(request, request.cause), self.groups.shadow_holder(group))
         request.cached_tokens_on_group = entry.context_tokens - int(prefill_tokens)
@@ -731,3 +763,11 @@ class Dispatcher(Generic[RequestT]):
             request.outcome.rids.pop(entry.rid, None)
         self.redirected.discard(entry.rid)
         self.events.gone(entry.rid)
+
+
+def _with_weights_id(entry: Entry, loads: dict[int, GroupLoad]) -> dict[int, GroupLoad]:
+    """Those of ``loads`` on which the request's response may continue."""
+    needed = entry.needed_weights_id
+    if not needed:
+        return loads
+    return {group: load for group, load in loads.items() if may_be_same(needed, load.lifecycle.weights_id)}

@@ -215,6 +215,7 @@ class Failover(ABC, Generic[RequestT]):
             logger.info("worker group %d was gone for %s", channel.group, outage)
         # Before the lock is taken, because an update that is broadcast meanwhile must reach this group too.
         channel.lifecycle.join()
+        self.groups.compare_weights(channel.lifecycle)
         self._first_group_serves.set()
         async with self.lock:
             if channel.closed:

@@ -19,7 +19,7 @@ from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.settings import FailoverSettings
-from sglang_kevlar.core.weights_name import CHANGING
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 if TYPE_CHECKING:
     from sglang_kevlar.core.group_messages import KillGroupMessage
@@ -64,6 +64,12 @@ class GroupLifecycle:
         self.kill: KillGroupMessage | None = None
         #: name of the group's weights; `CHANGING` during an update, or if they are unknown
         self.weights = CHANGING
+        #: their id; empty for an external worker, an older version, and weights that cannot be identified
+        self.weights_id = ""
+        #: whether the group is loading other files, so that `weights_id` is out of date
+        self.awaits_weights_id = False
+        #: whether an earlier group with weights of this name had another id
+        self.has_replaced_weights = False
         #: whether the group has every update in `weights.update_log`, so that the next frontend need not replay them
         self.has_all_updates = False
         #: how many requests of other frontends or clients the group reports
@@ -102,6 +108,13 @@ class GroupLifecycle:
         #: what it has probably cached
         self.prompts = PrefixIndex()
         self.prefill_time = PrefillTime()
+
+    @property
+    def exact_weights(self) -> WeightsName:
+        """The name with the id, for all that is valid only with these very weights, such as KV."""
+        if self.weights == CHANGING or self.awaits_weights_id:
+            return CHANGING
+        return WeightsName(f"{self.weights} {self.weights_id}".rstrip())
 
     def __str__(self) -> str:
         return f"worker group {self.group} (epoch {self.epoch})"
@@ -270,10 +283,11 @@ def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
     machine with too little CPU, all groups may be suspect at once. A prefill or decode worker serves only while one of
     its partners does.
     """
-    able: dict[tuple[str, bool], list[GroupLifecycle]] = {}
+    able: dict[tuple[str, bool, bool], list[GroupLifecycle]] = {}
     for lifecycle in lifecycles:
         if lifecycle.is_up_to_date and not lifecycle.is_cordoned:
-            able.setdefault((lifecycle.weights, lifecycle.known.worker_type == "prefill"), []).append(lifecycle)
+            kind = lifecycle.weights, lifecycle.has_replaced_weights, lifecycle.known.worker_type == "prefill"
+            able.setdefault(kind, []).append(lifecycle)
     serving: set[GroupLifecycle] = set()
     for fit in able.values():
         serving |= _with_needed_standbys(fit, wanted)

@@ -53,6 +53,8 @@ WEIGHTS_FROM = "weights_from"
 WEIGHTS_AT = "weights_at"
 #: the name of the weights (`core.weights_name`) that the first rank found on its GPU
 WEIGHTS_NAME = "weights_name"
+#: the id of the weights that the ranks have loaded; absent if the group runs a version without ids
+WEIGHTS_ID = "weights_id"
 
 GroupPhase = Literal["starting", "ready", "down", "stopped"]
 

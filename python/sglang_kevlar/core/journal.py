@@ -22,7 +22,7 @@ from sglang_kevlar.core.evidence import Strike
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
-from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName, may_be_same
 
 #: Separates the request id from the attempt in a wire id. Wire ids are looked up; only the frontend's prefix and the
 #: `MIGRATED_SUFFIX` are ever parsed.
@@ -109,6 +109,13 @@ class Entry:
     ever_started: bool = False
     #: one for each group that failed or stalled under the request, the oldest first (`core.blame`)
     strikes: tuple[Strike, ...] = ()
+    #: the id of the weights that compute its tokens (`core.weights_name`); empty if that is unknown
+    weights_id: str = ""
+
+    @property
+    def needed_weights_id(self) -> str:
+        """The id of the weights on which the response must continue; empty if any will do."""
+        return self.weights_id if self.delivered else ""
 
     @property
     def context_tokens(self) -> int:
@@ -269,6 +276,11 @@ class Journal:
     def mark_corrupt(self, entry: Entry, why: str) -> None:
         entry.corruption = why
         self.corrupt.add(entry.rid)
+
+    def note_weights_id(self, entry: Entry, weights_id: str) -> None:
+        """The request's next tokens come from weights with this id."""
+        assert may_be_same(entry.needed_weights_id, weights_id), f"request {entry.rid} continues with other weights"
+        entry.weights_id = max(entry.needed_weights_id, weights_id, key=len)
 
     def change_weights(self, entry: Entry, weights: WeightsName) -> None:
         """Let a request that has not begun run on other weights."""

@@ -1,7 +1,11 @@
-"""The name of a set of model weights.
+"""The name and the id of a set of model weights.
 
 `weights.update_log` gives the names, and every update at run time makes a new one. A group's weights are in
 `GroupLifecycle.weights`, a request's in `Entry.weights`, and those for new requests in `Journal.weights`.
+
+A name says what a group was told to load. The *id* says what its ranks found in the files (`config.weight_files`). Two
+groups with one name have different ids if the files were replaced between their loads. Both serve new requests then,
+but a response continues only on the id with which it began. An update from tensors leaves the id as it is.
 """
 
 from __future__ import annotations
@@ -15,3 +19,8 @@ WeightsName = NewType("WeightsName", str)
 CHANGING = WeightsName("")
 #: of the weights from the command line
 AT_START = WeightsName("0")
+
+
+def may_be_same(one_id: str, other_id: str) -> bool:
+    """Whether nothing shows that the weights differ. An unknown id is empty, and a more exact one is longer."""
+    return one_id.startswith(other_id) or other_id.startswith(one_id)

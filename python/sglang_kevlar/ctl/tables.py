@@ -24,6 +24,7 @@ def format_groups(status: Json) -> str:
     ]
     if len({group.get("version") for group in status["groups"]} - {None, ""}) > 1:
         lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
+    lines += _models(status)
     if coverage := status.get("relay_resume"):
         lines += ["", _relay_resume(coverage)]
     if (update := status.get("weights")) is not None:
@@ -40,6 +41,14 @@ def format_groups(status: Json) -> str:
         lines += ["", _devices(quarantined)]
     lines += [_layout(layout) for layout in status.get("layouts", []) if layout["displaced"] or layout["reason"]]
     return "\n".join(lines)
+
+
+def _models(status: Json) -> list[str]:
+    lines = [f"{_cell(name, 200)} is commit {_cell(commit, 40)}" for name, commit in status.get("commits", {}).items()]
+    for group in status["groups"]:
+        if group.get("weights_replaced"):
+            lines.append(f"group {_cell(group.get('id'))} has other weights, because the model's files were replaced")
+    return ["", *lines] if lines else []
 
 
 def format_features(features: Sequence[Json]) -> str:

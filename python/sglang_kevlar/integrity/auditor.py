@@ -134,11 +134,11 @@ class Auditor:
             lifecycle = channel.lifecycle
             # Only a remote group's primary frontend sends control requests, and no other could abort its probes.
             is_ours = lifecycle.known.exact and channel.assigns_shadow()
-            if is_ours and lifecycle.is_up_to_date and lifecycle.weights != CHANGING:
+            if is_ours and lifecycle.is_up_to_date and lifecycle.exact_weights != CHANGING:
                 schedule = before.get(group)
-                if schedule is None or schedule.channel is not channel or schedule.weights != lifecycle.weights:
+                if schedule is None or schedule.channel is not channel or schedule.weights != lifecycle.exact_weights:
                     delay_s = 0.0 if "audit" in lifecycle.known.drains else TAKEOVER_DELAY_S
-                    schedule = _Schedule(channel, lifecycle.weights, now + delay_s)
+                    schedule = _Schedule(channel, lifecycle.exact_weights, now + delay_s)
                     if (known := self._known.get(schedule.model)) and known.is_in_doubt_without(group):
                         del self._known[schedule.model]  # the restart may have repaired the only witness
                 self._schedules[group] = schedule
@@ -222,7 +222,7 @@ class Auditor:
         budget = self._traffic.of(channel.group).budget
 
         async def ask(probe: Probe) -> Scores:
-            if channel.lifecycle.weights != schedule.weights or not channel.lifecycle.is_up_to_date:
+            if channel.lifecycle.exact_weights != schedule.weights or not channel.lifecycle.is_up_to_date:
                 raise InconclusiveError("the group is being updated or restarted")
             scores = await self._probes.run(channel, generation, probe)
             computed = len(probe.context.tokens) - scores.cached_tokens + probe.decode_steps

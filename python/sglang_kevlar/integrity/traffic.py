@@ -143,7 +143,7 @@ class Traffic(RequestHooks):
 
     def on_groups_changed(self) -> None:
         for number, channel in self._failover.groups.channels.items():
-            group, weights = self.of(number), channel.lifecycle.weights
+            group, weights = self.of(number), channel.lifecycle.exact_weights
             if weights not in (CHANGING, group.weights):
                 group.has_stale_kv = not self._last_update_flushed
                 group.candidates, group.weights = Candidates(), weights

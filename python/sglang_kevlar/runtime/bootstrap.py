@@ -31,6 +31,7 @@ from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 from sglang_kevlar.runtime.processes.shutdown import outlast_drain
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.orders import Order, OrderReader
+from sglang_kevlar.upstream import hub
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class GroupMember:
         from sglang.srt.utils import set_ulimit
 
         check_upstream(self.role)
+        hub.install(self.paths.hub)
         # Under SGLang's launcher, this process would inherit the limits and the start method from its parent.
         set_ulimit()
         shorten_reconnect_interval()

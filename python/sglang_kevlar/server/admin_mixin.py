@@ -24,6 +24,7 @@ from sglang_kevlar.server.fan_out import RefusedCallError
 from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.plugin import Rollout, ServerPlugin, Siblings
 from sglang_kevlar.server.saved_drains import SavedDrains
+from sglang_kevlar.upstream import hub
 from sglang_kevlar.upstream.adapter import frontend_api
 from sglang_kevlar.worker.messages import HEALTH_PROBE_PREFIX
 
@@ -50,6 +51,7 @@ class AdminMixin(frontend_api.TokenizerManager):
         """The JSON of GET /kevlar/status."""
         status = self.admin.status()
         status |= {"upstream": self.plan.upstream, "full_disks": full_disks.find(self.paths.run_dir)}
+        status["commits"] = hub.commits()
         for group in status["groups"]:
             lifecycle = self.admin.known(group["id"]).lifecycle
             # Until a group is up to date, it may have any weights, so none are shown.

@@ -24,6 +24,7 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.runtime.bootstrap import check_upstream, describe, import_upstream, name_semaphores
 from sglang_kevlar.runtime.processes.linux import raised_oom_score
 from sglang_kevlar.runtime.processes.status import StatusWriter
+from sglang_kevlar.upstream import hub
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
@@ -59,6 +60,8 @@ def main(make_plugins: Callable[[LaunchPlan, Paths], Sequence[ServerPlugin]]) ->
 
     try:
         server_args = load_upstream(plan)
+        if not plan.kevlar.only_routes:  # a router follows the rollouts of its workers
+            hub.install(paths.hub)
         on_ready, wait = partial(status.send, {"status": "ready"}), partial(wait_for_promotion, args.turn_fd)
         serve(plan, paths, server_args, make_plugins(plan, paths), on_ready, args.sockets, wait)
     except UpstreamMismatchError as mismatch:

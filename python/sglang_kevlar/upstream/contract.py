@@ -51,6 +51,8 @@ OPTIONAL = {
     "profiler-guard": "A profile that fails crashes its worker group",
     "adapter-check": "LoRA adapters are not checked against the model when they are loaded",
     "adapter-copies": "A restarted worker group needs the original files of all LoRA adapters, and does not check them",
+    "hub-pins": "A model's name on the Hub is resolved again at each restart, which may load a newer commit",
+    "weights-guard": "KV outlives a restart even if the weights cannot be identified, and so may have changed",
     "streams-first": "Resumed streams may wait behind new requests, and requests behind health probes and audits",
     "capacity-reports": "Free KV is estimated, so a queued request may move later, or to a group that is full",
     "probe-metrics": "SGLang's scheduler metrics and /v1/loads include health probes and audits",

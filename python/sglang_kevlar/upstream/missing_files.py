@@ -6,6 +6,7 @@ for files that most models lack, so each process would try three times, with a d
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 
@@ -16,6 +17,7 @@ def accept_bare_404() -> None:
 
     original = HfApi.file_exists
 
+    @functools.wraps(original)
     def file_exists(self: HfApi, *args: Any, **kwargs: Any) -> bool:
         try:
             return bool(original(self, *args, **kwargs))

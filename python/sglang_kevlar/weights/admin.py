@@ -5,12 +5,17 @@ from __future__ import annotations
 import asyncio
 
 from fastapi import HTTPException
-from sglang.srt.managers.io_struct import UnloadLoRAAdapterReqInput, UpdateWeightFromDiskReqInput
+from sglang.srt.managers.io_struct import (
+    LoadLoRAAdapterReqInput,
+    UnloadLoRAAdapterReqInput,
+    UpdateWeightFromDiskReqInput,
+)
 from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.runtime_context import get_lora
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.server.plugin import Frontend
+from sglang_kevlar.upstream import hub
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.rolling_state import RollingState
@@ -103,6 +108,17 @@ class WeightsAdmin:
         if weight_version is not None:
             self.policy_versions.publish(weight_version)
 
+    async def resolve_name(self, request: object) -> None:
+        """If the request names weights or an adapter on the Hub, add the commit that this name has now."""
+        if isinstance(request, UpdateWeightFromDiskReqInput):
+            name, revision = request.model_path, self.manager.server_args.revision
+        elif isinstance(request, LoadLoRAAdapterReqInput):
+            name, revision = request.lora_path, None
+        else:
+            return
+        if hub.is_name(name) and not self.plan.kevlar.only_routes:
+            await asyncio.to_thread(hub.resolve_for_call, request, name, revision)
+
     async def load_from_disk(self, obj: UpdateWeightFromDiskReqInput) -> tuple[bool, str, int]:
         """Load weights into all groups at once. The caller holds the update lock."""
         replies = await self.control.update_weights_from_disk(obj)
@@ -116,6 +132,7 @@ class WeightsAdmin:
         """Start a rolling update from disk. Raises the errors of `RollingUpdater.start`."""
         self.manager.auto_create_handle_loop()
         control_guards.refuse_writing(request)
+        await self.resolve_name(request)
         assert isinstance(self.rolling, RollingUpdater), "only the first frontend runs rolling updates"
         if self.others is not None and self.others.changing:
             raise HTTPException(409, "another weight update is in progress")

@@ -65,6 +65,7 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
         if isinstance(obj, UpdateWeightFromDiskReqInput):
             obj.model_path = await asyncio.to_thread(newest, obj.model_path)  # a network file system may be slow
         if admin.others is None or admin.others.is_first:
+            await admin.resolve_name(obj)
             if (reason := await why_refused(obj, admin.changes, admin.plan.kevlar.hang_timeout)) is not None:
                 if name not in WEIGHTS:
                     raise RefusedCallError(name, reason)

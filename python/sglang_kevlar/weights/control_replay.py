@@ -173,6 +173,9 @@ class ReplayingControlRequests(ControlRequests):
             self._groups.set_weights(
                 [c for c in self._up_to_date().values() if c.lifecycle.weights != self._changes.content], CHANGING
             )
+        if isinstance(request, UpdateWeightFromDiskReqInput):
+            for channel in channels.values():
+                channel.lifecycle.awaits_weights_id = bool(channel.lifecycle.weights_id)
         sent = super()._send(request, channels, messages)
         if weights:
             self._serve_weights(channels.values())
@@ -180,6 +183,9 @@ class ReplayingControlRequests(ControlRequests):
 
     def ended(self, request: Any) -> None:
         super().ended(request)
+        if isinstance(request, UpdateWeightFromDiskReqInput):
+            for channel in self._groups.channels.values():
+                channel.lifecycle.awaits_weights_id = False  # also if the group has refused the update
         if isinstance(request, ADAPTER_LOADS):
             adapter_replay.drop_tensors(request)
             self._changes.save_groups()  # the next frontend needs the adapter's digest
@@ -195,7 +201,16 @@ class ReplayingControlRequests(ControlRequests):
             communicator = self._communicators[LoRAUpdateOutput]
             if communicator.awaits(member) and isinstance(communicator.in_progress, ADAPTER_LOADS):
                 adapter_replay.compare_digest(communicator.in_progress, reply)
+        if isinstance(reply, UpdateWeightFromDiskReqOutput) and reply.success:
+            self._on_files_loaded(self._groups.channels[member[0]], reply.rid or "")
         return self._transfers.answer(member, reply) or super().answer(member, reply)
+
+    def _on_files_loaded(self, channel: Channel, weights_id: str) -> None:
+        channel.lifecycle.awaits_weights_id = False
+        self._changes.set_weights_id(channel, weights_id)
+        if channel.lifecycle.is_up_to_date:
+            self._groups.compare_weights(channel.lifecycle)
+            self._groups.notify_hooks()
 
     def group_lost(self, member: GroupEpoch) -> None:
         super().group_lost(member)
@@ -252,6 +267,7 @@ class ReplayingControlRequests(ControlRequests):
         """
         if self._changes.is_doubtful(channel.place.name):
             return "its weights were being changed when the frontend was lost, and are not known"
+        self._changes.restore_weights_id(channel)
         # Each frontend numbers the epochs of remote groups itself, so a previous frontend's numbers mean nothing.
         if not channel.remote and self._changes.has_all(channel.group, channel.epoch):
             channel.lifecycle.weights, channel.lifecycle.has_all_updates = self._changes.content, True
@@ -261,6 +277,7 @@ class ReplayingControlRequests(ControlRequests):
         # The epoch is a promoted warm standby, and reuses the weights that an update has left on the GPU.
         if found != self._changes.content or self.rolling is not None:
             return "the weights that its warm standby reuses are out of date"
+        self._changes.inherit_weights_id(channel)
         had = [change for change in self._changes.replay() if changes_weights(change)]
         if (version := self._changes.weight_version) is not None:
             reason = await self._replay(channel, UpdateWeightVersionReqInput(new_version=version))
@@ -355,6 +372,7 @@ class ReplayingControlRequests(ControlRequests):
     def _finish_replay(self, channel: Channel, applied: list[Any], rolling: _RollingUpdate | None, old: bool) -> None:
         """Record which weights and updates the group has now. ``old``: it got the old weights of ``rolling``."""
         channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
+        self._groups.compare_weights(channel.lifecycle)
         if rolling is not None and not old:
             self._changes.proven()
         channel.lifecycle.has_all_updates = not old

@@ -52,6 +52,8 @@ class TakenMessage(msgspec.Struct, frozen=True, tag="taken"):
 
 class OfferMessage(msgspec.Struct, frozen=True, tag="offer"):
     layout: WeightLayout
+    #: see `core.weights_name`; empty for weights that were updated at run time
+    weights_id: str = ""
 
 
 class PieceMessage(msgspec.Struct, frozen=True, tag="piece"):

@@ -214,6 +214,8 @@ class UpdateLog:
         self.channels: Mapping[int, Channel] = {}
         #: for the other groups, as read from the file: the epoch of each group that has all updates
         self._had: dict[int, int] = {}
+        #: by group: the last epoch whose weights an update has replaced, and the id that they had afterwards
+        self._weights_ids: dict[int, tuple[int, str]] = {}
         #: names of the groups that may have been loading new weights when a frontend crashed
         self._doubtful: set[str] = set()
         #: `_changes` equals `_settled` with the requests in `_recent` applied, so a recent request can be rolled back.
@@ -240,7 +242,7 @@ class UpdateLog:
             with open(self._file, "rb") as saved:
                 status = os.fstat(saved.fileno())
                 if (read := (status.st_ino, status.st_mtime_ns)) != self._file_stamp:
-                    self._changes, self._had, self._doubtful = pickle.load(saved)
+                    self._changes, self._had, self._doubtful, self._weights_ids = pickle.load(saved)
                     self._settled, self._file_stamp = self._changes, read
                     self._recent.clear()
         except FileNotFoundError:
@@ -265,6 +267,23 @@ class UpdateLog:
         """Whether this epoch of a group had all updates when the file was read."""
         return self._had.get(group) == epoch
 
+    def set_weights_id(self, channel: Channel, weights_id: str) -> None:
+        """A group has loaded or copied other weights than those that it reports from its start."""
+        channel.lifecycle.weights_id = weights_id
+        self._weights_ids[channel.group] = channel.epoch, weights_id
+        self.save_groups()
+
+    def restore_weights_id(self, channel: Channel) -> None:
+        """Give a group of this host the id that another frontend has set for it, if any."""
+        epoch, weights_id = self._weights_ids.get(channel.group, (None, ""))
+        if epoch == channel.epoch and not channel.remote:
+            channel.lifecycle.weights_id = weights_id
+
+    def inherit_weights_id(self, channel: Channel) -> None:
+        """A warm standby has taken over the updated weights of the group's previous epoch."""
+        _, weights_id = self._weights_ids.get(channel.group, (None, channel.lifecycle.weights_id))
+        self.set_weights_id(channel, weights_id)
+
     def save_groups(self) -> None:
         """Persist which groups have all updates. Call this whenever that set changes.
 
@@ -286,7 +305,7 @@ class UpdateLog:
             for group, lifecycle in known.items()
             if lifecycle.has_all_updates and not lifecycle.is_over
         }
-        write_atomically(self._file, pickle.dumps((changes, having, self._doubtful)))
+        write_atomically(self._file, pickle.dumps((changes, having, self._doubtful, self._weights_ids)))
 
     def record(self, request: Any) -> None:
         """Record a request that is being sent to the groups, unless it changes nothing or is already recorded.

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sglang_kevlar.config.kv_identity import kv_identity
+from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core.group_messages import (
     IS_PREFILL,
     KV_ADDRESS,
@@ -177,11 +178,15 @@ def _run(membership: GroupMember, number: int, serve: Callable[[Rank], bool]) ->
     server_args = membership.load_upstream()
     # By default, SGLang starts a rank through numactl to bind it to a NUMA node. With "0", the rank binds itself.
     os.environ["SGLANG_NUMA_BIND_V2"] = "0"
+    from sglang.srt.arg_groups.overrides import resolving_view
     from sglang.srt.managers import scheduler as upstream
     from sglang.srt.utils import maybe_reindex_device_id
 
     from sglang_kevlar.worker import guarded_requests
+    from sglang_kevlar.worker.weights_id import loaded_weights_id
 
+    view = resolving_view(server_args)
+    loaded_weights_id.install(WeightFiles(view.model_path, view.load_format, view.revision, view.download_dir))
     if membership.plan.kevlar.worker_groups > 1:
         name_group(upstream, membership.group)
     with maybe_reindex_device_id(membership.plan.gpu_ids[membership.group][number]) as gpu_id:

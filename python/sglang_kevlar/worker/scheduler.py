@@ -23,6 +23,7 @@ from sglang.srt.managers.io_struct import (
     CloseSessionReqInput,
     TokenizedEmbeddingReqInput,
     TokenizedGenerateReqInput,
+    UpdateWeightFromDiskReqInput,
 )
 from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
@@ -41,6 +42,7 @@ from sglang_kevlar.core.group_messages import (
     QUEUE_RULES,
     REQUEST_PLACES,
     SWITCHES,
+    WEIGHTS_ID,
     cache_info,
 )
 from sglang_kevlar.core.prefill_time import Prefill, PrefillTime
@@ -86,6 +88,7 @@ from sglang_kevlar.worker.sampling_checks import check_forced_decode, check_samp
 from sglang_kevlar.worker.self_check import NextStepReq, SelfCheck, can_check
 from sglang_kevlar.worker.switches import RankSwitches
 from sglang_kevlar.worker.warmup import warm_up
+from sglang_kevlar.worker.weights_id import loaded_weights_id
 
 logger = logging.getLogger(__name__)
 
@@ -189,6 +192,7 @@ class KevlarScheduler(_Base):
             for feature in (*connectors, *plugins):
                 stack.enter_context(feature.around_init(server_args))
             super().__init__(server_args, port_args)
+            loaded_weights_id.agree()
             if switches is not None:
                 switches.load()
             self.set_features([each for each in connectors if not each.exposes_kv and each.start(self)])
@@ -336,6 +340,7 @@ class KevlarScheduler(_Base):
         handlers: defaultdict[type, list[Handler]] = defaultdict(list)
         handlers[ResumedGenerateReqInput].append(self.handle_resumed_request)
         handlers[CloseSessionsReq].append(self.close_sessions)
+        handlers[UpdateWeightFromDiskReqInput].append(partial(self._update_from_disk, self._request_dispatcher))
         handlers[SwitchFeaturesReq].append(lambda order: self.set_switches(order.switches))
         for feature in (*self._all_connectors, *self._all_plugins):
             for kind, handler in feature.handlers().items():
@@ -370,6 +375,7 @@ class KevlarScheduler(_Base):
         gpu_name = torch.cuda.get_device_name() if self.device == "cuda" else ""
         hardware = hardware_name(gpu_name or socket.gethostname(), layout)
         info |= {QUEUE_RULES: [*self._queue_rules], HARDWARE: hardware, GPU_NAME: gpu_name}
+        info[WEIGHTS_ID] = loaded_weights_id.value
         info |= cache_info(vars(self))
         if self._self_check is not None:
             return info  # features report once, when it has ended
@@ -700,6 +706,9 @@ class KevlarScheduler(_Base):
     def empty_radix_tree(self) -> None:
         """For self-checks: forget all cached KV as a crash does, without telling the connectors."""
         super().flush_cache(empty_cache=False)
+
+    def _update_from_disk(self, update: Handler, request: UpdateWeightFromDiskReqInput) -> Any:
+        return loaded_weights_id.update_from_disk(request, update, self.tp_worker.model_runner.model_config)
 
     def on_weights_update_failed(self) -> None:
         for plugin in self._plugins:

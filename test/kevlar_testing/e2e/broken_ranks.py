@@ -23,6 +23,7 @@ import torch
 from kevlar_testing import limited_hosts, stand_ins, warm
 from kevlar_testing.e2e import garbage, hybrid_drafts, ordered_faults, planted_faults, planted_models, step_calls
 from sglang_cpu import pacing
+from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core import prefill_time
 from sglang_kevlar.kv.replication import (
     checkpoints,
@@ -411,3 +412,8 @@ def unreachable_stores() -> None:
 
     store_client.StoreClient._attach = attach
     store_client.START_TIMEOUT_S = 1.0
+
+
+def weights_without_files() -> None:
+    """As with a model in an object store, no rank finds the files of its weights."""
+    WeightFiles.find = lambda self: []

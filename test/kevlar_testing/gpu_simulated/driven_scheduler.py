@@ -156,7 +156,7 @@ class Shadow:
     """Stands in for `RankShadow`: exports KV, and receives none from other groups."""
 
     awaited = ()
-    inheritance = Inheritance("/nowhere/label", [], is_wanted=False)
+    inheritance = Inheritance("/nowhere/label", "", is_wanted=False)
 
     def __init__(self, exporter: Exporter) -> None:
         self.exporter = exporter

@@ -8,7 +8,7 @@ from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.replication.inheritance import PROOF_PASSES, Inheritance
 
-FILES = ["model.safetensors 100 1"]
+FILES = "the id of the files"
 
 
 def plan(**changes) -> ShadowPlanReq:
@@ -47,7 +47,7 @@ def test_a_rank_that_ends_in_a_flush_or_an_update_or_under_an_older_frontend_lea
 
 def test_other_files_and_an_operators_restart_end_the_kv(rank):
     rank(plan())
-    assert not rank(files=["model.safetensors 100 2"]).accepts(plan())
+    assert not rank(files="another id").accepts(plan())
     assert not rank(is_wanted=False).accepts(plan()) and not rank().accepts(plan())
 
 

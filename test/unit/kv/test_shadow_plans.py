@@ -21,7 +21,7 @@ ACTIVE = 3
 
 
 def lifecycle_with(weights: str) -> Any:
-    return SimpleNamespace(weights=weights, features_off=frozenset(), reduced_layout=None)
+    return SimpleNamespace(exact_weights=weights, features_off=frozenset(), reduced_layout=None)
 
 
 @dataclass(frozen=True)

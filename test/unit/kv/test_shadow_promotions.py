@@ -59,7 +59,7 @@ class World:
         self.rank.awaited = KvPrefetcher(self.rank.lookups, BLOCK, BLOCK_BYTES)
         self.rank.promotions = PromotionQueue(self.rank.lookups, BLOCK_BYTES, lambda: True)
         self.rank.content, self.rank._fallback = "old", None
-        self.rank.inheritance = Inheritance("/nowhere/label", [], is_wanted=False)
+        self.rank.inheritance = Inheritance("/nowhere/label", "", is_wanted=False)
         self.rank.inheritance.follow(ShadowPlanReq(content="old"))
         self.rank._flushing = self.rank._flushed = False
         self.rank.exporter, self.rank._sender = Mock(Exporter), Mock(ShadowSender)

@@ -110,6 +110,8 @@ class World:
         for channel in channels:
             channel.lifecycle.weights = weights
 
+    def compare_weights(self, lifecycle: Any) -> None: ...
+
     def send(self, channel: Any, message: Any) -> bool:
         if self.idle and isinstance(message, FlushCacheReqInput):
             asyncio.get_running_loop().call_soon(self.answer, channel.group, FlushCacheReqOutput(success=True))

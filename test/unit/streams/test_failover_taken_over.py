@@ -86,9 +86,11 @@ def test_record_is_replayed_on_demand_and_the_request_then_resumes():
         assert isinstance(sent, ResumedGenerateReqInput)
         assert sent.resume.output_ids.tolist() == [5, 6, 7]
         assert sent.resume.cached_tokens == 7 and sent.resume.input_logprobs_sent
-        # Recorded here again, message by message, under its own id.
+        # Recorded here again, message by message, with the id of the weights, which is unknown here.
         again = [wire.decode_output(each) for each in e.progress.messages]
-        assert [(each.rids, list(outputs_api.tokens(each, 0))) for each in again] == [(["a"], [n]) for n in (5, 6, 7)]
+        assert [(each.rids, list(outputs_api.tokens(each, 0))) for each in again] == [
+            (["weights id "], [n]) for n in (5, 6, 7)
+        ]
         # The detokenizer sends its text from the start.
         await w.output(0, (w.wire(), [8], "xyz!", LENGTH))
         assert w.text["a"] == "xyz!" and tokens_of(w) == [5, 6, 7, 8] and not w.actor.dispatcher.in_flight

@@ -27,7 +27,10 @@ class TwoFrontends:
         self.first, self.second = first, World(first.loop, KevlarArgs(worker_groups=2))
         self.control = Control(first)
         changes = SimpleNamespace(
-            content="old", has_all=lambda group, epoch: True, reload_from_disk=self.reload_from_disk
+            content="old",
+            has_all=lambda group, epoch: True,
+            reload_from_disk=self.reload_from_disk,
+            restore_weights_id=lambda lifecycle: None,
         )
         weights: Any = SimpleNamespace(
             manager=None, changes=changes, name_weights=lambda: None, take_over_changes=self.nothing

@@ -17,6 +17,7 @@ import msgspec
 
 from sglang_kevlar.cluster.protocol import (
     CLUSTER_VERSION,
+    COMMITS,
     GROUPS,
     UPSTREAM,
     AskMessage,
@@ -246,6 +247,8 @@ class Sessions:
             return _refused(sender, ask.session, "this endpoint does not provide startup flags to groups", None)
         groups = MAX_GROUPS if self.ending else sum(peer.identity.kind == "group" for peer in self)
         flags = {**self.setup.kevlar, GROUPS: groups, UPSTREAM: self.configuration.upstream}
+        if self.configuration.flags is not None and self.configuration.flags.commits:
+            flags[COMMITS] = self.configuration.flags.commits
         setup = msgspec.structs.replace(self.setup, kevlar=flags)
         return [Send(sender, SetupMessage(session=ask.session, setup=setup)), HangUp(sender)]
 

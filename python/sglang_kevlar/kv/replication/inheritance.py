@@ -22,14 +22,14 @@ class Label(msgspec.Struct, frozen=True):
     #: as in `ShadowPlanReq`
     content: str
     last_flush: str
-    #: A new rank loads these files, so the same name of the weights is not enough.
-    weight_files: list[str]
+    #: Of the weights that the rank started with. A frontend of an older version puts no id into `content`.
+    weights_id: str
 
 
 class Inheritance:
-    def __init__(self, path: str, weight_files: list[str], is_wanted: bool) -> None:
+    def __init__(self, path: str, weights_id: str, is_wanted: bool) -> None:
         """``path``: the label's file. ``is_wanted``: False if this rank must start with an empty store."""
-        self._path, self._weight_files = Path(path), weight_files
+        self._path, self._weights_id = Path(path), weights_id
         #: the predecessor's label, until the first plan; None if there is nothing to inherit
         self.offered = self._read() if is_wanted else None
         #: whether the first plan has come
@@ -55,7 +55,7 @@ class Inheritance:
 
     def _label_for(self, plan: ShadowPlanReq) -> Label | None:
         is_settled = plan.content and plan.last_flush and not plan.flushing
-        return Label(plan.content, plan.last_flush, self._weight_files) if is_settled else None
+        return Label(plan.content, plan.last_flush, self._weights_id) if is_settled else None
 
     def before_promotion(self) -> None:
         if self._is_untried:

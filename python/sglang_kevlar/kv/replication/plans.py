@@ -52,7 +52,8 @@ class ShadowPlans:
         # KV is only valid with the same weights, SGLang-Kevlar version, layout and identity, so groups that differ
         # in any of these cannot be partners. All go into the field `version`, which `partners` compares.
         names = {
-            group: f"{channel.lifecycle.weights} {channel.place.version}".rstrip() for group, channel in up.items()
+            group: f"{channel.lifecycle.exact_weights} {channel.place.version}".rstrip()
+            for group, channel in up.items()
         }
         places = {
             group: replace(
@@ -68,7 +69,7 @@ class ShadowPlans:
             if not channel.assigns_shadow():
                 continue  # another frontend sends plans to this group
             target = up.get(self.targets.get(group, -1))
-            named = names[group] if channel.lifecycle.weights else ""
+            named = names[group] if channel.lifecycle.exact_weights else ""
             shadow_target = target and self._target(channel, target)
             plan = ShadowPlanReq(
                 content=named, target=shadow_target, flushing=self.flushing, last_flush=self._last_flush

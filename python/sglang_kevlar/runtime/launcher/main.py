@@ -146,6 +146,8 @@ class Launcher:
     def run(self) -> int:
         """Serve until a signal arrives, or an error occurs that no restart would fix. Returns the exit status."""
         status = self._prepare()
+        if status == EXIT_NEW_PLAN:
+            status = self._prepare()
         if status is not None:
             return status
         plan = read_json(self._paths.plan, LaunchPlan)
@@ -202,6 +204,8 @@ class Launcher:
             return self._exit_status
         if status == 0:
             return None
+        if status == EXIT_NEW_PLAN:
+            return status
         self._notify_owner(status="failed", cause="the launch was refused, see standard error")
         if status < 0:
             log(f"preparation {describe_exit(status)}")

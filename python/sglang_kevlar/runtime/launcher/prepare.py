@@ -53,7 +53,7 @@ from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.runtime.launcher import upstream_check
 from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, LaunchRequest, PreparationPlugin, ResolvedLaunch
 from sglang_kevlar.runtime.processes import linux
-from sglang_kevlar.upstream import contract, saved_args, without_platform
+from sglang_kevlar.upstream import contract, hub, saved_args, without_platform
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import is_untested
 
@@ -146,6 +146,7 @@ def prepare(
 
     # Resolve the flags, and decide what depends on the model and the host.
     _check_model_path(server_args)
+    _pin_names(paths, kevlar, server_args, join)
     if kevlar.has_only_remote_groups:
         resolve_here = partial(resolve_again, kevlar, argv, None)
         _resolve_like_replicas(
@@ -186,6 +187,8 @@ def prepare(
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_atomically(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
 
+    for reference, commit in hub.commits().items():
+        logger.info("%s is commit %s until the next launch.", reference, commit)
     if kevlar.worker_groups:
         _warn_of_host_limits()
     if join is None:
@@ -272,6 +275,23 @@ def _check_model_path(server_args: ServerArgs) -> None:
     if _loads_model_config(server_args) and not os.path.exists(server_args.model_path):
         # The hub's client logs nothing while it waits, and it may retry for minutes.
         logger.info("%s is not a local directory. Looking it up on the model hub.", server_args.model_path)
+
+
+def _pin_names(paths: Paths, kevlar: KevlarArgs, server_args: ServerArgs, join: JoinArgs | None) -> None:
+    """Resolve the names in the flags now, so that groups of other hosts get their commits too."""
+    if kevlar.only_routes or not _loads_model_config(server_args):
+        return
+    names = [
+        (server_args.model_path, server_args.revision),
+        (server_args.tokenizer_path, server_args.revision),
+        (server_args.speculative_draft_model_path, server_args.speculative_draft_model_revision),
+    ]
+    for adapter in server_args.lora_paths or ():
+        names.append((adapter["lora_path"] if isinstance(adapter, dict) else adapter.split("=", 1)[-1], None))
+    hub.install(paths.hub)
+    hub.adopt({} if join is None else join.commits)
+    for name, revision in names:
+        hub.pin(name, revision)
 
 
 def _resolve_and_check(server_args: ServerArgs, node: NodeArgs | None) -> None:

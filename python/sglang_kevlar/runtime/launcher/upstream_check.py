@@ -20,6 +20,8 @@ _GUARDS = (
     "profiler-guard",
     "adapter-check",
     "adapter-copies",
+    "hub-pins",
+    "weights-guard",
     "probe-metrics",
     "streams-first",
     "capacity-reports",

@@ -66,6 +66,7 @@ class Follower(RollingState):
         """Adopt the first frontend's view of each group. Returns whether that affects routing."""
         changed = False
         for channel in self._fit():
+            self._changes.restore_weights_id(channel)
             known = self._state_in_first(channel)
             if known is None:
                 # The first frontend either restarts a group that missed a change, or brings it up to date.
@@ -73,6 +74,7 @@ class Follower(RollingState):
             elif known != (channel.lifecycle.weights, channel.lifecycle.is_updating_weights):
                 channel.lifecycle.is_updating_weights, changed = known[1], True
                 self._connected.set_weights([channel], known[0])
+                self._connected.compare_weights(channel.lifecycle)
         return changed
 
     def _state_in_first(self, channel: Channel) -> tuple[WeightsName, bool] | None:
@@ -96,6 +98,7 @@ class Follower(RollingState):
                 self._changes.reload_from_disk()
                 if (known := self._state_in_first(channel)) is not None:
                     channel.lifecycle.weights, channel.lifecycle.is_updating_weights = known
+                    self._changes.restore_weights_id(channel)
                     return
             await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -21,6 +21,7 @@ from sglang.srt.managers.io_struct import (
 )
 from sglang.srt.model_executor import model_runner
 
+from sglang_kevlar.upstream import hub
 from sglang_kevlar.weights.adapter_replay import FROM_TENSORS, MISSING, REPLAYED
 from sglang_kevlar.weights.rank.adapter_copies import AdapterCopies, AdapterUnavailableError
 from sglang_kevlar.worker.interfaces import Handler
@@ -92,12 +93,16 @@ class RankAdapters:
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
-            LoadLoRAAdapterReqInput: lambda request: self._load(self._scheduler.load_lora_adapter, request),
+            LoadLoRAAdapterReqInput: self._load_from_path,
             LoadLoRAAdapterFromTensorsReqInput: lambda request: self._load(
                 self._scheduler.load_lora_adapter_from_tensors, request
             ),
             UnloadLoRAAdapterReqInput: self._unload,
         }
+
+    def _load_from_path(self, request: LoadLoRAAdapterReqInput) -> LoRAUpdateOutput:
+        with hub.pinned_for_call(request.lora_path, hub.commit_of(request)):
+            return self._load(self._scheduler.load_lora_adapter, request)
 
     def _load(self, load: Handler, request: Any) -> LoRAUpdateOutput:
         self._expected, self._loaded, self._unavailable = request.rid, None, None

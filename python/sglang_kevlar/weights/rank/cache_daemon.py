@@ -35,6 +35,8 @@ _LAST_LOG_TIMEOUT_S = 0.1
 
 #: the pids of the watched daemons; this process exits when one of them does
 _watched: set[int] = set()
+#: the daemon whose weights this process has mapped last
+last_mapped: linux.ProcessId | None = None
 
 
 def prepare(mapped_once: Path) -> None:
@@ -58,6 +60,8 @@ def prepare(mapped_once: Path) -> None:
                 return found
 
     def end_with_daemon(loader: Any, daemon: int | None, *, fatal: bool = True) -> None:
+        global last_mapped
+        last_mapped = None if daemon is None else linux.identify(daemon)
         if fatal:  # otherwise the mapped weights outlive the daemon (--weight-cache-transport vmm_fd)
             _exit_with(loader.socket_path, daemon)
         mapped_once.touch()

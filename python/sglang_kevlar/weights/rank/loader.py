@@ -7,6 +7,7 @@ after a load from files (`weights.update_log`).
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import glob
 import logging
@@ -25,12 +26,14 @@ from sglang.srt.runtime_context import get_exec, get_model
 from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
 from sglang_kevlar.config import keys
-from sglang_kevlar.config.files import weight_files
+from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
+from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.weights_name import AT_START, CHANGING
 from sglang_kevlar.kv.replication.sockets import Network, is_network
 from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.upstream import contract, hub
 from sglang_kevlar.weights.layout import size
 from sglang_kevlar.weights.rank import cache_daemon
 from sglang_kevlar.weights.rank.memory import LoadedWeights, NotCopyableError, WeightMemory
@@ -39,6 +42,7 @@ from sglang_kevlar.weights.rank.persistent_host import SharedWeights, numa_nodes
 from sglang_kevlar.weights.rank.sockets import TransferError, listen
 from sglang_kevlar.weights.rank.source import WeightSource
 from sglang_kevlar.weights.rank.target import WeightTarget
+from sglang_kevlar.worker.weights_id import loaded_weights_id
 
 logger = logging.getLogger(__name__)
 
@@ -54,8 +58,6 @@ FILES, MEMORY, CACHE, SHARED = "files", "memory", "weight cache", "shared memory
 
 #: Given the cluster key, returns the endpoints at which ranks of any host offer this rank's shard, each with its group.
 FindOffers = Callable[[keys.ClusterKey | None], dict[str, int]]
-
-_HOLDS_WEIGHTS = re.compile(r"\.(safetensors|bin|pth?) ")
 
 
 class StartWeights:
@@ -122,6 +124,7 @@ class StartWeights:
     def offer(self, group: int, epoch: int) -> list[WeightSource]:
         """Offer the weights to starting ranks. Call this when the rank has just joined an epoch."""
         plan, sources = self._plan, list[WeightSource]()
+        weights_id = loaded_weights_id.value
         self.endpoint = ""
         if self._loaded is None or (self.gpu_weights is not None and self.gpu_weights.name not in (AT_START, CHANGING)):
             return []
@@ -129,11 +132,13 @@ class StartWeights:
             self._loaded.memory()
             if self._near:
                 socket, endpoint = listen(self._network, self._paths.channel(group, epoch, f"offer{self._rank}"))
-                sources.append(WeightSource(self._loaded.memory, socket, endpoint, plan.launch_id))
+                sources.append(WeightSource(self._loaded.memory, socket, endpoint, plan.launch_id, weights_id))
             if self._far and plan.configuration is not None and plan.kevlar.advertise is not None:
                 socket, self.endpoint = listen(self._network, plan.kevlar.advertise)
                 sources.append(
-                    WeightSource(self._loaded.memory, socket, self.endpoint, plan.configuration.tensor_format)
+                    WeightSource(
+                        self._loaded.memory, socket, self.endpoint, plan.configuration.tensor_format, weights_id
+                    )
                 )
         except (TransferError, TransportError, NotCopyableError) as error:
             logger.warning("This rank cannot offer its weights to starting groups: %s", error)
@@ -146,13 +151,16 @@ class StartWeights:
             return self._load(**options)
         self._loaded, self._origin = None, FILES
         if self._shared is not None and _why_not(**options) is None:
-            # The files' sizes and times show whether the weights were replaced. Without files, nothing shows that.
-            names = weight_files(options["model_config"].model_path)
-            files = "\n".join(name for name in names if _HOLDS_WEIGHTS.search(name))
+            # A commit never changes, but another rank may still be downloading it.
+            path = options["model_config"].model_path
+            is_pinned = hub.is_name(path) and contract.holds("hub-pins")
+            owner = "" if is_pinned else (loaded_weights_id.files or WeightFiles(path)).identify()
             loaded, was_shared = self._shared.take(
-                files, lambda: self._take_alone(options), lambda: self._without_weights(options)
+                owner, lambda: self._take_alone(options), lambda: self._without_weights(options)
             )
-            self._origin = SHARED if was_shared else self._origin
+            if was_shared:
+                self._origin = SHARED
+                loaded_weights_id.value = self._shared.mapped_id
             self._keep(loaded)
             return loaded
         return self._take_alone(options)
@@ -180,7 +188,18 @@ class StartWeights:
         loaded = self._load(**options)
         if cache_daemon.holds(loaded):
             self._origin = CACHE
+            self._identify_daemon_weights()
         return loaded
+
+    def _identify_daemon_weights(self) -> None:
+        """A daemon keeps its weights when the files are replaced, so the id from its first mapping stays valid."""
+        if cache_daemon.last_mapped is None:
+            return
+        record = Path(self._paths.daemon_weights_id(*cache_daemon.last_mapped))
+        with contextlib.suppress(OSError):
+            if not record.exists():
+                write_atomically(str(record), loaded_weights_id.value.encode())
+            loaded_weights_id.value = record.read_text(encoding="utf-8")
 
     def _from_files(self, options: dict[str, Any]) -> Any:
         began = clock.monotonic()
@@ -188,7 +207,7 @@ class StartWeights:
             loaded = self._load(**options)
         except Exception as error:
             logger.warning("The model's files cannot be loaded: %s", error)
-            loaded = self._copy(options, self._plan.kevlar.start_timeout)
+            loaded = self._copy(options, self._plan.kevlar.start_timeout, must_match_files=False)
             if loaded is None:
                 raise
             return loaded
@@ -202,18 +221,22 @@ class StartWeights:
         except (FileNotFoundError, ValueError):
             return None
 
-    def _copy(self, options: dict[str, Any], within: float | None) -> Any:
-        """A model with another group's weights. None if no group offers them, or if the copy fails or times out."""
+    def _copy(self, options: dict[str, Any], within: float | None, must_match_files: bool = True) -> Any:
+        """A model with another group's weights. None if no group offers them, or if the copy fails or times out.
+
+        ``must_match_files``: refuse other weights than those in the files, which the group's other ranks may read.
+        """
         remote_offers = self._remote_offers()
         if not remote_offers and not self._offers():
             return None
+        expected_id = loaded_weights_id.of_files() if must_match_files else ""
         began, loaded, memory = clock.monotonic(), None, None
         try:
             loaded = self._without_weights(options)
             memory = WeightMemory({"": loaded.model}, just_loaded=True)
             length = size(memory.layout)
             deadline = began + (_REPLY_TIMEOUT_S + length / MIN_COPY_BYTES_PER_S if within is None else within)
-            group = self._fill(memory, remote_offers, deadline)
+            group = self._fill(memory, remote_offers, deadline, expected_id)
         except Exception as error:
             logger.warning("The weights of another group cannot be copied: %s", error)
         else:
@@ -234,7 +257,7 @@ class StartWeights:
         with patch.object(upstream, "initialize_dummy_weights", lambda model: None):
             return self._load(**{**options, "load_config": config})
 
-    def _fill(self, memory: WeightMemory, remote_offers: dict[str, int], deadline: float) -> int:
+    def _fill(self, memory: WeightMemory, remote_offers: dict[str, int], deadline: float, expected_id: str) -> int:
         """Returns the group that the weights came from. Raises TransferError."""
         failed: dict[str, str] = {}
         while True:
@@ -245,18 +268,20 @@ class StartWeights:
             for endpoint, group in offers.items():
                 left = deadline - clock.monotonic()
                 try:
-                    self._target(memory, endpoint, left).fetch()
+                    target = self._target(memory, endpoint, left, expected_id)
+                    target.fetch()
+                    loaded_weights_id.value = target.weights_id
                     return group
                 except TransferError as error:
                     if not error.busy or left < _RETRY_DELAY_S:
                         failed[endpoint] = f"worker group {group}: {error}"
             time.sleep(_RETRY_DELAY_S)
 
-    def _target(self, memory: WeightMemory, endpoint: str, timeout: float) -> WeightTarget:
+    def _target(self, memory: WeightMemory, endpoint: str, timeout: float, expected_id: str) -> WeightTarget:
         plan = self._plan
         common = plan.configuration if is_network(endpoint) else None
         ticket = plan.launch_id if common is None else common.tensor_format
-        return WeightTarget(memory, self._network, endpoint, ticket, timeout, _REPLY_TIMEOUT_S)
+        return WeightTarget(memory, self._network, endpoint, ticket, timeout, _REPLY_TIMEOUT_S, expected_id)
 
     def _offers(self) -> dict[str, int]:
         """The endpoints at which this host's ranks with the same number offer their weights, each with its group."""

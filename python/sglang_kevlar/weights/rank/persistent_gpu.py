@@ -104,6 +104,12 @@ class PersistentGpuWeights:
         self.name = self._announced = manifest.name
         self._tensors.promote()
 
+    @property
+    def mapped_id(self) -> str:
+        """See `SharedWeights.mapped_id`."""
+        manifest = self._read()
+        return "" if manifest is None else manifest.owner
+
     def take(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
         """Returns the loaded model, and whether its weights were restored. For the arguments see
         `SharedWeights.take`."""

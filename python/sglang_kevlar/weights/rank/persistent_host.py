@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 #: size of the header before the weights: the length of a `_Head`, and the `_Head`
 _HEAD_BYTES = 16 << 20
 _LENGTH_BYTES = 8
+_UNKNOWN_OWNER = "unknown"
 #: how often a waiting rank retries the lock
 _LOCK_POLL_INTERVAL_S = 0.05
 
@@ -56,6 +57,8 @@ class SharedWeights:
         copy."""
         self._path = path
         self._lock_timeout_s = lock_timeout_s
+        #: the id of the weights that `take` has mapped; empty if it is unknown
+        self.mapped_id = ""
 
     def take(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
         """Returns the loaded model, and whether its weights were mapped instead of loaded.
@@ -68,7 +71,7 @@ class SharedWeights:
                 problem = "another rank takes too long to load them"
             elif (head := _head(file)) is None:
                 loaded = load()
-                _put(file, owner or "unknown", loaded.model)
+                _put(file, owner or _UNKNOWN_OWNER, loaded.model)
                 return loaded, False
             elif not head.owner:
                 problem = "the first rank could not put them into shared memory"
@@ -81,6 +84,7 @@ class SharedWeights:
                     if corrupt:
                         _repair(file, head, corrupt, loaded.model)
                     _map(file, head.layout, loaded.model)
+                    self.mapped_id = "" if head.owner == _UNKNOWN_OWNER else head.owner
                     return loaded, not corrupt
                 except (ValueError, OSError) as error:
                     problem = str(error)

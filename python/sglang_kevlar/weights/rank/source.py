@@ -40,13 +40,19 @@ class WeightSource:
     """Serves the weights to one rank at a time. Call `stop` before anything changes the weights."""
 
     def __init__(
-        self, weights: Callable[[], WeightMemory], socket: zmq.Socket[bytes], endpoint: str, ticket: str
+        self,
+        weights: Callable[[], WeightMemory],
+        socket: zmq.Socket[bytes],
+        endpoint: str,
+        ticket: str,
+        weights_id: str = "",
     ) -> None:
         """``weights`` is called for each transfer, and may raise NotCopyableError. Peers must present ``ticket``."""
         self.endpoint = endpoint
         self._weights: Callable[[], WeightMemory] | None = weights
         self._socket = socket
         self._ticket = ticket
+        self._weights_id = weights_id
         #: held while the weights are read
         self._reading = threading.Lock()
         self._stopped: TransferError | None = None
@@ -94,7 +100,7 @@ class WeightSource:
                 self._say(FailedMessage(str(error), isinstance(error, TransferError) and error.busy))
 
     def _send(self, memory: WeightMemory) -> None:
-        self._say(OfferMessage(memory.layout))
+        self._say(OfferMessage(memory.layout, self._weights_id))
         hasher = digest(memory.layout)
         credit = 0
         for number, piece in enumerate(pieces(memory.layout, PIECE_BYTES)):

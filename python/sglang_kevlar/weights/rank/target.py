@@ -10,6 +10,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.weights_name import may_be_same
 from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.weights.layout import difference, digest, pieces, size
@@ -49,6 +50,8 @@ class WeightTarget:
     #: seconds for the whole transfer, and for the first reply
     timeout: float
     begin_timeout_s: float = BEGIN_TIMEOUT_S
+    #: the id that the weights must have, if any; after `fetch`, the id that they have
+    weights_id: str = ""
 
     def __post_init__(self) -> None:
         self._deadline = clock.monotonic() + self.timeout
@@ -83,6 +86,9 @@ class WeightTarget:
             raise TransferError(f"{type(message).__name__} came before the layout")
         if (reason := difference(message.layout, layout)) is not None:
             raise TransferError(f"its weights do not fit: {reason}")
+        if not may_be_same(message.weights_id, self.weights_id):
+            raise TransferError("its weights are not those in the model's files")
+        self.weights_id = message.weights_id or self.weights_id
         hasher = digest(layout)
         self._say(CreditMessage(MAX_PIECES_IN_FLIGHT))
         began, whole, taken = clock.monotonic(), size(layout), 0
