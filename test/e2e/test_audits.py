@@ -185,8 +185,10 @@ def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Ser
     expected = baselines(server)
     assert all(row["result"] == "healthy" for row in audit(server) if row["kind"] == "known_answer")
     epoch = server.group(1)["epoch"]
+    discards = server.log.read_text().count("Discarded the KV cache")
     inject(server, 1, CorruptWeightsCommand())
     server.wait(lambda _: any(row["result"] == "corrupt" for row in audit(server)), "a wrong answer")
+    eventually(lambda: server.log.read_text().count("Discarded the KV cache") > discards, 60)
 
     result = ctl(server, "audit")
     assert result.returncode == 5 and "corrupt" in result.stdout, result
@@ -195,6 +197,8 @@ def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Ser
     assert (server.group(1)["state"], server.group(1)["epoch"]) == ("ready", epoch)
     assert ctl(server, "drain", "0").returncode == 0
     marked = ask(server, 0)
+    assert marked.meta_info["cached_tokens"] == 0
+    assert server.log.read_text().count("Discarded the KV cache") == discards + 1
     assert "wrong answer" in marked.meta_info["kevlar"]["corruption"] and not is_healthy(marked, expected)
 
     assert ctl(server, "undrain", "0").returncode == ctl(server, "restart", "1").returncode == 0

@@ -153,6 +153,10 @@ class Repairs:
         finding, group = wrong.finding, channel.group
         await self._name(finding, since, None, warns=True)
         restarts = wrong.is_restarting
+        may_discard = self._args.on_corruption != "report" and not finding.verdict.is_uncertain
+        if may_discard and not restarts:
+            # KV from before the weights changed makes responses wrong by itself, and no KV audit runs from now on.
+            await self._failover.discards.now(f"An audit has found that {finding.description}")
         if not (restarts and await self._restart_until_right(wrong, channel)):
             wrong.is_restarting = False
             if restarts:
@@ -160,7 +164,7 @@ class Repairs:
             while not (await wrong.answers.get())[1]:
                 pass
         problem = None
-        if self._args.on_corruption != "report" and not finding.verdict.is_uncertain:
+        if may_discard:
             problem = await self._discard_kv_of(group)
         await self._name(finding, finding.found_at, None, warns=False)
         if restarts or "audit" in channel.lifecycle.known.drains:

@@ -93,8 +93,8 @@ async def test_corrupt_kv_is_discarded_unless_only_reports_are_wanted(mode, prob
 async def test_a_wrong_group_keeps_serving_by_default_and_its_requests_are_marked():
     world = World("discard")
     assert [await world.answer(False), await world.answer(False)] == ["reported"] * 2
-    assert world.done == [] and "wrong answer" in world.warning
-    assert (await world.answer(True), world.done, world.warning) == ("repaired", ["discard"], "")
+    assert world.done == ["discard"] and "wrong answer" in world.warning
+    assert (await world.answer(True), world.done, world.warning) == ("repaired", ["discard"] * 2, "")
 
 
 @pytest.mark.parametrize(("others_serve", "is_undrained"), [(True, False), (False, True)])
