@@ -233,3 +233,7 @@ def test_streams_resume_on_and_from_a_version_without_pins(hub, tmp_path, is_fro
             answers = streams.answers()
             assert_same(expected, answers)
             assert [answer.redirects for answer in answers] == [1, 1]
+        server.wait_ready(2)
+        streams = start_on(server, remote.group(server)["id"], LONG_CASES)
+        remote.stop()  # as a rolling upgrade does
+        assert_same(expected, streams.answers())
