@@ -213,6 +213,9 @@ class LocalReplication(ReplicationConnector):
     def __init__(self) -> None:
         self._incarnation = SimpleNamespace(afresh=False)
 
+    def _give_up_unused_stores(self) -> None:
+        """`Copies` stands in for the stores, so there are none."""
+
     def add_init_info(self, info: dict[str, Any]) -> None: ...
 
     def start(self, scheduler: Any) -> bool:
