@@ -43,7 +43,6 @@ def hub(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def first(hub, models) -> str:
-    hub.failure = None
     return hub.push(NAME, models / "llama-f32")
 
 

@@ -24,7 +24,7 @@ def format_groups(status: Json) -> str:
     ]
     if len({group.get("version") for group in status["groups"]} - {None, ""}) > 1:
         lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
-    lines += _models(status)
+    lines += _commits_and_replaced_weights(status)
     if coverage := status.get("relay_resume"):
         lines += ["", _relay_resume(coverage)]
     if (update := status.get("weights")) is not None:
@@ -43,7 +43,7 @@ def format_groups(status: Json) -> str:
     return "\n".join(lines)
 
 
-def _models(status: Json) -> list[str]:
+def _commits_and_replaced_weights(status: Json) -> list[str]:
     lines = [f"{_cell(name, 200)} is commit {_cell(commit, 40)}" for name, commit in status.get("commits", {}).items()]
     for group in status["groups"]:
         if group.get("weights_replaced"):

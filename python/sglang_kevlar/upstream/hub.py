@@ -64,7 +64,6 @@ def commits() -> dict[str, str]:
 
 def adopt(others: Mapping[str, str]) -> None:
     """Use the `commits` of another launch. Call this only before the launch has started a rank or a frontend."""
-
     for reference, commit in others.items():
         name, has_revision, _ = reference.partition("@")
         if _folder is None or not (has_revision and is_name(name) and COMMIT.fullmatch(commit)):
@@ -98,7 +97,6 @@ def pin(name: str, revision: str | None = None) -> str | None:
 
 def _pin_in(cache: str | None, name: str, revision: str | None) -> str | None:
     """Like `pin`, for --download-dir. Offline, SGLang serves that folder's commit if it lacks the launch's."""
-
     commit = pin(name, revision)
     if not cache or commit is None or commit is revision or _is_available(name, commit, cache):
         return commit

@@ -81,9 +81,10 @@ class LoadedWeightsId:
         if reply.success and files.stamps() == stamps:
             self.value = weights_id
             reply.rid = weights_id
-        elif reply.success or self._was_rolled_back_to_others(
-            reply, files._replace(model_path=model_config.model_path)
-        ):
+            return reply
+        previous = files._replace(model_path=model_config.model_path)
+        were_written_during_load = reply.success
+        if were_written_during_load or self._was_rolled_back_to_others(reply, previous):
             reply.success = False
             # For these words the frontend restarts the group (`server.control_requests.spoiled`).
             reply.message += " But the files have changed meanwhile, so the weights may be partially updated."
