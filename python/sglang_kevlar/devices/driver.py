@@ -41,8 +41,10 @@ class Driver:
         """The ordinal of a device in this process. Creates no context. Raises one of `DEVICE_ERRORS`."""
         if (uuid := self._devices.uuids.get(index)) is None:
             return index
+        if not (count := self._count()):  # no verdict on this device, and a new container may see it again
+            raise RuntimeError("the driver lists no GPU at all; this container may have lost its access to them")
         error: Exception = DeviceMissingError(f"the driver no longer lists GPU {index} ({uuid})")
-        for ordinal in sorted(range(self._count()), key=lambda ordinal: abs(ordinal - index)):
+        for ordinal in sorted(range(count), key=lambda ordinal: abs(ordinal - index)):
             try:
                 if self._uuid_at(ordinal) == uuid:
                     return ordinal
