@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kevlar_testing.sim.gpu_host import START_S, GpuHost
+from kevlar_testing.sim.gpu_host import GPUS, START_S, GpuHost
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 pytestmark = pytest.mark.gate
@@ -155,3 +155,63 @@ def test_when_an_unused_gpu_falls_off_the_bus_no_replica_is_restarted_by_choice(
         host.pool.restore(host.now)
     host.end_epoch(1, KILLED)
     assert host.run(200) == [[1], [2]]
+
+
+def fail_every_start(host: GpuHost, end: EpochEnd = KILLED) -> None:
+    host.start_error = "the model's files are gone"
+    host.end_epoch(0, end)
+
+
+def test_a_launch_may_give_up_only_after_its_spare_was_tried(serving):
+    host = serving(1, 1, (7,))
+    fail_every_start(host)
+    while host.was_worth_waiting[-1:] != [False]:
+        assert host.now < 600
+        host.run(2)
+    assert len(host.pool.inventory.replicas["0"].failed_placements) == 2
+
+
+def test_a_launch_with_healthy_gpus_and_no_spare_may_give_up_before_three_failed_starts(serving):
+    host = serving(8, 1)
+    fail_every_start(host)
+    host.run(100)
+    assert host.was_worth_waiting[:2] == [True, False]
+
+
+@pytest.mark.parametrize("fault", ["reset", "link", "removed"])
+def test_a_launch_does_not_give_up_while_a_smaller_layout_is_left(serving, fault):
+    host = serving(8, 1)
+    host.inject(2, fault)
+    assert host.run(900) != [[]]
+    assert host.was_worth_waiting and all(host.was_worth_waiting)
+
+
+@pytest.mark.parametrize("situation", ["displaced", "no frontend"])
+def test_the_wait_for_other_devices_is_bounded(serving, situation):
+    host = serving(1, 1, (7,))
+    if situation == "displaced":
+        host.inject(0, "reset")
+        assert host.run(300) == [[7]]
+    host.has_frontend = situation != "no frontend"
+    fail_every_start(host)
+    host.run(400)
+    assert not host.was_worth_waiting[-1]
+
+
+def test_a_container_that_has_lost_all_its_gpus_keeps_starting_so_that_it_may_give_up(serving):
+    host = serving(4, 2)
+    for index in range(GPUS):
+        host.inject(index, "removed")
+    host.run(600)
+    host.was_worth_waiting.clear()
+    host.run(100)
+    assert host.was_worth_waiting and not any(host.was_worth_waiting)
+    assert not any(group.reporter.context.plan.why_idle for group in host.groups)
+
+
+def test_a_drained_group_is_worth_waiting_for(serving):
+    host = serving(8, 1)
+    host.held = {"0"}
+    fail_every_start(host)
+    host.run(600)
+    assert all(host.was_worth_waiting)

@@ -32,7 +32,7 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, main, signals
-from sglang_kevlar.runtime.launcher.commands import GATEWAY, Commands, Internal, engine_commands, split_internal
+from sglang_kevlar.runtime.launcher.commands import GATEWAY, Commands, engine_commands, split_internal
 from sglang_kevlar.runtime.launcher.output import log
 from sglang_kevlar.runtime.processes import run_dir as rundir
 from sglang_kevlar.runtime.processes.process import PARENT_ENV
@@ -144,7 +144,7 @@ def run(argv: Sequence[str]) -> int:
     upstream_argv = [*setup.argv, *upstream_argv, *([] if flags.node is None else flags.node.flags())]
     engine_environment.prepare(upstream_argv)
     # A multi-node group has its gateway on the first node.
-    internal = Internal(front=GATEWAY, groups_only=follows, follows=follows, owner_pid=owned.owner_pid)
+    internal = msgspec.structs.replace(owned, front=GATEWAY, groups_only=follows, follows=follows)
     host = kevlar.host_label or hosts.label()
 
     def commands(run_dir: rundir.RunDir) -> Commands:

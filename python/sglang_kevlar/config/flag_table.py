@@ -165,7 +165,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "How long in-flight requests may run after SIGTERM. The server rejects new requests and exits when the "
             "last response is complete. Requests that take longer fail with an error that tells clients to retry. A "
             "remote worker group exits once its requests have migrated to other groups. Default: no limit, until no "
-            f"response has made progress for {DEFAULT_DRAIN_TIMEOUT_S:g} s.",
+            f"response has made progress for {DEFAULT_DRAIN_TIMEOUT_S:g} s, or a start fails while no group serves.",
             _non_negative_seconds,
             remote="own",
             relay_mode=True,
@@ -372,6 +372,17 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             relay_mode=True,
         ),
     ] = 30.0
+    give_up_after: Annotated[
+        float,
+        Flag(
+            "Once no worker group of this launch has served for this long, the next failed start ends the launch with "
+            "exit status 1, so that a restart policy replaces it. Waiting requests get 503. The launch keeps retrying "
+            "while other GPUs or layouts are left to try, a node is awaited, or a drain or a quarantine holds a group. "
+            "A server with --listen or --worker-urls and the offline engine never give up. 0 retries forever.",
+            _non_negative_seconds,
+            remote="inherited",
+        ),
+    ] = 1800.0
     control_timeout: Annotated[
         float,
         Flag(

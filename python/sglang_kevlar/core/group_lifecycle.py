@@ -33,6 +33,8 @@ WorkerType = Literal["", "prefill", "decode"]
 ShownState = Literal["starting", "ready", "suspect", "down", "draining"]
 #: Who has drained a group; each ends only its own drain. A rolling update has `GroupLifecycle.is_updating_weights`.
 DrainOwner = Literal["operator", "audit", "device"]
+#: These keep a group out of service until further notice, and not only for a move.
+HOLDING_DRAIN_OWNERS: frozenset[DrainOwner] = frozenset({"operator", "audit"})
 #: `KnownGroup.withheld` of a group that leaves for good
 REMOVED = "it was removed"
 
@@ -147,6 +149,11 @@ class GroupLifecycle:
     @property
     def is_over(self) -> bool:
         return self.state == "over"
+
+    @property
+    def has_failed_to_start(self) -> bool:
+        """Whether the epoch ended before it could serve. Epoch 0 is no start."""
+        return self.is_over and self.epoch > 0 and not self.has_joined
 
     @property
     def is_cordoned(self) -> bool:

@@ -21,6 +21,7 @@ from sglang_kevlar.devices.lost_nodes import LostNodes
 from sglang_kevlar.devices.planner import devices_of
 from sglang_kevlar.devices.protocol import (
     AT_HOME,
+    MAX_FAULTS,
     Assignment,
     Command,
     FailedStart,
@@ -38,8 +39,6 @@ logger = logging.getLogger(__name__)
 SETTLE_TIMEOUT_S = 20.0
 #: how long requests that cannot migrate may delay a move, after the drain's grace period
 DRAIN_TIMEOUT_S = 60.0
-#: After this many faults in a row on devices that pass their tests, a replica tries others.
-MAX_FAULTS = 3
 #: A moment is quiet if all requests would fill at most this share of the other groups. A replica waits so long for one.
 QUIET_SHARE, QUIET_TIMEOUT_S = 0.8, 600.0
 
@@ -61,6 +60,8 @@ class ServerState:
     why_no_restarts: str = ""
     #: see `indispensable`
     indispensable: Collection[str] = ()
+    #: the groups that an operator or an audit has drained, also those that are down
+    held: Collection[str] = ()
 
 
 def indispensable(loads: Mapping[str, GroupLoad]) -> set[str]:
@@ -117,9 +118,13 @@ class DevicePool:
 
     def _orders_for(self, host: Host, owners: list[Replica | None], here: list[Replica], now: float) -> Orders:
         """``owners``: the replica whose home each slot is. ``here``: the replicas that have a part on the host."""
+        replicas = {replica.slot: replica for replica in here}
+        replicas |= {slot: owner for slot, owner in enumerate(owners) if owner and slot not in replicas}
         return Orders(
             assignments=[self._assignment_of(host, slot, owner, here) for slot, owner in enumerate(owners)],
             without_remedy=[slot for slot, owner in enumerate(owners) if owner and not self._has_remedy(owner)],
+            exhausted=[slot for slot, replica in replicas.items() if self._is_exhausted(replica, now)],
+            held=[slot for slot, replica in replicas.items() if replica.group_name in self._server.held],
             needs_layouts=any(self._may_need_layouts(replica, now) for replica in here),
             failed_starts=[FailedStart(one.home.replica, *each) for one in here for each in one.failed_starts.items()],
             failed_placements=[each for replica in here for each in replica.failed_placements],
@@ -138,6 +143,14 @@ class DevicePool:
         is_in_doubt = any(device.state != "healthy" or not host.report.slots for host, device in devices)
         is_hopeless = all(each.state == "stuck" for each in self.inventory.replicas.values())
         return (is_in_doubt or replica.is_displaced) and not is_hopeless
+
+    def _is_exhausted(self, replica: Replica, now: float) -> bool:
+        """Whether the replica stays where it is, however often it fails."""
+        if replica.state != "settled" or replica.is_displaced:
+            return replica.state == "stuck"
+        slots, domain = self.inventory.slots_of(replica), self._domain(replica.domain, now)
+        devices_work = all(slot.has_passed_tests and not slot.faults.is_hardware for slot in slots)
+        return replica.is_down and devices_work and not domain.idle(domain.replicas)
 
     def _may_need_layouts(self, replica: Replica, now: float) -> bool:
         if replica.needs_devices or replica in self.drains:

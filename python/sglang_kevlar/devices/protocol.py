@@ -20,6 +20,8 @@ from sglang_kevlar.core.layout import Layout
 LOCAL_HOST = "local"
 #: the longest time between two reports of a host: while all its groups serve at home, and otherwise
 CALM_INTERVAL_S, BUSY_INTERVAL_S = 5.0, 0.5
+#: After this many faults in a row on devices that pass their tests, a replica tries others.
+MAX_FAULTS = 3
 #: explains `HostReport.needs_reboot` to operators
 WHY_REBOOT = "a GPU has fallen off the bus, so NCCL can start no worker group of several ranks"
 
@@ -184,6 +186,10 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True):
     assignments: list[Assignment] | None = None
     #: the slots whose failure to start no other placement would cure
     without_remedy: list[int] = []
+    #: For --give-up-after: the slots that have no other devices or layout left to try, and those whose group an
+    #: operator or an audit has drained.
+    exhausted: list[int] = []
+    held: list[int] = []
     #: whether a smaller layout may be needed soon
     needs_layouts: bool = False
     failed_starts: list[FailedStart] = []

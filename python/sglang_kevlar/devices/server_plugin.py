@@ -17,7 +17,7 @@ from fastapi.responses import JSONResponse, Response
 from sglang_kevlar.config.files import read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_lifecycle import HOLDING_DRAIN_OWNERS, GroupLifecycle
 from sglang_kevlar.devices.pool import DevicePool, ServerState, indispensable
 from sglang_kevlar.devices.protocol import BUSY_INTERVAL_S, HostReport, Orders
 from sglang_kevlar.observability.rare_log import RareLog
@@ -102,7 +102,13 @@ class DevicesPlugin(ServerPlugin):
         names = {lifecycle: name for name, lifecycle in groups.items()}
         serving = frontend.failover.groups.router.groups.values()
         loads = {names[load.lifecycle]: load for load in serving if load.lifecycle in names}
-        return ServerState(groups.keys(), available, busy, why_fixed, why_no_restarts, indispensable(loads))
+        held = self._held_groups()
+        return ServerState(groups.keys(), available, busy, why_fixed, why_no_restarts, indispensable(loads), held)
+
+    def _held_groups(self) -> set[str]:
+        groups = self._frontend.groups
+        ids = {known.id for known in groups.all_known() if HOLDING_DRAIN_OWNERS.intersection(known.drains)}
+        return {group["name"] for group in groups.snapshot() if group["id"] in ids} if ids else set()
 
     def _has_requests(self, group: int) -> bool:
         groups = self._frontend.failover.groups

@@ -11,12 +11,12 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import ErrorKind, kind_of_error, quotes_device_error
 from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
-from sglang_kevlar.devices.protocol import Faults, GroupHealth, Orders
+from sglang_kevlar.devices.protocol import MAX_FAULTS, Faults, GroupHealth, Orders
 from sglang_kevlar.runtime.processes import persistent_memory
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
 
-#: how long a group that has never started is retried while no frontend has judged its devices
+#: how long a group is retried while no frontend has judged its devices
 VERDICT_TIMEOUT_S = 180.0
 #: A hardware error is related to the last one for this long. A GPU may fail only at the peaks of its load.
 HARDWARE_UNRELATED_AFTER_S = 86_400.0
@@ -31,6 +31,8 @@ class GroupHealthReporter(SupervisorPlugin):
     def __init__(self, context: SupervisorContext) -> None:
         super().__init__(context)
         self._began_at = now = clock.monotonic()
+        #: since when a frontend has had enough failures to judge the devices; None while it has not
+        self._judged_since: float | None = None
         self._file = context.paths.group_health(context.group)
         before = read_json_if_exists(self._file, GroupHealth)
         if before is not None and before.revision == context.plan.revision:
@@ -57,12 +59,25 @@ class GroupHealthReporter(SupervisorPlugin):
             cause=_cause_of(end),
             faults=_faults_after(end, health, now),
         )
+        if health.is_ready or self._health.failures <= MAX_FAULTS:
+            self._judged_since = None
+        elif self._judged_since is None:
+            self._judged_since = now
 
     def may_fix_failed_start(self) -> bool:
         orders = read_json_if_exists(self.context.paths.device_orders, Orders)
         if orders is None or orders.assignments is None:
             return clock.monotonic() - self._began_at < VERDICT_TIMEOUT_S
         return self.context.group not in orders.without_remedy
+
+    def is_worth_waiting(self) -> bool:
+        """A frontend that has not moved the group after so many failures never will: it may be gone, or be older."""
+        orders = Orders()
+        with contextlib.suppress(OSError):
+            orders = read_json(self.context.paths.device_orders, Orders)
+        is_overdue = self._judged_since is not None and clock.monotonic() - self._judged_since >= VERDICT_TIMEOUT_S
+        may_move = self.context.group not in orders.exhausted and not is_overdue
+        return may_move or self.context.group in orders.held
 
     def has_new_plan(self) -> bool:
         with contextlib.suppress(OSError):  # there is none, or descriptors have run out

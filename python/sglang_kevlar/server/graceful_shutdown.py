@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +16,8 @@ from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, InvalidRequestError
-from sglang_kevlar.runtime.processes.shutdown import DrainDeadline
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.runtime.processes.shutdown import DrainDeadline, Stage
 from sglang_kevlar.server import connections
 from sglang_kevlar.server.midstream_errors import RelayedResponses
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -39,6 +40,27 @@ def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None) -> None
     raise InvalidRequestError(SHUTTING_DOWN.message)
 
 
+class FailedStarts:
+    """Notices when a shutdown waits in vain: a start has failed since it began, and no group is ready."""
+
+    def __init__(self, lifecycles: Callable[[], Collection[GroupLifecycle]]) -> None:
+        """``lifecycles``: returns the current epoch of each group."""
+        self._lifecycles = lifecycles
+        #: as of the last poll; the next epoch may replace one before its end is seen
+        self._running = {each for each in lifecycles() if not each.is_over}
+        self._ended = {each for each in lifecycles() if each.is_over}
+
+    def poll(self) -> str:
+        """Why no group serves, if a start has failed since the last call. Otherwise empty."""
+        current = self._lifecycles()
+        failed = [each for each in {*self._running, *current} - self._ended if each.has_failed_to_start]
+        self._running = {each for each in current if not each.is_over}
+        self._ended = {each for each in current if each.is_over}
+        if not failed or any(each.is_ready for each in current):
+            return ""
+        return f"no worker group serves, and worker group {failed[0].group} cannot start: {failed[0].cause}"
+
+
 @dataclass(eq=False)
 class GracefulShutdown:
     """Drains the requests of a frontend that was told to shut down."""
@@ -55,6 +77,10 @@ class GracefulShutdown:
     is_paused: Callable[[], bool] = lambda: False
     #: of the launcher that waits for this frontend, if there is one
     paths: Paths | None = None
+    #: returns the current epoch of each group; of none in a router, which does not see the starts of its workers
+    lifecycles: Callable[[], Collection[GroupLifecycle]] = tuple
+    #: for the requests that remain after `end`
+    failure: Failure = field(default=SHUTTING_DOWN, init=False)
     _unread_bytes: list[int] = field(default_factory=list, init=False)
     #: ids of the requests that other frontends resume
     _handed_over: set[str] = field(default_factory=set, init=False)
@@ -62,15 +88,30 @@ class GracefulShutdown:
     async def end(self, is_cut: Callable[[], bool] = lambda: False) -> None:
         """Return once all requests have finished. Those that exceed the drain timeout fail with an error that says so.
 
-        ``is_cut``: whether the operator has ended the drain, which has the same effect.
+        ``is_cut``: whether the operator or the launcher has ended the drain, which has the same effect. Without a drain
+        timeout, so has a failed start while no group is ready.
         """
+        failed_starts = FailedStarts(self.lifecycles if self.seconds is None else tuple)
+        cause = ""
+
+        def must_end() -> bool:
+            nonlocal cause
+            if is_cut():
+                cause = "" if self.paths is None else Stage.CUT.cause(self.paths)
+                return True
+            cause = failed_starts.poll()
+            return bool(cause)
+
         for plugin in self.plugins:
             plugin.begin_drain()
         connections.close_after_next()
         for relayed in self.relayed:
             relayed.refuse(SHUTTING_DOWN)
-        if not await self._ended_before(DrainDeadline(self.seconds, self.paths), is_cut):
-            await self._cut("in time" if is_cut() or self.seconds is None else f"within {self.seconds:g} s")
+        if not await self._ended_before(DrainDeadline(self.seconds, self.paths), must_end):
+            if cause:
+                self.failure = Failure(503, f"this server is shutting down: {cause}", "shutdown", RETRY_AFTER_S)
+                logger.error("Failing the remaining requests: %s", cause)
+            await self._cut(self.failure if cause else self._unfinished(is_cut()))
             await self._ended_before(DrainDeadline(FINAL_RESPONSES_TIMEOUT_S / 2))
         self._hand_over()
         for plugin in self.plugins:
@@ -109,10 +150,13 @@ class GracefulShutdown:
         is_generating = len(self.failover.journal) > 0 or any(self.relayed)
         return is_generating and has_reader and not self.is_paused()
 
-    async def _cut(self, when: str) -> None:
-        self._hand_over()
+    def _unfinished(self, was_cut: bool) -> Failure:
+        when = "in time" if was_cut or self.seconds is None else f"within {self.seconds:g} s"
         why = f"the server was shut down, and the response did not finish {when}: ask again"
-        failure = Failure(503, why, "shutdown", RETRY_AFTER_S)
+        return Failure(503, why, "shutdown", RETRY_AFTER_S)
+
+    async def _cut(self, failure: Failure) -> None:
+        self._hand_over()
         for relayed in self.relayed:
             relayed.cut(failure)
         await self.failover.refuse_running(lambda entry: entry.rid not in self._handed_over, failure)

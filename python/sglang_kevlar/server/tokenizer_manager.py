@@ -40,6 +40,7 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.failure import Failure, InvalidRequestError
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import Call
@@ -63,7 +64,7 @@ from sglang_kevlar.server.client_sessions import OPEN_RETRY_S, OPEN_TIMEOUT_S
 from sglang_kevlar.server.control_requests import ControlRequests
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import synced_state
-from sglang_kevlar.server.graceful_shutdown import SHUTTING_DOWN, GracefulShutdown, refuse_during_shutdown
+from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_during_shutdown
 from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.large_batches import LargeBatches, check_sub_request_count, endings
 from sglang_kevlar.server.long_prompts import LongPrompts
@@ -521,15 +522,25 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         relayed = [each for plugin in self.plugins if (each := plugin.relayed_responses()) is not None]
         timeout_s = self.plan.kevlar.drain_timeout
         shutdown = GracefulShutdown(
-            self.failover, self.plugins, self._count_generating, timeout_s, relayed, lambda: self.is_pause, self.paths
+            self.failover,
+            self.plugins,
+            self._count_generating,
+            timeout_s,
+            relayed,
+            is_paused=lambda: self.is_pause,
+            paths=self.paths,
+            lifecycles=tuple if self.plan.kevlar.only_routes else self._lifecycles,
         )
         self._is_draining = True
         await shutdown.end(lambda: Stage.CUT.has_begun(self.paths))
         self.stop()
         shutdown.notify_clients()
-        fail_unstarted_responses(SHUTTING_DOWN)
+        fail_unstarted_responses(shutdown.failure)
         if self._server_stop_hook is not None:
             self._server_stop_hook()
+
+    def _lifecycles(self) -> list[GroupLifecycle]:
+        return [known.lifecycle for known in self.groups.all_known()]
 
     def stop(self) -> None:
         """Stop all tasks and threads of this object. The worker groups keep running."""

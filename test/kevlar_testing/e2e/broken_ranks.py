@@ -11,8 +11,9 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -122,6 +123,21 @@ def second_rank_fails_to_start() -> None:
         time.sleep(60)
 
     KevlarScheduler._init_failover = assert_first_rank  # type: ignore[method-assign]
+
+
+def failing_starts() -> None:
+    """While the file KEVLAR_TEST_START_ERROR exists, loading the model raises its text, or waits if it has none."""
+    from sglang.srt.model_executor.model_runner import ModelRunner
+
+    def load_or_fail(runner: Any, *args: Any, **options: Any) -> Any:
+        with suppress(FileNotFoundError):
+            while not (error := Path(os.environ["KEVLAR_TEST_START_ERROR"]).read_text()):
+                time.sleep(0.01)
+            raise RuntimeError(error)
+        return load_model(runner, *args, **options)
+
+    load_model = ModelRunner.load_model
+    ModelRunner.load_model = load_or_fail
 
 
 def poisoned_draft_kv() -> None:

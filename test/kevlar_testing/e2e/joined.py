@@ -68,7 +68,7 @@ class Joined:
         self.log = log
         self._output = log.open("ab")
         # Other variables, such as PYTHONPATH, may select other modules, so a new interpreter imports everything again.
-        is_forked = all(name.startswith(("SGLANG_CPU_", "SGLANG_MAMBA_")) for name in env or ())
+        is_forked = all(name.startswith(("SGLANG_CPU_", "SGLANG_MAMBA_", "KEVLAR_TEST_")) for name in env or ())
         start = functools.partial(warm.popen, private_shm=private_shm) if is_forked else subprocess.Popen
         self.process = (start if host is None else functools.partial(host.popen, start=start))(
             [sys.executable, "-m", "sglang_kevlar.launch_worker_group", *flags],

@@ -84,6 +84,31 @@ def fail_late_in_group(child: Child, group: int) -> None:
     supervise(child)
 
 
+def serve_then_fail_starts(child: Child, has_remedy: bool = False, healthy_group: int | None = None) -> None:
+    """Every start fails once the test has created the file ``go``."""
+    _serve_until_go(child)
+    if int(child.group) == healthy_group:
+        hang(child)
+    child.say(status="down", cause="rank0 was killed", has_served=True, has_remedy=has_remedy)
+    while True:
+        time.sleep(0.02)
+        child.say(status="down", cause="no GPU", has_served=False, has_remedy=has_remedy)
+        child.log(f"failed{child.group}")
+
+
+def serve_then_crash_at_each_start(child: Child) -> None:
+    if not (child.directory / "go").exists():
+        _serve_until_go(child)
+    sys.exit(1)
+
+
+def _serve_until_go(child: Child) -> None:
+    child.say(status="ready")
+    child.log("ready")
+    while not (child.directory / "go").exists():
+        time.sleep(0.01)
+
+
 # ---- frontends
 
 

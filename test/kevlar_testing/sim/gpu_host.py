@@ -73,6 +73,11 @@ class GpuHost:
         #: the layout of each failed start, and how often each group has stopped serving
         self.failed_starts: list[str] = []
         self.outages = [0] * groups
+        #: after each failed start: whether the launch must not give up
+        self.was_worth_waiting: list[bool] = []
+        #: the names of the groups that an operator has drained; and whether a frontend runs
+        self.held: set[str] = set()
+        self.has_frontend = True
 
     def inject(
         self, index: int, fault: faults.DeviceFault, error: str = "CUDA error: unspecified launch failure"
@@ -108,7 +113,8 @@ class GpuHost:
             for number in range(len(self.groups)):
                 self._run_group(number)
             self._agent.step(self.now)
-            self._run_frontend()
+            if self.has_frontend:
+                self._run_frontend()
         return [group.serves_on for group in self.groups]
 
     def _supervisor(self, group: int) -> Group:
@@ -135,6 +141,7 @@ class GpuHost:
         except RuntimeError as error:
             self.failed_starts.append(str(plan.layout))
             self.end_epoch(number, EpochEnd(f"rank0 failed to start: RuntimeError: {error}"))
+            self.was_worth_waiting.append(group.reporter.is_worth_waiting())
             return
         reached = [self._driver.listed()[ordinal] for ordinal in ordinals]
         assert not any(set(reached) & set(other.serves_on) for other in self.groups), "it starts beside a serving rank"
@@ -147,7 +154,7 @@ class GpuHost:
         serving = {str(number) for number, group in enumerate(self.groups) if group.serves_on}
         drained = {drain.group_name for drain in self.pool.drains.values()}
         self.pool.on_report(report, self.now)
-        self.pool.step(ServerState(serving, serving - drained), self.now)
+        self.pool.step(ServerState(serving, serving - drained, held=self.held), self.now)
         if (orders := self.pool.on_report(report, self.now)) != self._orders:
             self._orders = orders
             write_atomically(self._paths.device_orders, msgspec.json.encode(orders))

@@ -369,6 +369,54 @@ def test_failed_start_is_retried_if_another_group_is_ready(server: Server) -> No
     assert server.process.poll() is None
 
 
+def start_outage(server: Server) -> None:
+    server.wait_started("ready", times=2)
+    (server.scripts / "go").touch()
+
+
+def test_a_launch_that_gives_up_cuts_the_drain_and_exits_with_status_1(server: Server) -> None:
+    server.settings |= {"give_up_after": 0.01, "drain_timeout": 1000}
+    server.behave("supervisor", child_behaviors.serve_then_fail_starts)
+    server.behave("frontend", child_behaviors.drain_until_cut)
+    server.start()
+    server.wait_started("drains")
+    start_outage(server)
+    assert server.wait() == 1
+    assert "(--give-up-after)" in server.stderr() and "cannot start: no GPU" in server.stderr()
+
+
+def test_a_follower_node_gives_up_too(server: Server) -> None:
+    server.settings["give_up_after"] = 0.01
+    server.behave("supervisor", child_behaviors.serve_then_fail_starts)
+    server.start(front="gateway", groups_only=True, follows=True)
+    start_outage(server)
+    assert server.wait() == 1 and "(--give-up-after)" in server.stderr()
+
+
+def test_a_supervisor_that_crashes_at_each_start_counts_as_a_failed_start(server: Server) -> None:
+    server.settings["give_up_after"] = 0.01
+    server.behave("supervisor", child_behaviors.serve_then_crash_at_each_start)
+    server.start()
+    start_outage(server)
+    assert server.wait() == 1
+    assert "cannot start: its supervisor exited with status 1" in server.stderr()
+
+
+@pytest.mark.parametrize(
+    ("behavior", "internal"),
+    [((True, None), {}), ((False, 1), {}), ((False, None), {"groups_only": True})],
+    ids=["a layout is left", "another group serves", "offline engine"],
+)
+def test_an_exempt_launch_keeps_restarting(server: Server, behavior: tuple, internal: dict) -> None:
+    server.settings["give_up_after"] = 0.01
+    server.behave("supervisor", child_behaviors.serve_then_fail_starts, *behavior)
+    server.start(**internal)
+    start_outage(server)
+    server.wait_started("failed0", times=5)
+    server.process.terminate()
+    assert server.wait() == 0
+
+
 def test_a_frontend_that_cannot_start_ends_the_server_with_its_cause(server: Server) -> None:
     server.behave("frontend", child_behaviors.fail_to_start_frontend, "OSError: no template")
     server.start()

@@ -131,9 +131,21 @@ def test_failed_first_start_ends_a_fail_fast_supervisor(group: Group) -> None:
     group.behave("rank0", member_behaviors.raise_error, "bad weights")
     group.start(fail_fast=True)
     assert group.wait() == 79
-    (message,) = group.messages()
+    *_, message = group.messages()
     assert message["status"] == "failed" and "ValueError: bad weights" in message["cause"]
     assert group.leftovers() == []
+
+
+def test_the_launcher_learns_whether_each_epoch_has_served(group: Group) -> None:
+    group.configure(restart_backoff_max=1000)
+    group.behave("rank0", member_behaviors.report_error_until_epoch, 1, "no GPU")
+    group.start()
+    os.kill(pid_of(group.ready(after=1), "rank0"), signal.SIGKILL)
+    group.kill_group(group.ready(after=2).epoch, kind="unfit")
+    group.kill_group(group.ready(after=3).epoch, planned=True)
+    group.ready(after=4)
+    ends = [(each["has_served"], each["has_remedy"]) for each in group.messages() if each["status"] == "down"]
+    assert ends == [(False, False), (True, False), (False, False), (True, True)]
 
 
 def test_a_failure_after_readiness_does_not_stop_the_supervisor(group: Group) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.fakes import lifecycles
 from kevlar_testing.fakes.actor_world import World
 from kevlar_testing.fakes.actor_world import play as play_actor
 from kevlar_testing.fakes.cluster_world import eventually
@@ -21,7 +22,7 @@ from sglang_kevlar.config.plan import DEFAULT_DRAIN_TIMEOUT_S, Paths
 from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.runtime.processes.shutdown import Stage
 from sglang_kevlar.server import connections, graceful_shutdown
-from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
+from sglang_kevlar.server.graceful_shutdown import FailedStarts, GracefulShutdown
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
@@ -206,3 +207,62 @@ def test_without_a_drain_timeout_a_stalled_response_is_cut(monkeypatch: pytest.M
         assert w.loop.time() - stalls_at == pytest.approx(DEFAULT_DRAIN_TIMEOUT_S, abs=2)
 
     play_actor(script)
+
+
+@pytest.mark.parametrize("drain_timeout_s", [None, 500.0])
+def test_a_failed_start_ends_only_a_drain_without_a_timeout(drain_timeout_s: float | None) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("waiting")
+        running, starting = w.actor.dispatcher.in_flight, lifecycles.lifecycle(state="starting")
+        last = GracefulShutdown(w.actor, [], lambda: len(running), drain_timeout_s, lifecycles=lambda: [starting])
+        waiting = asyncio.ensure_future(last.end())
+        await asyncio.sleep(200)
+        assert not waiting.done(), "the start may succeed"
+        starting.end("no GPU")
+        await asyncio.sleep(1)
+        assert waiting.done() == (drain_timeout_s is None)
+        await waiting
+        assert w.refusals() == {"waiting": "shutdown"}
+        assert ("cannot start: no GPU" in w.aborted[-1].finished_reason["message"]) == (drain_timeout_s is None)
+
+    play_actor(script)
+
+
+def test_a_launcher_that_gives_up_tells_clients_the_cause(tmp_path: Path) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("waiting")
+        running, paths = w.actor.dispatcher.in_flight, Paths(str(tmp_path))
+        Stage.CUT.begin(paths, "no GPU")
+        last = GracefulShutdown(w.actor, [], lambda: len(running), 500.0, paths=paths)
+        await last.end(lambda: Stage.CUT.has_begun(paths))
+        assert w.aborted[-1].finished_reason["message"].endswith("this server is shutting down: no GPU")
+        assert (last.failure.status, last.failure.retry_after) == (503, 5) and "no GPU" in last.failure.message
+
+    play_actor(script)
+
+
+@pytest.mark.parametrize(
+    ("ended_in", "other", "is_in_vain"),
+    [
+        ("starting", "starting", True),
+        ("joining", "starting", True),
+        ("serving", "starting", False),
+        ("starting", "joining", False),
+        ("starting", "serving", False),
+    ],
+)
+def test_a_drain_is_in_vain_after_a_failed_start_while_no_group_is_ready(ended_in, other, is_in_vain) -> None:
+    current = [lifecycles.lifecycle(0, state=ended_in), lifecycles.lifecycle(1, state=other)]
+    failed_starts = FailedStarts(lambda: current)
+    assert not failed_starts.poll()
+    current[0].end("no GPU")
+    current[0] = lifecycles.lifecycle(0, epoch=2, state="starting")
+    assert bool(failed_starts.poll()) == is_in_vain
+
+
+def test_a_start_that_failed_before_the_drain_does_not_end_it() -> None:
+    earlier = lifecycles.lifecycle(state="starting")
+    earlier.end("no GPU")
+    assert not FailedStarts(lambda: [earlier]).poll()

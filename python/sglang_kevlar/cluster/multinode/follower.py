@@ -129,7 +129,7 @@ class Follower(NodeSupervisor):
             for member in self._members.values():
                 member.process.kill()
         elif self._members and not self._ending:
-            self._end_epoch(EpochEnd(cause, by_itself=False))
+            self._end_epoch(EpochEnd(cause, by_itself=False, passing=True))  # replacing this node would not help
 
     # -- an epoch
 

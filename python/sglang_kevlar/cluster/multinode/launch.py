@@ -15,11 +15,13 @@ from collections.abc import Sequence
 
 from sglang_kevlar.cluster.join_config import node_args
 from sglang_kevlar.config import address_flags, cli, command_help, given_flags, keys
-from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, NodeArgs
+from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, NodeArgs, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.launcher import signals
 from sglang_kevlar.runtime.launcher.output import log
 from sglang_kevlar.runtime.processes.process import Child, describe_exit, reap_adopted, spawn
+from sglang_kevlar.runtime.processes.shutdown import Stage
+from sglang_kevlar.runtime.processes.status import StatusReader
 
 _FLAGS = ("--nnodes", "--node-rank", "--dist-init-addr")
 #: the flags of SGLang-Kevlar that describe this host rather than the server
@@ -35,13 +37,15 @@ class LaunchesTogether:
     """Runs several launches as one server: a frontend, and the group that joins it.
 
     Each launch cleans up after itself, and exits when this process does. A launch that exits by itself stops all
-    others. A launch that was killed is restarted.
+    others. If it has given up (--give-up-after), their requests fail at once. A launch that was killed is restarted.
     """
 
     def __init__(self, launches: Sequence[tuple[str, Sequence[str]]]) -> None:
         """``launches``: the name of each, with its module and arguments. They are stopped one by one, in this order."""
         self._commands = {name: [*_PYTHON, *command, "--owner-pid", str(os.getpid())] for name, command in launches}
         self._running: dict[str, Child] = {}
+        #: the status pipe of each running launch, which is read only when a launch exits
+        self._pipes: dict[str, StatusReader] = {}
         self._due = dict.fromkeys(self._commands, 0.0)
         self._ending = False
         self._exit_status = 0
@@ -63,7 +67,10 @@ class LaunchesTogether:
         for name, due in list(self._due.items()):
             if not self._ending and clock.monotonic() >= due:
                 del self._due[name]
-                self._running[name] = spawn(name, self._commands[name])
+                pipe = self._pipes[name] = StatusReader()
+                command = [*self._commands[name], "--status-fd", str(pipe.writer)]
+                self._running[name] = spawn(name, command, pass_fds=[pipe.writer])
+                os.close(pipe.writer)
 
     def _wait(self) -> None:
         left = min(self._due.values(), default=float("inf")) - clock.monotonic()
@@ -72,12 +79,23 @@ class LaunchesTogether:
             self._end_next(number)  # the launch knows what a repeated signal means
 
     def _on_exit(self, name: str, status: int) -> None:
+        pipe = self._pipes.pop(name)
+        for message in pipe.read():
+            if message.get("has_given_up"):
+                self._cut_drains(str(message["cause"]))
+        pipe.close()
         if status < 0 and not self._ending:
             log(f"{name} {describe_exit(status)}; next start in {_RESTART_DELAY_S:g} s")
             self._due[name] = clock.monotonic() + _RESTART_DELAY_S
             return
         self._exit_status = self._exit_status or max(0, status)
         self._end_next()
+
+    def _cut_drains(self, cause: str) -> None:
+        for pipe in self._pipes.values():
+            for message in pipe.read():
+                if message["status"] == "prepared":
+                    Stage.CUT.begin(Paths(str(message["run_dir"])), cause)
 
     def _end_next(self, number: int = signal.SIGTERM) -> None:
         """Send a signal to the first launch that still runs. The next one follows when it has exited."""
@@ -128,6 +146,8 @@ def launches(node: NodeArgs, argv: Sequence[str]) -> list[tuple[str, list[str]]]
     of_host, _ = cli.separate(ours, cli.options(_OF_HOST))
     name = re.sub(r"[^A-Za-z0-9.-]", "-", f"nodes-{host}-{port}")[:64]
     join = ["sglang_kevlar.cluster.join", "--join", at, "--name", name, *node.flags(), *of_host]
+    if kevlar.listen is not None or kevlar.worker_urls:
+        join += ["--give-up-after", "0"]  # the group's exit would end a frontend that has other workers
     if node.rank > 0:
         # The first node supplies the common flags. SGLang's are passed too, so that a difference is an error.
         return [("worker group", [*join, *theirs])]

@@ -32,7 +32,7 @@ class Internal(msgspec.Struct, frozen=True, kw_only=True):
     #: the role that connects the groups to their clients: `FRONTEND` or `GATEWAY`
     front: str = FRONTEND
     #: pipe that gets ``{"status": "prepared", "run_dir", "launch_id"}``, and then ``"ready"``, or ``"failed"`` with a
-    #: cause
+    #: cause, and with ``"has_given_up"`` after --give-up-after
     status_fd: int | None = None
 
 

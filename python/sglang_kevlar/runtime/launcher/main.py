@@ -32,10 +32,11 @@ from sglang_kevlar.config.plan import (
 )
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
-from sglang_kevlar.runtime.launcher import engine_environment, signals
+from sglang_kevlar.runtime.launcher import engine_environment, give_up, signals
 from sglang_kevlar.runtime.launcher.commands import FRONTEND, GATEWAY, Commands, Internal, engine_commands
 from sglang_kevlar.runtime.launcher.hangs import LoopWatch
 from sglang_kevlar.runtime.launcher.helpers import Helpers
+from sglang_kevlar.runtime.launcher.holds import is_any_replica_held
 from sglang_kevlar.runtime.launcher.janitor import Janitor
 from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners
 from sglang_kevlar.runtime.launcher.output import FrontendOutput, copied, log
@@ -89,6 +90,8 @@ class _Role:
         self.cause = ""
         #: whether the role ends with its current process
         self.is_dismissed = False
+        #: used only for a supervisor
+        self.history = give_up.ReplicaHistory()
 
 
 class Launcher:
@@ -225,6 +228,8 @@ class Launcher:
                     delay = role.backoff.failed(0.0)
                     role.due = now + delay
                     log(f"{role.name} cannot be started: {error}; next try in {delay:g} s")
+                    if role.group is not None:
+                        self._on_group_down(role, f"its supervisor cannot be started: {error}", has_served=False)
         if now >= self._standby.due:
             self._standby.spawn()
 
@@ -329,10 +334,15 @@ class Launcher:
                 if role.group is not None and not self._any_ready():
                     self._notify_owner(status="ready")
                 role.was_ready = True
+                role.history.on_ready()
                 if role.name == FRONTEND:
                     self._standby.schedule()
                 role.ready_at = role.ready_at or clock.monotonic()
+            elif message["status"] == "down":
+                has_served, has_remedy = bool(message["has_served"]), bool(message["has_remedy"])
+                self._on_group_down(role, str(message["cause"]), has_served=has_served, has_remedy=has_remedy)
             elif message["status"] == "new plan":
+                role.history.has_remedy = True
                 if self._internal.front == GATEWAY and self._ending is None:
                     self._follow_group_plan()
             else:
@@ -376,6 +386,7 @@ class Launcher:
             self._roles.remove(role)
         elif status == EXIT_NEW_PLAN:
             role.due = 0.0
+            role.history.has_remedy = True
         elif status == EXIT_CONFIG and (role.group is None or self._follows or not self._any_ready()):
             self._fail(f"{what} cannot work with this configuration", role, EXIT_CONFIG)
         elif status == EXIT_FAILED_START and not self._any_ready():
@@ -386,6 +397,10 @@ class Launcher:
         else:
             name = what if role.group is None else f"supervisor of {what}"
             log(f"{name} (pid {pid}) {describe_exit(status)}; next start in {self._schedule_restart(role):g} s")
+            if role.group is not None:
+                cause = role.cause or f"its supervisor {describe_exit(status)}"
+                has_remedy = role.history.has_remedy and status < 0  # a kill says nothing about the next start
+                self._on_group_down(role, cause, has_served=role.history.is_serving, has_remedy=has_remedy)
 
     def _schedule_restart(self, role: _Role) -> float:
         """Returns the delay."""
@@ -412,6 +427,26 @@ class Launcher:
             gateway = _Role(GATEWAY, None, self._kevlar)
             gateway.due, gateway.was_ready = 0.0, True
             self._roles.insert(0, gateway)
+
+    def _on_group_down(self, role: _Role, cause: str, *, has_served: bool, has_remedy: bool = False) -> None:
+        now = clock.monotonic()
+        role.history.on_down(now, has_served=has_served, has_remedy=has_remedy)
+        if has_served or self._ending is not None:
+            return
+        replicas = [each.history for each in self._roles if each.group is not None]
+        is_offline_engine = self._internal.groups_only and self._internal.front == FRONTEND
+        is_held = is_any_replica_held(self._paths, len(replicas))
+        if give_up.should_give_up(self._kevlar, replicas, now, is_offline_engine=is_offline_engine, is_held=is_held):
+            outage = f"no worker group has served for {give_up.outage_s(replicas, now):.0f} s (--give-up-after)"
+            self._give_up(f"{outage}, and worker group {role.group} cannot start: {cause}")
+
+    def _give_up(self, cause: str) -> None:
+        """Fail the waiting requests, and exit with a status that restart policies act on."""
+        log(f"exiting with status 1, so that the platform replaces this launch: {cause}")
+        self._notify_owner(status="failed", cause=cause, has_given_up=True)
+        self._exit_status = 1
+        Stage.CUT.begin(self._paths, cause)
+        self._end_frontend()
 
     def _fail(self, text: str, role: _Role, status: int) -> None:
         message = f"{text}: {role.cause}" if role.cause else text

@@ -1,8 +1,8 @@
 """Tells the processes of a launch how far its shutdown has come, so that a stray signal does not cut a drain short.
 
 Platforms signal every process of a service at once, as systemd does by default, and wrappers repeat a signal. A process
-cannot tell from the signal who sent it. So the launcher marks each `Stage` with an empty file in the run directory,
-which needs no disk space, and the processes of a worker group look there before they obey.
+cannot tell from the signal who sent it. So the launcher marks each `Stage` with a file in the run directory, which may
+be empty and so needs no disk space. The processes of a worker group look there before they obey.
 """
 
 from __future__ import annotations
@@ -30,14 +30,20 @@ HOW_TO_CUT = "to end them sooner, press Ctrl-C twice, a second apart"
 class Stage(Enum):
     #: requests run to their end, so the groups have to serve
     DRAIN = "drain"
-    #: the operator has ended the drain: requests fail now, with an error event
+    #: the operator has ended the drain, or the launch has given up: requests fail now, with an error event
     CUT = "cut"
     #: the groups exit
     STOP = "stop"
 
-    def begin(self, paths: Paths) -> None:
-        with contextlib.suppress(OSError), open(paths.shutdown_stage(self.value), "wb"):
-            pass
+    def begin(self, paths: Paths, cause: str = "") -> None:
+        """``cause``: for clients. It is lost if the disk is full."""
+        with contextlib.suppress(OSError), open(paths.shutdown_stage(self.value), "wb") as file:
+            file.write(cause.encode(errors="replace"))
+
+    def cause(self, paths: Paths) -> str:
+        with contextlib.suppress(OSError), open(paths.shutdown_stage(self.value), "rb") as file:
+            return file.read().decode(errors="replace")
+        return ""
 
     def has_begun(self, paths: Paths) -> bool:
         return os.path.exists(paths.shutdown_stage(self.value))

@@ -291,6 +291,15 @@ class Supervisor(EpochController[Member]):
         for plugin in self._plugins:
             plugin.on_epoch_end(end)
         super()._end_epoch(end)
+        self._tell_launcher_of(end)
+
+    def _tell_launcher_of(self, end: EpochEnd) -> None:
+        """See `runtime.launcher.give_up`."""
+        if self._status is None:
+            return
+        has_served = self._served_for() is not None and not self._was_refused_early()
+        has_remedy = end.planned or end.passing or any(plugin.is_worth_waiting() for plugin in self._plugins)
+        self._status.send({"status": "down", "cause": end.cause, "has_served": has_served, "has_remedy": has_remedy})
 
     def _has_fallback(self, end: EpochEnd) -> bool:
         return super()._has_fallback(end) or any(plugin.may_fix_failed_start() for plugin in self._plugins)

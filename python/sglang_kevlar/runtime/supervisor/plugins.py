@@ -36,6 +36,10 @@ class SupervisorPlugin:
         """Whether the feature may make a later start succeed, so that a failed first start must not end the server."""
         return False
 
+    def is_worth_waiting(self) -> bool:
+        """Whether the launch must not give up on the group (--give-up-after). Called after `on_epoch_end`."""
+        return False
+
     def has_new_plan(self) -> bool:
         """Whether another supervisor has to take over (`config.plan.group_plan`). Polled."""
         return False
