@@ -11,6 +11,8 @@ resources:
   accelerators: H100:1
   use_spot: true
   disk_size: 256
+  job_recovery:
+    max_restarts_on_errors: 3    # the group exits with status 1 when every start fails (--give-up-after)
 run: |
   docker run --gpus all --network host --shm-size 8g --no-healthcheck --env SGLANG_KEVLAR_CLUSTER_KEY "$IMAGE" \
     python3 -m sglang_kevlar.launch_worker_group --join "$FRONTENDS" --drain-timeout 60 --cloud-notices aws=http://169.254.169.254
