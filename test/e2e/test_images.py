@@ -27,6 +27,7 @@ from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import BEFORE, start_on, through_a_kill
 from kevlar_testing.e2e.token_requests import RECOMPUTED
+from kevlar_testing.processes import memfds
 from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import eventually, gone
 
@@ -40,9 +41,9 @@ FLAGS += () if IS_0_5 else ("--allow-private-media-hosts",)  # for the tests' ow
 
 
 def kept(server: Server) -> list[str]:
-    """The names of the server's multimodal feature files in shared memory."""
+    """The names of the server's multimodal feature files that its frontend holds."""
     ours = f"{server.launch_id()}-media"
-    return [name for name in os.listdir("/dev/shm") if ours in name]
+    return [name for name in memfds(server.frontend_pid()) if ours in name]
 
 
 def wait_media_released(server: Server) -> None:

@@ -26,6 +26,15 @@ def alive(pid: int) -> bool:
     return state(pid) not in "ZX"
 
 
+def memfds(pid: int) -> list[str]:
+    """The names of the memfds that a process has open."""
+    targets = []
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(OSError):  # it has been closed meanwhile
+            targets.append(os.readlink(link))
+    return [each.removeprefix("/memfd:").removesuffix(" (deleted)") for each in targets if each.startswith("/memfd:")]
+
+
 def command_line(pid: int) -> str:
     """The arguments, joined by spaces. Empty if the process has exited."""
     return _read(pid, "cmdline").replace(b"\0", b" ").decode(errors="replace")

@@ -66,8 +66,6 @@ class SglangRequest(InFlight):
         #: what `for_attempt` copies
         self.message = _journalled(message, journal_interval, entry.non_resumable_reason is None)
         self._blocks: array[int] | None = None
-        #: files with features that were made for the attempt, and are deleted with this list
-        self._features: list[media.SharedFile] = []
         #: The text that the new group has sent again so far. None when that group has come to new text.
         self._replayed: str | None = None
 
@@ -113,7 +111,7 @@ class SglangRequest(InFlight):
         message = copy.copy(self.message)
         message.rid = attempt.wire_rid
         if message.mm_inputs is not None:
-            message.mm_inputs, self._features = media.for_attempt(message.mm_inputs, by_value=other_host)
+            message.mm_inputs = media.for_attempt(message.mm_inputs, by_value=other_host)
         if isinstance(self.outcome, RequestOutcome) and self.outcome.on_dispatch is not None:
             self.outcome.on_dispatch()
         return message if resume is None else as_resumed(message, resume)

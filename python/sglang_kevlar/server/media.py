@@ -1,14 +1,11 @@
 """Retains multimodal features (images, video, audio) until their request ends, so that it can fail over.
 
-A worker group consumes the features that it receives. The frontend therefore holds them in shared memory, and gives
-each attempt of a request new hard links to the same memory, without a copy. A group unlinks its files once it has
-opened them. Any other file is unlinked here, with the last reference to its `SharedFile`.
+The frontend holds each feature tensor in a memfd, which the ranks of its host map for each attempt, without a copy
+(`upstream.media_features`). Nothing is kept in /dev/shm: a replica needs that space to restart, while requests pile up.
+A memfd is closed with its `RetainedTensor`, so a crash leaks nothing.
 
 A request waits for memory before it is preprocessed, while only its much smaller body exists. The size of its features
 is unknown until then, so it may have to wait once more afterwards.
-
-systemd deletes all of a user's shared memory files at logout (RemoveIPC=). The retained features then stay mapped, and
-are sent to groups by value.
 """
 
 from __future__ import annotations
@@ -20,6 +17,8 @@ import functools
 import itertools
 import math
 import os
+import resource
+import weakref
 from array import array
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -35,12 +34,14 @@ from sglang.srt.managers.mm_utils import ShmPointerMMData
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
-from sglang_kevlar.runtime.processes.run_dir import remove_shared_memory
+from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.server.media_queue import MediaQueue
 from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.upstream import media_features
 from sglang_kevlar.upstream.adapter import flags_api
 
-DIRECTORY = "/dev/shm"
+#: the share of this process's file descriptors that features may take; connections need the others
+DESCRIPTOR_SHARE = 0.25
 #: Hashing and copying the features of one megapixel takes tens of milliseconds, which would stall all streams.
 THREADS = 2
 #: bounds the features that exist outside the budget, when requests are much larger than the last ones
@@ -106,15 +107,14 @@ def _feed(digest: Any, value: Any) -> None:
 
 
 class SharedFile:
-    """A file in shared memory, which is deleted with this object."""
+    """A memfd, which is closed with this object."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, descriptor: int) -> None:
         self.name = name
-        self.path = f"{DIRECTORY}/{name}"
+        self.descriptor = descriptor
 
     def __del__(self) -> None:
-        with contextlib.suppress(OSError):  # a group has deleted what it was given
-            os.unlink(self.path)
+        os.close(self.descriptor)
 
 
 class RetainedTensor:
@@ -132,31 +132,26 @@ class RetainedTensor:
         self._memory.returned.append(self.size)
 
     def store(self) -> None:
-        """Hash the tensor and move it to shared memory. If shared memory is short, the tensor stays in private
-        memory."""
+        """Hash the tensor and move it to a memfd. Without one, the tensor stays in private memory."""
         data = self.tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().data
         self.digest = blake2b(data, digest_size=32).digest()
-        file = SharedFile(self._memory.new_name())
         with contextlib.suppress(OSError, RuntimeError):  # torch raises the second if it cannot map the file
-            # Groups also need shared memory to restart. Many containers have only 64 MB.
-            if 2 * self.size <= _free(DIRECTORY):
-                _write(file.path, data)
-                mapped = torch.from_file(file.path, size=self.shape.numel(), dtype=self.dtype)
-                self.tensor, self._file = mapped.reshape(self.shape), file
+            file = self._memory.new_file()
+            if file is None:
+                return
+            _write(file.descriptor, data)
+            mapped = torch.from_file(f"/proc/self/fd/{file.descriptor}", size=self.shape.numel(), dtype=self.dtype)
+            self.tensor = mapped.reshape(self.shape)
+            self._file = file
 
-    def named(self, item_hash: int | None, files: list[SharedFile]) -> Any:
-        """The value to send to a local group. A file that is linked for the group is appended to ``files``."""
+    def for_local_group(self, item_hash: int | None) -> Any:
+        """The value to send to a group of this host. It is valid as long as this object exists."""
         if self._file is None:
             return self.tensor
-        file = SharedFile(self._memory.new_name())
-        try:
-            os.link(self._file.path, file.path)
-        except OSError:
-            return self.tensor
-        files.append(file)
         # SGLang's constructor would copy the tensor.
         pointer = ShmPointerMMData.__new__(ShmPointerMMData)
-        pointer.shm_name, pointer.precomputed_hash = file.name, item_hash
+        pointer.shm_name = media_features.address_of(self._file.descriptor, self._file.name)
+        pointer.precomputed_hash = item_hash
         pointer.shape, pointer.dtype = self.shape, self.dtype
         pointer.tensor = pointer._shm_handle = pointer._materialization_error = None
         return pointer
@@ -192,8 +187,8 @@ class MediaMemory:
         self._prefix = f"kevlar-{launch_id}-media{owner}"
         self._numbers = itertools.count()
         self._threads = ThreadPoolExecutor(THREADS, "media")
-        # An earlier frontend of this launch may have been killed.
-        remove_shared_memory(launch_id, f"-media{owner}")
+        self._files: weakref.WeakSet[SharedFile] = weakref.WeakSet()
+        self._has_memfds = linux.has_memfds()
 
     @property
     def used(self) -> int:
@@ -201,8 +196,15 @@ class MediaMemory:
             self._used -= self.returned.popleft()
         return self._used
 
-    def new_name(self) -> str:
-        return f"{self._prefix}{next(self._numbers)}"
+    def new_file(self) -> SharedFile | None:
+        """An empty memfd. None if the host has none, or features have their share of descriptors. Raises OSError."""
+        max_files = DESCRIPTOR_SHARE * resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        if not self._has_memfds or len(self._files) >= max_files:
+            return None
+        name = f"{self._prefix}{next(self._numbers)}"
+        file = SharedFile(name, linux.memory_file(name))
+        self._files.add(file)
+        return file
 
     @contextlib.asynccontextmanager
     async def preprocessing(self, outcome: RequestOutcome | None, priority: float) -> AsyncIterator[None]:
@@ -289,20 +291,19 @@ def _store(work: list[tuple[Inputs, dict[int, RetainedTensor]]]) -> None:
     identify(inputs)
 
 
-def for_attempt(inputs: Inputs, by_value: bool) -> tuple[Inputs, list[SharedFile]]:
-    """The inputs for the next attempt, and its files, which must exist until the group has opened them."""
-    files: list[SharedFile] = []
+def for_attempt(inputs: Inputs, by_value: bool) -> Inputs:
+    """The inputs for the next attempt. The retained ``inputs`` must exist until the group has opened them."""
     inputs = copy.copy(inputs)
     inputs.mm_items = [copy.copy(item) for item in inputs.mm_items]
     for item in inputs.mm_items:
-        _exchange(item, functools.partial(_given, item.hash, by_value, files))
-    return inputs, files
+        _exchange(item, functools.partial(_given, item.hash, by_value))
+    return inputs
 
 
-def _given(item_hash: int | None, by_value: bool, files: list[SharedFile], value: Any) -> Any:
+def _given(item_hash: int | None, by_value: bool, value: Any) -> Any:
     if not isinstance(value, RetainedTensor):
         return value
-    return value.tensor if by_value else value.named(item_hash, files)
+    return value.tensor if by_value else value.for_local_group(item_hash)
 
 
 def with_identities(tokens: array[int], inputs: Inputs) -> array[int]:
@@ -332,13 +333,8 @@ def _should_retain(value: Any) -> bool:
     return isinstance(value, torch.Tensor) and value.is_cpu and value.nbytes > 0
 
 
-def _free(directory: str) -> int:
-    stats = os.statvfs(directory)
-    return stats.f_bavail * stats.f_frsize
-
-
-def _write(path: str, data: memoryview) -> None:
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+def _write(descriptor: int, data: memoryview) -> None:
+    with open(descriptor, "wb", closefd=False) as file:
         file.write(data)
 
 

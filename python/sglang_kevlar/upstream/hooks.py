@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from sglang.srt.plugins.hook_registry import HookType
 
-from sglang_kevlar.upstream import sampling_guard, slow_requests
+from sglang_kevlar.upstream import media_features, sampling_guard, slow_requests
 
 AFTER, AROUND = HookType.AFTER, HookType.AROUND
 RESULTS = "sglang.srt.managers.scheduler_components.batch_result_processor.SchedulerBatchResultProcessor"
@@ -35,6 +35,7 @@ def common_hooks() -> list[Hook]:
     scheduler = "sglang.srt.managers.scheduler.Scheduler"
     grammar = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammar"
     return [
+        Hook("sglang.srt.managers.mm_utils.ShmPointerMMData.__setstate__", media_features.open_features, AROUND),
         Hook(f"{scheduler}._relay_forward_payload", sampling_guard.relay, AROUND, "sampling-guard", stays=True),
         Hook(f"{RESULTS}._accept_grammar_tokens", slow_requests.end_slow_grammar, AFTER, "slow-grammar-guard"),
         Hook(f"{grammar}.accept_token", slow_requests.measure_grammar, AROUND, "slow-grammar-guard"),

@@ -7,6 +7,7 @@ import gc
 import io
 import os
 import pickle
+import resource
 import wave
 from array import array
 from collections.abc import Iterator
@@ -15,17 +16,21 @@ from typing import Any
 import fastapi
 import pytest
 import torch
+from sglang.srt.managers.mm_utils import ShmPointerMMData
 from sglang.srt.managers.schedule_batch import Modality
 
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.frontend_fakes import tokenized
+from kevlar_testing.processes import memfds
 from kevlar_testing.release_lines import from_sglang
 from kevlar_testing.waiting import gone
 from sglang_kevlar.cluster import wire
+from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.server import media
 from sglang_kevlar.server.body_limit import again, body_length
 from sglang_kevlar.server.media import MediaMemory, for_attempt
 from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.upstream.media_features import open_features
 
 MultimodalDataItem = from_sglang("MultimodalDataItem")
 MultimodalProcessorOutput = from_sglang("MultimodalProcessorOutput")
@@ -39,8 +44,14 @@ def launch() -> Iterator[str]:
     gone(lambda: files(launch))  # the thread that made the files drops its last task a moment later
 
 
+@pytest.fixture(autouse=True)
+def hook_of_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    original = ShmPointerMMData.__setstate__
+    monkeypatch.setattr(ShmPointerMMData, "__setstate__", lambda *arguments: open_features(original, *arguments))
+
+
 def files(launch: str) -> list[str]:
-    return sorted(name for name in os.listdir("/dev/shm") if launch in name)
+    return sorted(name for name in memfds(os.getpid()) if launch in name)
 
 
 def image(rows: int = 64, grid: tuple[int, int] = (8, 8), fill: float | None = None) -> MultimodalDataItem:
@@ -81,39 +92,51 @@ def test_each_attempt_gets_the_same_features(launch: str) -> None:
     del original
     assert len(files(launch)) == 1 and memory.used == features.nbytes
     for _ in range(3):
-        message, given = for_attempt(kept, by_value=False)
-        assert len(files(launch)) == 2
-        assert torch.equal(received(message).mm_items[0].feature, features)
-        assert len(files(launch)) == 1, "the rank deletes the name that it was given"
-        del given
-    message, _ = for_attempt(kept, by_value=True)
+        there = received(for_attempt(kept, by_value=False)).mm_items[0].feature
+        assert torch.equal(there, features)
+        there.zero_()
+        del there
+        assert len(files(launch)) == 1, "the rank has closed what it opened"
+    message = for_attempt(kept, by_value=True)
     assert torch.equal(message.mm_items[0].feature, features)
     del kept, message
     assert files(launch) == [] and memory.used == 0
 
 
-def test_files_left_by_a_killed_group_are_deleted_at_the_next_attempt(launch: str) -> None:
-    memory = MediaMemory(launch, MIB)
-    kept = keep(memory, image())
-    _, given = for_attempt(kept, by_value=False)
-    _, given = for_attempt(kept, by_value=False)
-    assert len(files(launch)) == 2
-    del given
+def test_attempts_that_a_killed_group_never_read_leave_no_files(launch: str) -> None:
+    kept = keep(MediaMemory(launch, MIB), image())
+    attempts = [for_attempt(kept, by_value=False) for _ in range(2)]
     assert len(files(launch)) == 1
+    del kept
+    assert files(launch) == [] and attempts
 
 
 @pytest.mark.parametrize("other_host", [False, True])
-def test_features_survive_the_deletion_of_their_shared_memory_files(launch: str, other_host: bool) -> None:
-    """At logout, systemd deletes all files that the user has in /dev/shm."""
-    memory = MediaMemory(launch, MIB)
+def test_features_need_no_file_in_dev_shm(launch: str, other_host: bool) -> None:
+    """A restart needs the space there, and at logout systemd deletes all files that the user has there."""
     item = image()
     features = item.feature
-    kept = keep(memory, item)
-    (name,) = files(launch)
-    os.unlink(f"/dev/shm/{name}")
-    for _ in range(2):
-        message, given = for_attempt(kept, by_value=other_host)
-        assert given == [] and torch.equal(pickle.loads(pickle.dumps(message)).mm_items[0].feature, features)
+    kept = keep(MediaMemory(launch, MIB), item)
+    message = for_attempt(kept, by_value=other_host)
+    assert not [name for name in os.listdir("/dev/shm") if launch in name]
+    assert isinstance(message.mm_items[0].feature, torch.Tensor if other_host else ShmPointerMMData)
+    assert torch.equal((message if other_host else received(message)).mm_items[0].feature, features)
+
+
+def test_a_rank_keeps_the_features_that_it_has_opened_when_the_request_ends(launch: str) -> None:
+    item = image()
+    features = item.feature
+    kept = keep(MediaMemory(launch, MIB), item)
+    first_rank = pickle.loads(pickle.dumps(for_attempt(kept, by_value=False)))
+    second_rank = pickle.loads(pickle.dumps(first_rank))
+    del kept, item
+    for message in (first_rank, second_rank):
+        assert torch.equal(message.mm_items[0].feature.materialize(), features)
+
+
+def test_sglangs_own_pointers_still_open() -> None:
+    features = torch.rand(3, 4)
+    assert torch.equal(pickle.loads(pickle.dumps(ShmPointerMMData(features))).materialize(), features)
 
 
 def test_copies_of_a_request_share_their_features(launch: str) -> None:
@@ -127,26 +150,48 @@ def test_copies_of_a_request_share_their_features(launch: str) -> None:
     assert memory.used == 0
 
 
-def test_restarted_frontend_deletes_the_media_files_of_a_killed_frontend(launch: str) -> None:
-    for name in (f"kevlar-{launch}-media7", f"kevlar-{launch}-other"):
-        open(f"/dev/shm/{name}", "w").close()
-    MediaMemory(launch, MIB)
-    assert files(launch) == [f"kevlar-{launch}-other"]
-    os.unlink(f"/dev/shm/kevlar-{launch}-other")
+def test_a_rank_never_gets_other_features_for_those_of_an_ended_request_or_a_killed_frontend(launch: str) -> None:
+    memory = MediaMemory(launch, MIB)
+    kept = keep(memory, image())
+    message = for_attempt(kept, by_value=False)
+    path, name = message.mm_items[0].feature.shm_name.split(":")
+    assert path.startswith(f"/proc/{os.getpid()}/fd/")
+    message.mm_items[0].feature.shm_name = f"{path}:{name}-of-another-request"  # its number has been used again
+    there = pickle.loads(pickle.dumps(message))  # this must not raise, or the ranks' broadcast would hang
+    with pytest.raises(RuntimeError, match="is another file"):
+        there.mm_items[0].feature.materialize()
 
 
-@pytest.mark.parametrize(("name", "value"), [("DIRECTORY", "/dev/shm/missing"), ("_free", lambda _: 400_000)])
+def _no_memory(*_: Any) -> None:
+    raise OSError("Cannot allocate memory")
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "value"),
+    [(linux, "has_memfds", lambda: False), (linux, "memory_file", _no_memory), (media, "_write", _no_memory)],
+    ids=["sandbox", "no descriptor", "no memory"],
+)
 def test_features_are_sent_by_value_when_shared_memory_is_short(
-    launch: str, monkeypatch: pytest.MonkeyPatch, name: str, value: Any
+    launch: str, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, value: Any
 ) -> None:
-    monkeypatch.setattr(media, name, value)
+    monkeypatch.setattr(owner, name, value)
     memory = MediaMemory(launch, MIB)
     item = image()
     features = item.feature
     kept = keep(memory, item)
-    assert memory.used == features.nbytes
-    message, given = for_attempt(kept, by_value=False)
-    assert given == [] and torch.equal(pickle.loads(pickle.dumps(message)).mm_items[0].feature, features)
+    assert memory.used == features.nbytes and files(launch) == []
+    assert torch.equal(pickle.loads(pickle.dumps(for_attempt(kept, by_value=False))).mm_items[0].feature, features)
+
+
+def test_features_leave_most_descriptors_to_connections(launch: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (8, 8))
+    memory = MediaMemory(launch, MIB)
+    kept = keep(memory, image(1), image(1), image(1))
+    given = [type(item.feature) for item in for_attempt(kept, by_value=False).mm_items]
+    assert given == [ShmPointerMMData, ShmPointerMMData, torch.Tensor]
+    del kept
+    kept = keep(memory, image(1))
+    assert isinstance(for_attempt(kept, by_value=False).mm_items[0].feature, ShmPointerMMData)
 
 
 def test_audio_is_resampled_to_16_khz() -> None:
@@ -359,7 +404,7 @@ def test_a_group_on_another_host_gets_features_by_value(launch: str) -> None:
     item = image()
     features = item.feature
     kept = keep(MediaMemory(launch, MIB), item, mrope_positions=torch.arange(300).reshape(3, 100))
-    there, _ = for_attempt(kept, by_value=True)
+    there = for_attempt(kept, by_value=True)
     arrived = wire.decode_request(wire.encode(tokenized("r", [1] * 100, mm_inputs=there))).mm_inputs
     assert torch.equal(arrived.mm_items[0].feature, features)
     assert torch.equal(arrived.mm_items[0].image_grid_thw, torch.tensor([[1, 8, 8]]))
@@ -395,8 +440,7 @@ def test_features_in_lists_are_retained_too(launch: str) -> None:
     for feature in (parts, [parts]):
         item = image()
         item.feature = feature
-        message, given = for_attempt(keep(MediaMemory(launch, MIB), item), by_value=False)
-        there = pickle.loads(pickle.dumps(message)).mm_items[0].feature
-        assert len(given) == (2 if feature is parts else 0)
-        there = [part.materialize() for part in there] if given else there[0]
+        kept = keep(MediaMemory(launch, MIB), item)
+        there = pickle.loads(pickle.dumps(for_attempt(kept, by_value=False))).mm_items[0].feature
+        there = [part.materialize() for part in there] if feature is parts else there[0]
         assert all(map(torch.equal, there, parts))

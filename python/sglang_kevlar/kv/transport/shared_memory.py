@@ -15,6 +15,7 @@ import numpy as np
 
 from sglang_kevlar.kv.transport.base import Incoming, Outgoing, TransportError
 from sglang_kevlar.runtime.processes import linux
+from sglang_kevlar.upstream.memfds import open_memfd
 
 #: the source's path of the memfd, and the memfd's name
 _DESCRIPTOR = re.compile(r"(/proc/\d+/fd/\d+):(kevlar-[0-9a-f]{8}-g\d+e\d+\.window\d+\.\d+)")
@@ -33,7 +34,7 @@ class SharedMemory:
         if (parsed := _DESCRIPTOR.fullmatch(descriptor)) is None:
             raise TransportError(f"{descriptor[:100]!r} is not a window name")
         try:
-            file = _open_memfd(*parsed.groups())
+            file = open_memfd(*parsed.groups())
         except OSError as error:
             raise TransportError(f"the window cannot be opened: {error}") from None
         try:
@@ -44,17 +45,6 @@ class SharedMemory:
             raise TransportError(f"the window cannot be mapped: {error}") from None
         finally:
             os.close(file)
-
-
-def _open_memfd(path: str, name: str) -> int:
-    # The source may have closed the window, and have another file under the same number. O_PATH does not open that.
-    found = os.open(path, os.O_PATH)
-    try:
-        if os.readlink(own := f"/proc/self/fd/{found}") != f"/memfd:{name} (deleted)":
-            raise FileNotFoundError(f"{path} is another file")
-        return os.open(own, os.O_RDONLY)
-    finally:
-        os.close(found)
 
 
 class OutgoingWindow(Outgoing):

@@ -136,7 +136,7 @@ def remove_after(path: str, launch_id: str) -> None:
 
 
 def remove_shared_memory(launch_id: str, infix: str = "") -> None:
-    """Remove this launch's shared memory: image features, SGLang's load snapshots, and so on."""
+    """Remove this launch's shared memory: SGLang's load snapshots, semaphores, and so on."""
     if _LAUNCH_ID.fullmatch(launch_id):
         for pattern in ("/dev/shm/*", f"{glob.escape(tempfile.gettempdir())}/sglang_load_collector_*"):
             for file in glob.glob(f"{pattern}kevlar-{launch_id}{infix}*"):
