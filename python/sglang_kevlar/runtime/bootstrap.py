@@ -26,6 +26,7 @@ import zmq
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, group_plan, instance_id, process_name
 from sglang_kevlar.runtime import local_address
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
+from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.runtime.processes.linux import raise_oom_score, raised_oom_score
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 from sglang_kevlar.runtime.processes.shutdown import outlast_drain
@@ -118,6 +119,11 @@ class Incarnation:
 
     def send(self, message: dict[str, object]) -> None:
         """Send the supervisor a status message about this epoch."""
+        if message["status"] == "error":
+            # Only this process can tell: the supervisor frees the shared memory of a start that has failed.
+            ranks = len(self.plan.gpu_ids[self.group])
+            error = full_disks.explain_failed_start(str(message["error"]), self.paths.run_dir, ranks)
+            message = {**message, "error": error}
         self.membership.status.send({**message, "epoch": self.epoch})
 
     def port_args(self) -> PortArgs:

@@ -17,6 +17,7 @@ from sglang.srt.managers.io_struct import (
 
 from sglang_kevlar.core.group_lifecycle import DrainOwner, GroupLifecycle
 from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.server.endpoints import first_success
 from sglang_kevlar.server.failover import SglangFailover
@@ -42,6 +43,7 @@ class AdminMixin(frontend_api.TokenizerManager):
     others: Siblings | None
     rolling: Rollout
     saved_drains: SavedDrains
+    _local_groups: LocalGroups
 
     def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:
         """The JSON of GET /kevlar/history."""
@@ -50,7 +52,7 @@ class AdminMixin(frontend_api.TokenizerManager):
     def kevlar_status(self) -> dict[str, Any]:
         """The JSON of GET /kevlar/status."""
         status = self.admin.status()
-        status |= {"upstream": self.plan.upstream, "full_disks": full_disks.find(self.paths.run_dir)}
+        status |= {"upstream": self.plan.upstream, "full_disks": self._full_disks()}
         status["commits"] = hub.commits()
         for group in status["groups"]:
             lifecycle = self.admin.known(group["id"]).lifecycle
@@ -60,6 +62,11 @@ class AdminMixin(frontend_api.TokenizerManager):
         for plugin in self.plugins:
             status.update(plugin.status())
         return status
+
+    def _full_disks(self) -> list[str]:
+        has_to_start = any(not known.lifecycle.is_ready for known in self._local_groups.table.groups.values())
+        ranks = self.plan.tp_size * self.plan.pp_size if has_to_start else 0
+        return full_disks.find_for_start(self.paths.run_dir, ranks)
 
     def _weight_version(self, lifecycle: GroupLifecycle) -> Any:
         version = lifecycle.weight_version or self.rolling.version_of(lifecycle.weights)

@@ -111,6 +111,24 @@ def late_sender() -> None:
     sender.pack = pack_late  # type: ignore[attr-defined]
 
 
+def start_needs_shared_memory() -> None:
+    """Each rank takes 31 MiB of /dev/shm for its life, as NCCL does. It waits while KEVLAR_TEST_PLANTED exists."""
+    from sglang.srt.model_executor.model_runner import ModelRunner
+
+    load_model = ModelRunner.load_model
+
+    def allocate_and_load(runner: Any, *args: Any, **kwargs: Any) -> Any:
+        while os.path.exists(os.environ["KEVLAR_TEST_PLANTED"]):
+            time.sleep(0.05)
+        try:
+            os.posix_fallocate(os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR), 0, 31 << 20)
+        except OSError:
+            raise RuntimeError("NCCL error: unhandled system error (run with NCCL_DEBUG=INFO for details)") from None
+        return load_model(runner, *args, **kwargs)
+
+    ModelRunner.load_model = allocate_and_load
+
+
 def second_rank_fails_to_start() -> None:
     """The exception has no message, and SGLang is too slow to log it before the supervisor kills the rank."""
     from sglang.srt.managers import scheduler as upstream
