@@ -8,11 +8,12 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pickle
 import re
 import signal
 import time
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,8 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams, through_a_kill
 from kevlar_testing.e2e.token_requests import assert_same, request, run_all
 from kevlar_testing.ports import free_pair, free_port
+from kevlar_testing.waiting import eventually
+from sglang_kevlar.server.crash_dumps import MAX_DUMPS
 
 pytestmark = pytest.mark.gate
 
@@ -98,13 +101,49 @@ def lose_the_groups_under(server: Server, **fields: Any) -> str:
         return next(event["error"]["message"] for event in events if "error" in event)
 
 
+def crash_dumps(server: Server) -> set[Path]:
+    return set(server.log.parent.glob("*/crash_dump_*.pkl"))
+
+
 @pytest.mark.timeout(600)
-def test_requests_resume_exactly(server: Server) -> None:
+def test_requests_resume_exactly_and_the_crash_dump_replays_them(server: Server) -> None:
     expected = Streams(server, CASES).answers()
+    earlier_dumps = crash_dumps(server)
     answers = through_a_kill(server, CASES)
     assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(CASES)
     assert any(answer.redirects for answer in answers)
+
+    # The dump is read and replayed as by SGLang's `replay_request_dump.py`.
+    (dump,) = eventually(lambda: crash_dumps(server) - earlier_dumps, 60)
+    records = sorted(pickle.loads(dump.read_bytes())["requests"], key=lambda record: record[-2])
+    *_, (_, finished_output), (interrupted, _) = [(sent, output) for sent, output, *_ in records if sent.stream]
+    assert finished_output["meta_info"]["completion_tokens"] == LENGTH
+    assert replace(CASES[0], body=asdict(interrupted)).run(server.url).token_ids == answers[0].token_ids
     server.wait_ready()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_each_frontend_bounds_the_dumps_of_a_crash_loop_and_a_restart_writes_none(models: Path, tmp_path: Path) -> None:
+    flags = ("--crash-dump-folder", str(tmp_path), "--tokenizer-worker-num", "2", "--next-epoch", "off")
+    requests = [native("short", sampling={"max_new_tokens": 2})] * 40  # so many that some reach each frontend
+
+    def dumped_epochs(frontend: int) -> list[int]:
+        return sorted(int(path.stem.rpartition("e")[2]) for path in tmp_path.glob(f"*/*-f{frontend}-g0e*.pkl"))
+
+    with Server(models / "llama-f32", tmp_path / "log", *flags, groups=1) as server:
+        Streams(server, requests).answers()
+        restarted = server.group(0)["epoch"]
+        post(server, "/kevlar/groups/0/restart").raise_for_status()
+        server.wait(lambda status: status["groups"][0]["epoch"] > restarted, "restart")
+        crashed = []
+        for _ in range(MAX_DUMPS + 1):
+            server.wait_ready()
+            Streams(server, requests).answers()
+            crashed.append(server.group(0)["epoch"])
+            server.kill(0)
+        del crashed[1]
+        eventually(lambda: dumped_epochs(0) == dumped_epochs(1) == crashed, 60, lambda: dumped_epochs(0))
 
 
 @pytest.mark.timeout(600)

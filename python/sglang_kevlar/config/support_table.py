@@ -459,7 +459,12 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("soft_watchdog_timeout", _PER_GROUP, ran="test/e2e/test_flags.py"),
     Served("enable_metrics", "SGLang's metrics are labeled with the group number.", ran="test/e2e/test_operation.py"),
     Served("extra_metric_labels", "Applies to all groups.", ran="test/e2e/test_flags.py"),
-    Served("crash_dump_folder", "The dump is written when the frontend crashes.", ran="test/e2e/test_flags.py"),
+    Served(
+        "crash_dump_folder",
+        "When a replica crashes or hangs, each frontend writes a dump in SGLang's format, and keeps its first and its "
+        "four latest ones.",
+        ran="test/e2e/test_flags.py",
+    ),
     Served("enable_http2", "Needs `granian`, as with SGLang.", ran="test/e2e/test_flags.py"),
     Served("served_model_name", "The same for all groups.", ran="test/clients/test_clients.py"),
     Served(

@@ -62,6 +62,7 @@ from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, RouterAdapt
 from sglang_kevlar.server.client_errors import BAD_VALUE_ERRORS, misread
 from sglang_kevlar.server.client_sessions import OPEN_RETRY_S, OPEN_TIMEOUT_S
 from sglang_kevlar.server.control_requests import ControlRequests
+from sglang_kevlar.server.crash_dumps import CrashDumps
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import synced_state
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_during_shutdown
@@ -202,6 +203,10 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.saved_drains = SavedDrains(self.paths, self.groups)
         self.saved_drains.restore()
         self.failover.hooks += [self.saved_drains, LengthChecks(self, self.failover.groups.limits)]
+        self.crash_dumps = CrashDumps(self, f"kevlar-{plan.launch_id}-f{self.paths.frontend}")
+        # The external workers of a router write their own dumps.
+        if not plan.kevlar.only_routes and contract.holds_or_warn("crash-dumps"):
+            self.failover.hooks.append(self.crash_dumps)
         self.history = History(self.failover.outputs.latency, self.groups.states)
         self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.count_held)
 
@@ -508,6 +513,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         return local + sum(plugin.count_ranks() for plugin in self.plugins)
 
     def _on_membership(self, event: Event) -> None:
+        self.crash_dumps.on_membership(event)
         self.failover.on_event(event)
         self.history.look()
 
@@ -536,6 +542,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.stop()
         shutdown.notify_clients()
         fail_unstarted_responses(shutdown.failure)
+        await self.crash_dumps.finish()
         if self._server_stop_hook is not None:
             self._server_stop_hook()
 

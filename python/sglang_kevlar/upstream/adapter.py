@@ -17,6 +17,7 @@ from sglang_kevlar.upstream.releases import line_of, tested_version
 if TYPE_CHECKING:
     from sglang_kevlar.upstream.v1_0 import (
         detokenizer_api,
+        dumps_api,
         flags_api,
         frontend_api,
         hooks_api,
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "detokenizer_api",
+    "dumps_api",
     "flags_api",
     "frontend_api",
     "hooks_api",

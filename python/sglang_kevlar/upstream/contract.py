@@ -60,6 +60,7 @@ OPTIONAL = {
     "endpoint-threads": "Large chat requests are rendered on the event loop, and stall other streams meanwhile",
     "path-labels": "Each unknown path that a client requests adds series to /metrics",
     "tool-call-text": "Some parsers drop text that is streamed in one chunk with the start of a tool call",
+    "crash-dumps": "The crash of a worker group writes no dump into --crash-dump-folder",
     "schema-cache": "The schemas of tools are validated again for every request",
     "large-batches": "Very large batch requests are prepared in one step, and stall other streams meanwhile",
     "settings-reload": "After a rollout, the router needs a restart to pick up the workers' new settings",
