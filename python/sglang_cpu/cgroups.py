@@ -5,6 +5,7 @@ systemd, Slurm and container engines set such limits. A process is also under th
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -13,6 +14,8 @@ from pathlib import Path
 _PROCESS = Path("/proc/self")
 _MEMORY = Path("/proc/meminfo")
 _NODES = Path("/sys/devices/system/node")
+_VMSTAT = Path("/proc/vmstat")
+_OOM_KILLS = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 _SIZE = re.compile(r"(\S+): +(\d+) kB")
 #: more than any machine has
 _UNLIMITED = 1 << 62
@@ -92,6 +95,16 @@ def _memory_sizes(meminfo: Path) -> dict[str, int]:
 def is_killed_together() -> bool:
     """Whether the OOM killer kills all processes of this cgroup along with its victim, as Kubernetes asks it to."""
     return any(_numbers(group / "memory.oom.group") == [1] for group in _groups("memory"))
+
+
+def count_oom_kills() -> int | None:
+    """How many processes of this cgroup the OOM killer has killed, or else of the host. None if neither is known."""
+    own = [group / name for group in _groups("memory") for name in ("memory.events", "memory.oom_control")]
+    for file in (*own, _VMSTAT):
+        with contextlib.suppress(OSError):
+            if found := _OOM_KILLS.search(file.read_text(encoding="utf-8")):
+                return int(found[1])
+    return None
 
 
 def _memory_limits(group: Path) -> list[int]:

@@ -13,7 +13,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams, start_on
 from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens, wait_linked
 from kevlar_testing.gpu_simulated import compiled
-from sglang_kevlar.core.feature_switches import SAFE_MODE_CRASHES, SWITCHABLE
+from sglang_kevlar.core.feature_switches import SAFE_MODE_CRASHES, SELF_CHECKED, SWITCHABLE
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
@@ -24,7 +24,7 @@ DEVICES = ["cpu", "simulated GPU"]
 SLOW_ON_GPU = ["cpu", pytest.param("simulated GPU", marks=pytest.mark.slow)]
 NEW_TOKENS = 120
 #: The kernels need a real GPU.
-CHECKED = {*SWITCHABLE} - {"kv-copy-kernel", "sampling-kernel"}
+CHECKED = {*SELF_CHECKED} - {"kv-copy-kernel", "sampling-kernel"}
 
 
 @pytest.fixture
@@ -186,7 +186,7 @@ def test_unexplained_crashes_lead_to_safe_mode_and_kills_do_not(serve, tmp_path)
                 else:
                     (tmp_path / f"{server.pid(0, 'rank')}.aborts").touch()
                 assert_same(expected, streams.answers())
-        server.wait(lambda _: causes(server, 0) == dict.fromkeys(SWITCHABLE, "safe mode"), "safe mode", 30)
+        server.wait(lambda _: causes(server, 0) == dict.fromkeys(SELF_CHECKED, "safe mode"), "safe mode", 30)
         answers = through_a_kill(server, 0)
         assert_same(expected, answers)
         assert min(answer.recomputed for answer in answers) > 100

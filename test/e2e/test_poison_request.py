@@ -93,7 +93,7 @@ def server_with_bad_decode_step(
         pytest.param("hangs 30", 3, ("--hang-timeout", "10"), marks=pytest.mark.slow),
     ],
 )
-def test_a_request_that_fails_each_decode_step_costs_three_replicas_and_no_other_request(
+def test_a_request_that_fails_each_decode_step_costs_four_replicas_at_most_and_no_other_request(
     models: Path, tmp_path: Path, fault: str, groups: int, flags: tuple[str, ...]
 ) -> None:
     length = int(fault.split()[1])
@@ -111,7 +111,7 @@ def test_a_request_that_fails_each_decode_step_costs_three_replicas_and_no_other
         for _ in range(4):  # they may reach any frontend
             assert "is not tried" in httpx.post(f"{server.url}/generate", json=bad, timeout=60).text
         status = server.status()
-        assert sum(group["epoch"] - 1 for group in status["groups"]) <= 3
+        assert sum(group["epoch"] - 1 for group in status["groups"]) <= 4
         assert not [row for row in status["features"] if row["cause"] in ("crash", "other groups", "safe mode")]
 
 

@@ -40,12 +40,13 @@ def test_2000_seeds(first: int) -> None:
 
 @pytest.mark.parametrize("groups", [2, 3])
 @pytest.mark.parametrize("how", ["aborts", "hangs"])
-def test_request_that_fails_each_decode_step_costs_three_replicas(how: str, groups: int) -> None:
-    play_controllers(partial(bad_request, poison=Poison(how, 30), bound=3, beside=8), groups)
+def test_request_that_fails_each_decode_step_costs_four_replicas_at_most(how: str, groups: int) -> None:
+    play_controllers(partial(bad_request, poison=Poison(how, 30), bound=4, beside=8), groups)
 
 
+@pytest.mark.slow
 def test_256_requests_beside_a_bad_one_all_finish() -> None:
-    play_controllers(partial(bad_request, poison=Poison("aborts", 30), bound=3, beside=256), 2)
+    play_controllers(partial(bad_request, poison=Poison("aborts", 30), bound=4, beside=256), 2)
 
 
 @pytest.mark.parametrize("groups", [2, 3])
@@ -59,7 +60,7 @@ def test_outage_of_all_replicas_is_blamed_on_no_request(without_token: int, seed
     play_controllers(partial(outage_episode, beside=8, without_token=without_token), 2, seed)
 
 
-ABORTS = partial(bad_request, poison=Poison("aborts", 30), bound=3)
+ABORTS = partial(bad_request, poison=Poison("aborts", 30), bound=4)
 
 
 @pytest.mark.parametrize(

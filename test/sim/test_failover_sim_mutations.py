@@ -19,6 +19,7 @@ from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.rebalance import Rebalancer
+from sglang_kevlar.core.waiting import WaitingRequests
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import FastPathStream, FastPathWriter
 from sglang_kevlar.server.in_flight import SglangRequest
@@ -136,7 +137,7 @@ def test_dispatching_new_requests_before_migrated_ones_is_noticed(monkeypatch):
 
 
 def test_new_requests_that_overtake_a_mass_migration_are_noticed(monkeypatch):
-    monkeypatch.setattr(Dispatcher, "_is_next", lambda self, request: True)
+    monkeypatch.setattr(WaitingRequests, "_is_first", lambda self, request: True)
     caught("goes before redirected")
 
 
@@ -181,7 +182,7 @@ def test_a_held_request_that_never_times_out_is_noticed(monkeypatch):
 
 
 def test_a_hold_queue_without_a_bound_is_noticed(monkeypatch):
-    mutate(monkeypatch, Dispatcher, "_hold_new", "len(self.hold) >= limit", "False")
+    mutate(monkeypatch, Dispatcher, "_hold_new", "len(self.waiting) >= limit", "False")
     caught("too many wait")
 
 

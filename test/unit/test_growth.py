@@ -39,7 +39,7 @@ def costs_of(requests: int, groups: int = 2) -> dict[str, int]:
         with Steps() as costs_of_abort:
             world.actor.abort(AbortReq(rid="1"))
         with Steps() as costs_of_look:
-            world.actor.dispatcher.expire()
+            world.actor.dispatcher.poll()
         with Steps() as costs_of_end:
             await world.output(group, (world.wire("0"), [5], "x", LENGTH))
         costs.update(
@@ -121,7 +121,7 @@ def test_an_output_or_a_new_request_does_not_scan_all_held_requests() -> None:
             journal.other_weights, journal.weights = journal.weights, WeightsName("new")
             for number in range(held - 1):
                 world.submit(str(number), prompt=400)
-            assert len(world.actor.dispatcher.hold) == held - 1
+            assert len(world.actor.dispatcher.waiting) == held - 1
             with Steps() as one:
                 await world.output(0, (world.wire("running"), [5], "x", None))
                 world.submit("one more")

@@ -14,7 +14,8 @@ import msgspec
 from msgspec import Meta
 
 from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Flags, Short, Text
-from sglang_kevlar.core.group_messages import GroupPhase, LossKind
+from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.group_messages import FAILURE_FACTS, GroupPhase, LossKind
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     #: How many times the group has started, as counted on the group's host.
     epoch: Number
     phase: GroupPhase
-    #: SGLang's `Scheduler.get_init_info`, while the group is ready.
+    #: SGLang's `Scheduler.get_init_info`, while the group is ready. While it is down, this may have `FAILURE_FACTS`.
     init_info: dict[str, object] | None = None
     #: Why the last epoch ended, or why the current one cannot start.
     cause: Text = ""
@@ -82,6 +83,13 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     shadow_ranks: Annotated[list[Number], Meta(max_length=MAX_RANKS)] = []
     #: Whether a rank of this node is in a long step, for which ranks of other nodes may wait.
     busy: bool = False
+
+    def failure_facts(self) -> FailureFacts | None:
+        """None unless the group is down and its host has told why."""
+        try:
+            return msgspec.convert((self.init_info or {}).get(FAILURE_FACTS), FailureFacts)
+        except msgspec.ValidationError:
+            return None
 
 
 class _Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="type"):

@@ -233,8 +233,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Maximum number of failovers per request; a request that needs more ends with an error. Migrations for "
-            "maintenance do not count. Neither do failovers caused by an outage of several worker groups, or by "
-            "another request that crashes workers (poison request).",
+            "maintenance do not count. Neither do failovers caused by an outage of several worker groups, by load, "
+            "or by another request that crashes workers (poison request).",
             at_least(0),
             relay_mode=True,
         ),
@@ -242,10 +242,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     poison_deaths: Annotated[
         int,
         Flag(
-            "Reject a request as a poison request (one that crashes workers) after it was running in this many worker "
-            "group crashes. This applies if it produced no token between the crashes, and no other request could have "
-            "caused the last crash. A request that produced up to 32 tokens between crashes is rejected one crash "
-            "later.",
+            "Reject a request as a poison request (one that crashes workers) only after it was running in at least "
+            "this many like crashes of worker groups. It must also have crashed a group while it ran alone, which "
+            "usually takes one or two further crashes. A scheduler that raises an exception may identify it at once.",
             at_least(1),
             relay_mode=True,
         ),

@@ -78,6 +78,10 @@ class HoldQueue:
         """The request that may leave next. If a request is not ``served``, none behind it with the same key is."""
         return next((held for held in sorted(queue[0] for queue in self._queues.values()) if served(held.rid)), None)
 
+    def heads(self) -> list[tuple[Held, int]]:
+        """The first request of each queue, with the length of that queue."""
+        return [(queue[0], len(queue)) for queue in self._queues.values()]
+
     def has_accepted(self) -> bool:
         """Whether any request was on a group before."""
         return any(not queue[0].is_new for queue in self._queues.values())

@@ -1,35 +1,47 @@
-"""Decides who is to blame for a failure: a request, a feature, a device, or nobody. Nothing here does I/O.
+"""Decides who is to blame for a failure: a request, the load, a feature, a device, or nobody. Nothing here does I/O.
 
-Failover, trials, stall relief and safe mode act on these verdicts, and do not judge again.
+Failover, trials, batch limits, stall relief and safe mode act on these verdicts, and do not judge again.
 
 An incident that nothing else explains is a strike against each request that the group was running. A request's *streak*
-is its latest strikes, as long as it had no more than `CLEAN_TOKENS` tokens between one and the next. With the default
---poison-deaths of 2:
+is its latest strikes of one site, as long as it had no more than `CLEAN_TOKENS` tokens between one and the next. With
+the default --poison-deaths of 2:
 
 * After one strike a request resumes as usual.
-* After a streak of two it is tried while no other suspect runs (`core.trials`). If its group fails again, the request
-  is to blame. The others are then cleared of its incidents, and get those failovers back.
-* A request that had no token between two strikes, and was the only one without a token at the second, needs no trial.
-  It is to blame as soon as the other suspects are cleared.
+* After two like incidents the group runs smaller batches (`core.batch_limits`), and each request with a streak of two
+  is tried while no other suspect runs (`core.trials`).
+* A request is *singled out* if its group fails during that trial, or if it was the only request without a token at its
+  second strike. The cause may still be the load or a request beside it, so it is tried alone on a group.
+* A request is to blame if its group fails while it runs alone, in a batch that is as small as it can be. The other
+  requests are then cleared of its incidents, and get those failovers back.
 * A request whose failures are further apart is tried with its last failover, for as long as its longest gap.
-* An incident during an audit's probe is a strike too, but convicts and accuses no request: the probe may be the cause.
+* An incident during an audit's probe is a strike too, but singles out no request: the probe may be the cause.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import pairwise
 from typing import NamedTuple
 
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.batch_limits import BatchLimits
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord
+from sglang_kevlar.core.digest_cache import DigestCache
 from sglang_kevlar.core.evidence import EpochId, Incident, Stage, Strike, Verdict
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupLost
 from sglang_kevlar.core.settings import FailoverSettings
+
+logger = logging.getLogger(__name__)
 
 #: A request is a suspect until it has had more tokens than this. Its first token says little: a resume begins with a
 #: prefill, and the decode step may be what fails.
@@ -37,7 +49,8 @@ CLEAN_TOKENS = 32
 #: A group may crash on receiving a request, before it schedules the request. A request is suspected of that only if it
 #: was sent between these two numbers of seconds before the crash. A sooner crash has another cause, for instance that
 #: several groups were killed at once.
-INTAKE_CRASH_WINDOW_S = (0.005, 2.0)
+MIN_INTAKE_CRASH_S = 0.005
+MAX_INTAKE_CRASH_S = 2.0
 #: Two failures overlap if the second began no later than this after the first group was declared lost.
 OVERLAP_S = 1.0
 #: A request that shows no output is not tried if it ran longer than this before its last strike. Each trial would take
@@ -59,10 +72,16 @@ class Standing(Enum):
     FREE = auto()
     #: Its group failed before its first token there. It goes after the streams, and apart from others of its kind.
     PACED = auto()
-    #: It runs only while no other such request does.
+    #: It runs only while no other suspect that needs a trial does.
     NEEDS_TRIAL = auto()
-    #: It does not run. It is to blame unless one of the other suspects turns out to be.
+    #: The same, and no other request runs on its group.
+    NEEDS_ISOLATION = auto()
+    #: It does not run. It is to blame, unless another group turns out to have failed at the same time.
     ACCUSED = auto()
+
+    @property
+    def is_tried(self) -> bool:
+        return self in (Standing.NEEDS_TRIAL, Standing.NEEDS_ISOLATION)
 
 
 class Conviction(NamedTuple):
@@ -73,26 +92,33 @@ class Conviction(NamedTuple):
     epochs: list[EpochId]
 
 
-class _Accusation(NamedTuple):
-    request: InFlight
-    strike: Strike
-    #: the other requests with a streak that ends in the same incident, until each is cleared
-    rivals: list[InFlight]
-    #: Whether the request never had a token in its streak. The rivals then resume together, without trials.
-    is_strong: bool
+class _LoadEvidence(NamedTuple):
+    #: whether a limit would have made the failed batch smaller
+    may_be_cause: bool = False
+    #: whether that batch was a prefill, and no limit had made its chunks smaller
+    has_untried_chunks: bool = False
 
 
 class Judge:
-    def __init__(self, settings: FailoverSettings, journal: Journal) -> None:
+    def __init__(
+        self, settings: FailoverSettings, journal: Journal, served_s: Callable[[], float] = clock.monotonic
+    ) -> None:
+        """``served_s``: a clock that runs only while a group serves."""
         self._journal = journal
         self._poison_deaths = settings.poison_deaths
         self._max_redirects = settings.max_redirects
         #: the streak that needs a trial; a first failure never does
         self._trial_streak = max(2, settings.poison_deaths)
-        #: Other frontends have requests on the same groups, so being the only suspect here proves nothing.
+        #: Other frontends have requests on the same groups, so being the only request here proves nothing.
         self._sees_all_requests = not journal.mark
+        self.limits = BatchLimits(served_s)
+        #: what the clients of poison requests were told
+        self.convicted: DigestCache[str] = DigestCache(served_s)
+        #: the strikes of suspects whose clients have left, or were told to retry
+        self._left_strikes: DigestCache[list[Strike]] = DigestCache(served_s)
         self._incidents: OrderedDict[EpochId, Incident] = OrderedDict()
-        self._accusations: dict[Incident, _Accusation] = {}
+        #: the requests with `Standing.ACCUSED`, each with the incident that will convict it
+        self._accused: dict[InFlight, Incident] = {}
         #: the incidents of the requests that have failed their trials since a request last succeeded
         self._convictions_in_a_row: list[list[Incident]] = []
         #: one entry for each audit's probe that has been sent and has not ended
@@ -109,28 +135,34 @@ class Judge:
         finally:
             self._probed.remove((group, epoch))
 
-    def on_loss(self, loss: GroupLost, requests: Sequence[InFlight], now: float) -> Conviction | None:
-        """A group is lost, and its ``requests`` are about to be fenced."""
+    def on_loss(self, loss: GroupLost, lifecycle: GroupLifecycle, requests: Sequence[InFlight], now: float) -> None:
+        """A group is lost, and its ``requests`` are about to be fenced. `take_convictions` has what follows."""
+        previous = self._last_loss_of(loss.group)
         incident = self.incident(loss.group, loss.epoch)
-        incident.began_at, incident.lost_at = now - loss.certain_for_s, now
+        incident.began_at = now - loss.certain_for_s
+        incident.lost_at = now
+        incident.site = loss.facts.site
         if incident.verdict is Verdict.OPEN:
             incident.verdict = _verdict_on(loss)
-        stages = [_stage_of(request, incident.began_at, loss.is_crash) for request in requests]
-        on_trial = [request for request in requests if self._was_on_trial(request, incident)]
-        for request, stage in zip(requests, stages, strict=True):
+        on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
+        isolated = on_trial if on_trial is not None and self.standing(on_trial) is Standing.NEEDS_ISOLATION else None
+        for request in requests:
+            stage = _stage_of(request, incident.began_at, loss.is_crash)
             self._strike(request, incident, stage, is_counted=not loss.is_on_purpose)
         if not loss.is_on_purpose:
             self._find_common_cause(incident)
-        suspects = {request for request in requests if request.entry.strikes[-1].is_evidence}
-        culprit = next((request for request in on_trial if request in suspects), None) or self._repeater(suspects)
-        # A rival that fails again may be the cause of the earlier incident too.
-        self._accusations = {key: each for key, each in self._accusations.items() if suspects.isdisjoint(each.rivals)}
-        if (loss.group, loss.epoch) in self._probed:
-            return None
-        if culprit is not None:
-            return self._convict_after_trial(culprit)
-        self._accuse(incident, suspects)
-        return None
+
+        load = self._weigh_load(incident, previous, lifecycle, loss.facts.batch)
+        suspects = [request for request in requests if request.entry.strikes[-1].is_evidence]
+        prime_suspect = None if incident.id in self._probed else self._single_out(incident, suspects, on_trial)
+        _log_verdict(incident, loss, len(suspects), prime_suspect)
+        if prime_suspect is None:
+            return
+        has_no_other_cause = self._was_alone(prime_suspect, suspects) and not load.may_be_cause
+        has_failed_in_isolation = prime_suspect is isolated and not load.has_untried_chunks
+        has_no_failover_left = prime_suspect is on_trial and self._journal.attempts_left(prime_suspect.entry) <= 0
+        if has_no_other_cause or has_failed_in_isolation or has_no_failover_left:
+            self._accused[prime_suspect] = incident
 
     def on_relief(self, group: int, epoch: int, requests: Iterable[InFlight], now: float) -> None:
         """These requests are about to leave a stalled group. One of them may take the stall along."""
@@ -141,58 +173,100 @@ class Judge:
 
     def on_recovery(self, group: int, epoch: int) -> None:
         """A group makes progress again, so its stall was none of a request's doing."""
-        if (incident := self._incidents.get((group, epoch))) is not None and incident.verdict is Verdict.OPEN:
+        incident = self._incidents.get((group, epoch))
+        if incident is not None and incident.verdict is Verdict.OPEN:
             incident.verdict = Verdict.NOBODY
+            logger.info("Verdict on %s: nobody. Evidence: its stall has ended by itself.", incident)
             del self._incidents[group, epoch]  # a later failure of this epoch is another incident
 
     def on_identified(self, request: InFlight, failure: Failure) -> Conviction:
         """The request's scheduler has reproduced its crash with this request alone (`worker.poison_bisect`)."""
-        attempt, earlier = request.attempt, [strike.incident for strike in self._streak(request)]
-        return _convict(request, failure, [*earlier, self.incident(attempt.group, attempt.epoch)])
+        earlier = [strike.incident for strike in self._streak(request)]
+        return self._convict(request, failure, [*earlier, self.incident(request.attempt.group, request.attempt.epoch)])
 
     def on_poison_elsewhere(self, epochs: Iterable[EpochId]) -> None:
         """These incidents were caused by a request that is not in the journal: a probe, or another frontend's."""
         for group, epoch in epochs:
             self.incident(group, epoch).verdict = Verdict.REQUEST
+        self.limits.on_conviction()
+
+    def on_trial_over(self, request: InFlight) -> None:
+        """A trial has ended without a failure. If the request was a prime suspect, the other suspects need trials."""
+        for strike in request.entry.strikes:
+            if strike.is_singled_out:
+                strike.incident.has_prime_suspect = False
 
     def on_success(self) -> None:
         """A request has run to its end."""
         self._convictions_in_a_row.clear()
 
-    def settle_accusations(self) -> list[Conviction]:
-        """Convict each accused request whose rivals are all cleared. This is cheap enough for each output."""
-        convictions = []
-        for incident, (request, strike, rivals, _) in list(self._accusations.items()):
-            while rivals and not self._is_suspected_of(rivals[-1], incident):
-                rivals.pop()
-            if not (self._is_open(request) and strike.is_evidence):
-                del self._accusations[incident]
-            elif not rivals:
-                del self._accusations[incident]
-                convictions.append(self._convict_of(request, self._streak(request, 0), _WITHOUT_TOKEN))
-        return convictions
+    def on_unfinished(self, request: InFlight, others: Iterable[InFlight]) -> InFlight | None:
+        """A request has ended early. If it is a suspect, one retry gets its strikes.
+
+        Returns that retry if it is among ``others``: it may arrive before the first connection is seen to close.
+        """
+        strikes = self._streak(request)
+        if not strikes:
+            return None
+        digest, prompt_tokens = request.digest(), request.entry.prompt_tokens
+        for other in others:
+            if other.entry.prompt_tokens == prompt_tokens and _is_fresh(other) and other.digest() == digest:
+                self._inherit(other, strikes)
+                return other
+        self._left_strikes.add(digest, strikes)
+        return None
+
+    def on_arrival(self, request: InFlight) -> None:
+        """If the request is the retry of a suspect, it gets that one's strikes."""
+        if (strikes := self._left_strikes.take(request.digest)) is not None:
+            self._inherit(request, strikes)
 
     # ---- verdicts ------------------------------------------------------------------------------------------------
 
     def incident(self, group: int, epoch: int) -> Incident:
-        if (incident := self._incidents.get((group, epoch))) is None:
-            incident = self._incidents[group, epoch] = Incident(group, epoch)
+        if (group, epoch) not in self._incidents:
+            self._incidents[group, epoch] = Incident(group, epoch)
             if len(self._incidents) > MAX_INCIDENTS:
                 self._incidents.popitem(last=False)
-        return incident
+        return self._incidents[group, epoch]
 
     def standing(self, request: InFlight) -> Standing:
-        if not request.entry.strikes or not (streak := self._trial_strikes(request) or self._streak(request)):
+        if not request.entry.strikes:
+            return Standing.FREE
+        if request in self._accused:
+            return Standing.ACCUSED
+        is_last_try = self._is_last_try(request)
+        streak = self._trial_strikes(request) if is_last_try else self._streak(request)
+        if not streak:
             return Standing.FREE
         last = streak[-1]
-        accusation = self._accusations.get(last.incident)
-        if accusation is not None and accusation.request is request:
-            return Standing.ACCUSED
-        is_too_long = last.stage is Stage.UNSEEN and last.run_s > MAX_UNSEEN_RUN_S and not self._is_last_try(request)
-        if len(streak) >= self._trial_streak and not is_too_long and not (accusation and accusation.is_strong):
+        takes_too_long = last.stage is Stage.UNSEEN and last.run_s > MAX_UNSEEN_RUN_S and not is_last_try
+        is_singled_out = last.is_singled_out and request.delivered_tokens - last.tokens <= CLEAN_TOKENS
+        if is_singled_out and not takes_too_long:
+            return Standing.NEEDS_ISOLATION
+        needs_trial = len(streak) >= self._trial_streak and not last.incident.has_prime_suspect
+        if needs_trial and not takes_too_long:
             return Standing.NEEDS_TRIAL
         has_no_token = last.stage is Stage.PREFILL and last.tokens == request.delivered_tokens
         return Standing.PACED if has_no_token else Standing.FREE
+
+    def take_convictions(self, now: float, may_be_outage: Callable[[float], bool]) -> list[Conviction]:
+        """Settle the accusations.
+
+        ``may_be_outage``: whether another group may yet turn out to have failed too, so many seconds after a loss.
+        """
+        convictions = []
+        for request, incident in list(self._accused.items()):
+            assert incident.lost_at is not None
+            was_in = {strike.incident for strike in request.entry.strikes}
+            has_alibi = incident.is_common or not was_in.issuperset(self._overlapping(incident))
+            is_cleared = has_alibi or incident.verdict is not Verdict.OPEN
+            if not is_cleared and may_be_outage(now - incident.lost_at):
+                continue
+            del self._accused[request]
+            if not is_cleared and (conviction := self._convict_accused(request)) is not None:
+                convictions.append(conviction)
+        return convictions
 
     def is_running_suspect(self, request: InFlight) -> bool:
         """Whether another crash of the request's group would lengthen its streak."""
@@ -204,63 +278,101 @@ class Judge:
 
     def may_be_relieved(self, request: InFlight) -> bool:
         """Whether a request may leave a stalled group. A suspect stays: it would stall the next group too."""
-        entry = request.entry
-        is_in_prefill = entry.started and not entry.had_token
-        return not is_in_prefill and not self._streak(request) and self.standing(request) is Standing.FREE
+        is_in_prefill = request.entry.started and not request.entry.had_token
+        is_suspect = bool(self._streak(request)) or self.standing(request) is not Standing.FREE
+        return not is_in_prefill and not is_suspect
 
     def is_unexplained(self, incidents: Sequence[Incident], requests: Iterable[InFlight]) -> bool:
-        """Whether nothing is to blame for any of a group's ``incidents``, and none of ``requests`` may yet be."""
-        convictions = self._convictions_in_a_row
-        doubted = {each for some in convictions for each in some} if len(convictions) >= DOUBTFUL_CONVICTIONS else ()
-        if all(incident in doubted for incident in incidents):
-            return True
-        if any(incident.verdict is not Verdict.OPEN for incident in incidents):
+        """Whether nothing is to blame for any of a group's ``incidents``, and neither load nor a request may yet be."""
+        if len(self._convictions_in_a_row) >= DOUBTFUL_CONVICTIONS:
+            doubted = {incident for convicted_of in self._convictions_in_a_row for incident in convicted_of}
+            if doubted.issuperset(incidents):
+                return True
+        if any(incident.verdict is not Verdict.OPEN or self.limits.may_explain(incident) for incident in incidents):
             return False
         return not any(self._may_explain(request, incidents) for request in requests if request.entry.strikes)
+
+    # ---- incidents -----------------------------------------------------------------------------------------------
+
+    def _last_loss_of(self, group: int) -> Incident | None:
+        losses = (each for each in reversed(self._incidents.values()) if each.lost_at is not None)
+        return next((each for each in losses if each.group == group), None)
+
+    def _overlapping(self, incident: Incident) -> Iterator[Incident]:
+        """The losses of other groups at about the same time as this loss."""
+        for other in self._incidents.values():
+            if other.lost_at is None or incident.lost_at is None or other.group == incident.group:
+                continue
+            if max(incident.began_at, other.began_at) <= min(incident.lost_at, other.lost_at) + OVERLAP_S:
+                yield other
+
+    def _find_common_cause(self, incident: Incident) -> None:
+        for other in self._overlapping(incident):
+            may_be_carried = other.id in incident.sources or incident.id in other.sources
+            if not may_be_carried:
+                incident.is_common = True
+                other.is_common = True
+
+    def _weigh_load(
+        self, incident: Incident, previous: Incident | None, lifecycle: GroupLifecycle, batch: BatchRecord | None
+    ) -> _LoadEvidence:
+        """Tell `limits` of a failure. ``previous``: the group's loss before this one."""
+        if batch is None or BATCH_LIMIT in lifecycle.features_off:
+            return _LoadEvidence()
+        self.limits.on_record(lifecycle, batch)
+        if incident.verdict is not Verdict.OPEN or incident.site != "rank":
+            return _LoadEvidence()
+        alike = []
+        for other in self._incidents.values():
+            is_connected = other is previous or other.id in incident.sources
+            is_alike = other is not incident and other.verdict is Verdict.OPEN and other.site == incident.site
+            calm_s = incident.began_at - max(lifecycle.connected_at, other.began_at)
+            if is_connected and is_alike and calm_s <= UNRELATED_AFTER_S:
+                alike.append(other)
+        smaller = self.limits.smaller_than(lifecycle, batch)
+        limit = self.limits.by_group.get(lifecycle.group)
+        had_smaller_chunks = limit is not None and limit.size.prefill_tokens > 0
+        self.limits.on_crash(lifecycle, incident, batch, alike)
+        return _LoadEvidence(bool(smaller), smaller.prefill_tokens > 0 and not had_smaller_chunks)
 
     # ---- strikes -------------------------------------------------------------------------------------------------
 
     def _strike(self, request: InFlight, incident: Incident, stage: Stage, is_counted: bool) -> None:
-        entry, run_s = request.entry, incident.began_at - request.attempt.sent_at
-        if stage is not Stage.ABSENT or run_s >= INTAKE_CRASH_WINDOW_S[0]:
-            incident.sources.update((strike.incident.group, strike.incident.epoch) for strike in entry.strikes)
+        entry = request.entry
+        run_s = incident.began_at - request.attempt.sent_at
+        has_reached_group = stage is not Stage.ABSENT or run_s >= MIN_INTAKE_CRASH_S
+        if has_reached_group:
+            incident.sources.update(strike.incident.id for strike in entry.strikes)
         self._journal.add_strike(entry, Strike(incident, stage, request.delivered_tokens, run_s, is_counted))
 
-    def _find_common_cause(self, incident: Incident) -> None:
-        for epoch, other in self._incidents.items():
-            if other.lost_at is None or other.group == incident.group or incident.began_at > other.lost_at + OVERLAP_S:
-                continue
-            if epoch not in incident.sources and (incident.group, incident.epoch) not in other.sources:
-                incident.is_common = other.is_common = True
+    def _inherit(self, request: InFlight, strikes: Sequence[Strike]) -> None:
+        logger.info("Request %r is the retry of a suspect, and is suspected in its place.", request.entry.rid)
+        self._journal.inherit_strikes(request.entry, [replace(strike) for strike in strikes])
 
     def _streak(self, request: InFlight, max_gap: int = CLEAN_TOKENS) -> list[Strike]:
-        """The latest strikes with at most ``max_gap`` tokens between them and after the last, the oldest first."""
-        streak: list[Strike] = []
-        tokens = request.delivered_tokens
-        for strike in reversed(_evidence_against(request)):
-            if tokens - strike.tokens > max_gap:
-                break
-            streak.append(strike)
-            tokens = strike.tokens
+        """The latest strikes with at most ``max_gap`` tokens between them and after the last, the oldest first.
+
+        A retry begins its output anew, so a strike may be at more tokens than a later one, or than the request has.
+        """
+        strikes = _evidence_against(request)
+        if not strikes or request.delivered_tokens - strikes[-1].tokens > max_gap:
+            return []
+        streak = [strikes.pop()]
+        while strikes and abs(streak[-1].tokens - strikes[-1].tokens) <= max_gap:
+            streak.append(strikes.pop())
         return streak[::-1]
 
     def _is_last_try(self, request: InFlight) -> bool:
-        has_failed_often = len(_evidence_against(request)) > self._trial_streak
-        return has_failed_often and self._journal.attempts_left(request.entry) <= 0
+        if len(request.entry.strikes) <= self._trial_streak or self._journal.attempts_left(request.entry) > 0:
+            return False
+        return len(_evidence_against(request)) > self._trial_streak
 
     def _trial_strikes(self, request: InFlight) -> list[Strike]:
         """The strikes that a trial is about. There are none once the request has passed it."""
         if not self._is_last_try(request):
             return self._streak(request)
-        longest_gap = max(after.tokens - before.tokens for before, after in pairwise(_evidence_against(request)))
-        return self._streak(request, longest_gap + CLEAN_TOKENS)
-
-    def _is_open(self, request: InFlight) -> bool:
-        return self._journal.get(request.entry.rid) is request.entry
-
-    def _is_suspected_of(self, request: InFlight, incident: Incident) -> bool:
-        is_cleared = request.has_outlasted_trial or not self._is_open(request)
-        return not is_cleared and any(strike.incident is incident for strike in self._streak(request))
+        gaps = (abs(after.tokens - before.tokens) for before, after in pairwise(_evidence_against(request)))
+        return self._streak(request, max(gaps) + CLEAN_TOKENS)
 
     def _may_explain(self, request: InFlight, incidents: Sequence[Incident]) -> bool:
         was_in_all = {strike.incident for strike in _evidence_against(request)}.issuperset(incidents)
@@ -269,59 +381,90 @@ class Judge:
     # ---- convictions ---------------------------------------------------------------------------------------------
 
     def _was_on_trial(self, request: InFlight, incident: Incident) -> bool:
-        return request.tried_until >= incident.began_at and self.standing(request) is Standing.NEEDS_TRIAL
+        return request.tried_until >= incident.began_at and self.standing(request).is_tried
 
-    def _repeater(self, suspects: set[InFlight]) -> InFlight | None:
-        """The only suspect that has failed once more after it would have needed a trial."""
+    def _was_alone(self, request: InFlight, suspects: list[InFlight]) -> bool:
+        return self._sees_all_requests and all(each is request or each.is_probe for each in suspects)
+
+    def _single_out(self, incident: Incident, suspects: list[InFlight], on_trial: InFlight | None) -> InFlight | None:
+        """Mark the strike of the one request that an incident points at, if there is one."""
+        without_token = self._only_one_without_token(suspects)
         repeaters = [request for request in suspects if len(self._streak(request)) > self._trial_streak]
-        return repeaters[0] if len(repeaters) == 1 and self._sees_all_requests else None
-
-    def _accuse(self, incident: Incident, suspects: set[InFlight]) -> None:
-        before_token = [request for request in suspects if request.entry.strikes[-1].is_before_token]
-        if len(before_token) != 1 or incident.is_common or not self._sees_all_requests:
-            return
-        (request,), strikes = before_token, self._streak(before_token[0], 0)
-        # All requests that had just arrived share the suspicion of an intake crash, so that is too weak to count.
-        if sum(strike.stage is not Stage.INTAKE for strike in strikes) < self._poison_deaths:
-            return
-        rivals = [each for each in suspects if each is not request and len(self._streak(each)) >= self._trial_streak]
-        is_strong = all(strike.is_before_token for strike in strikes)
-        self._accusations[incident] = _Accusation(request, strikes[-1], rivals, is_strong)
-
-    def _convict_after_trial(self, request: InFlight) -> Conviction:
-        streak = self._streak(request)
-        if len(streak) > self._trial_streak:
-            how = _AT_INTAKE if streak[0].stage is Stage.INTAKE else _AFTER_FEW_TOKENS
-            incidents, conviction = [strike.incident for strike in streak], self._convict_of(request, streak, how)
+        if on_trial is not None and on_trial in suspects:
+            request = on_trial
+        elif without_token is not None:
+            request = without_token
+            incident.has_prime_suspect = all(strike.is_before_token for strike in self._streak(request, 0))
+        elif len(repeaters) == 1 and self._sees_all_requests:
+            (request,) = repeaters
         else:
+            return None
+        request.entry.strikes[-1].is_singled_out = True
+        return request
+
+    def _only_one_without_token(self, suspects: list[InFlight]) -> InFlight | None:
+        """The only suspect that had no token from this group, if it has had none for --poison-deaths failures."""
+        without_token = [request for request in suspects if request.entry.strikes[-1].is_before_token]
+        if len(without_token) != 1 or not self._sees_all_requests:
+            return None
+        (request,) = without_token
+        # All requests that had just arrived share the suspicion of an intake crash, so that is too weak to count.
+        strikes = [strike for strike in self._streak(request, 0) if strike.stage is not Stage.INTAKE]
+        return request if len(strikes) >= self._poison_deaths else None
+
+    def _convict_accused(self, request: InFlight) -> Conviction | None:
+        """None if outages account for too many of its strikes. It then stays singled out."""
+        rid, streak = request.entry.rid, self._streak(request)
+        if sum(not strike.incident.is_common for strike in streak) >= self._poison_deaths:
+            incidents = [strike.incident for strike in streak]
+            groups = ", ".join(str(incident.group) for incident in incidents)
+            died = f"worker groups {groups} died one after the other {_how(streak)}; it is not given to another group"
+            failure = Failure(500, f"request {rid}: {died}", "poison")
+        elif self._journal.attempts_left(request.entry) < 0:
             incidents = [strike.incident for strike in _evidence_against(request)]
-            limit = f"request {request.entry.rid}: moved {self._max_redirects} times, the limit"
-            conviction = _convict(request, Failure(500, limit, "redirect_limit"), incidents)
-        self._convictions_in_a_row = [*self._convictions_in_a_row[1 - DOUBTFUL_CONVICTIONS :], incidents]
-        return conviction
+            failure = Failure(500, f"request {rid}: moved {self._max_redirects} times, the limit", "redirect_limit")
+        else:
+            return None
+        # A fault that has let the prefill pass might strike any request.
+        if not all(strike.is_before_token for strike in streak):
+            self._convictions_in_a_row.append(incidents)
+            del self._convictions_in_a_row[:-DOUBTFUL_CONVICTIONS]
+        return self._convict(request, failure, incidents)
 
-    @staticmethod
-    def _convict_of(request: InFlight, strikes: Sequence[Strike], how: str) -> Conviction:
-        groups = ", ".join(str(strike.incident.group) for strike in strikes)
-        died = f"worker groups {groups} died one after the other {how}; it is not given to another group"
-        failure = Failure(500, f"request {request.entry.rid}: {died}", "poison")
-        return _convict(request, failure, [strike.incident for strike in strikes])
-
-
-def _convict(request: InFlight, failure: Failure, incidents: Sequence[Incident]) -> Conviction:
-    for incident in incidents:
-        incident.verdict = Verdict.REQUEST
-    return Conviction(request, failure, [(incident.group, incident.epoch) for incident in incidents])
+    def _convict(self, request: InFlight, failure: Failure, incidents: Sequence[Incident]) -> Conviction:
+        for incident in incidents:
+            incident.verdict = Verdict.REQUEST
+        failed = ", ".join(map(str, incidents))
+        logger.warning("Verdict on %s: a poison request. Evidence: %.500s", failed, failure.message)
+        self.convicted.add(request.digest(), failure.message)
+        self.limits.on_conviction()
+        return Conviction(request, failure, [incident.id for incident in incidents])
 
 
 def _evidence_against(request: InFlight) -> list[Strike]:
-    return [strike for strike in request.entry.strikes if strike.is_evidence]
+    """The request's strikes that are evidence, and have the site of the last such strike."""
+    strikes = [strike for strike in request.entry.strikes if strike.is_evidence]
+    return [strike for strike in strikes if strike.incident.site == strikes[-1].incident.site]
+
+
+def _is_fresh(request: InFlight) -> bool:
+    """Whether a client waits for the request's first token, and nothing speaks against the request."""
+    return not (request.delivered_tokens or request.abort_requested or _evidence_against(request))
+
+
+def _how(streak: Sequence[Strike]) -> str:
+    if streak[0].stage is Stage.INTAKE:
+        return _AT_INTAKE
+    return _WITHOUT_TOKEN if streak[0].tokens == streak[-1].tokens else _AFTER_FEW_TOKENS
 
 
 def _verdict_on(loss: GroupLost) -> Verdict:
     if loss.is_on_purpose or loss.kind == "network":
         return Verdict.NOBODY
-    return Verdict.OPEN if loss.diagnosis is None else loss.diagnosis.verdict
+    if loss.diagnosis is not None:
+        return loss.diagnosis.verdict
+    is_signal = loss.facts.is_from_outside or loss.kind == "stopped"
+    return Verdict.NOBODY if is_signal else Verdict.OPEN
 
 
 def _stage_of(request: InFlight, began_at: float, is_crash: bool) -> Stage:
@@ -333,5 +476,20 @@ def _stage_of(request: InFlight, began_at: float, is_crash: bool) -> Stage:
         return Stage.ABSENT
     if entry.started:
         return Stage.UNSEEN if entry.is_progress_presumed else Stage.PREFILL
-    soonest, latest = INTAKE_CRASH_WINDOW_S
-    return Stage.INTAKE if is_crash and not entry.ever_started and soonest <= run_s <= latest else Stage.ABSENT
+    has_just_arrived = not entry.ever_started and MIN_INTAKE_CRASH_S <= run_s <= MAX_INTAKE_CRASH_S
+    return Stage.INTAKE if is_crash and has_just_arrived else Stage.ABSENT
+
+
+def _log_verdict(incident: Incident, loss: GroupLost, suspects: int, prime_suspect: InFlight | None) -> None:
+    if loss.is_on_purpose:
+        return
+    evidence = [loss.cause[:300]]
+    if incident.verdict in (Verdict.OPEN, Verdict.LOAD) or loss.facts.is_from_outside:
+        evidence.append(str(loss.facts))
+    if incident.is_common:
+        evidence.append("another group failed at the same time")
+    if suspects:
+        evidence.append(f"suspected requests: {suspects}")
+    if prime_suspect is not None:
+        evidence.append(f"the failure points at request {prime_suspect.entry.rid[:128]!r}")
+    logger.warning("Verdict on %s: %s. Evidence: %s.", incident, incident.verdict.name.lower(), "; ".join(evidence))

@@ -85,6 +85,11 @@ def kind_of_error(error: str) -> ErrorKind:
     return next((kind for kind, pattern in _ERROR_KINDS.items() if re.search(pattern, error)), ErrorKind.OTHER)
 
 
+def is_out_of_memory(error: str) -> bool:
+    """``error``: as for `kind_of_error`. Unlike an illegal access, this leaves the device usable."""
+    return re.search(_FROM_GPU + r"(?:out of memory|ALLOC_FAILED)", error) is not None
+
+
 def quotes_device_error(cause: str) -> bool:
     """``cause``: of an epoch's end. It has a rank's last words, also if that rank could leave no `Diagnosis`."""
     return re.search(_DEVICE_ERROR, cause) is not None

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+import msgspec
+
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.batch_sizes import BatchRules
 from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, choose_serving
 from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.core.group_messages import (
     ADAPTER_SLOTS,
+    BATCH_RULES,
     GPU_NAME,
     HARDWARE,
     HAS_HOST_CACHE,
@@ -58,6 +63,9 @@ class ConnectedGroups:
         self.flushing = False
         #: the name of the weights that were last compared, and the id of the first group that had them
         self._first_weights = CHANGING, ""
+        #: for `served_s`: the seconds of earlier periods of service, and when this one began; None while none serves
+        self._served_before_s = 0.0
+        self._serves_since: float | None = None
 
     def open(self, ready: GroupReady) -> Channel:
         group, epoch = ready.group, ready.epoch
@@ -73,6 +81,9 @@ class ConnectedGroups:
         if isinstance(rules := ready.init_info.get(QUEUE_RULES), list):
             self.queue_rules = QueueRules(*rules)
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
+        ready.lifecycle.connected_at = clock.monotonic()
+        with contextlib.suppress(msgspec.ValidationError):
+            ready.lifecycle.batch_rules = msgspec.convert(ready.init_info.get(BATCH_RULES), BatchRules)
         adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]
         self.router.add(ready.lifecycle, self.dp_ranks * pool_tokens, self.dp_ranks * places, adapter_slots)
         if isinstance(share := ready.init_info.get(PROMOTION_SHARE), float):
@@ -125,7 +136,15 @@ class ConnectedGroups:
                 self.router.forget_prefixes(lifecycle.group)  # other groups get these prefixes, and keep them
             if lifecycle.serves != served:
                 self.metrics.group(lifecycle.group, ready=lifecycle.serves, epoch=lifecycle.epoch)
+        self._served_before_s = self.served_s()
+        self._serves_since = clock.monotonic() if self.router.any_serves() else None
         self.notify_hooks()
+
+    def served_s(self) -> float:
+        """A clock that runs only while a group serves."""
+        if self._serves_since is None:
+            return self._served_before_s
+        return self._served_before_s + clock.monotonic() - self._serves_since
 
     def update_limits(self, hold_timeout_s: float) -> bool:
         """Returns whether `ContextLimits.steps` have changed."""

@@ -91,7 +91,7 @@ class Drainer:
         """Migrate what other groups have capacity for. The stalled group may only be compiling a kernel."""
         dispatcher = self.dispatcher
         async with self.lock:
-            if channel.closed or channel.lifecycle.serves or dispatcher.hold.has_accepted():
+            if channel.closed or channel.lifecycle.serves or dispatcher.waiting.queue.has_accepted():
                 return
             requests = filter(self._can_migrate, dispatcher.requests_on(channel.group, channel.epoch))
             going = [each for each in requests if dispatcher.judge.may_be_relieved(each) and not each.is_probe]
@@ -122,10 +122,10 @@ class Drainer:
         dispatcher.pump()
 
     def _has_target(self, request: InFlight) -> bool:
-        return bool(self.dispatcher.supporting(request, self.dispatcher.candidates(request.entry)))
+        return bool(self.dispatcher.eligibility.supporting(request, self.dispatcher.eligibility.candidates(request)))
 
     def _can_migrate(self, request: InFlight) -> bool:
-        return request.migrates_without_loss and self.dispatcher.may_migrate(request)
+        return request.migrates_without_loss and self.dispatcher.eligibility.may_migrate(request)
 
 
 def _has_time_left(lifecycle: GroupLifecycle) -> bool:

@@ -43,6 +43,7 @@ from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.slow_groups import SlowGroups
 from sglang_kevlar.core.ticks import until_next
+from sglang_kevlar.core.waiting import WaitReason
 
 logger = logging.getLogger(__name__)
 
@@ -131,8 +132,9 @@ class Failover(ABC, Generic[RequestT]):
                 await asyncio.sleep(0)  # hundreds of groups may become suspect at once, and each takes some ms
             await self.drainer.poll()
             await self.rebalancer.poll()
-            self.dispatcher.expire()
-            if len(self.dispatcher.hold) and not self.groups.router.any_serves():
+            self.dispatcher.poll()
+            self._events.waiting(self.wait_reasons())
+            if len(self.dispatcher.waiting) and not self.groups.router.any_serves():
                 self.worker_groups.skip_backoff()
             for hook in self.hooks:
                 await hook.poll()
@@ -233,7 +235,7 @@ class Failover(ABC, Generic[RequestT]):
                     requests = len(self.journal)
                     await self.handle_message(channel, channel.take())
                     # Requests that are held back wait for a free place, and a mere token frees none.
-                    if not self.dispatcher.reservations or len(self.journal) != requests:
+                    if not self.dispatcher.waiting.reservations or len(self.journal) != requests:
                         self.dispatcher.pump()
 
     async def _on_fault(self, channel: Channel, wire_rid: str, fault: Fault) -> Step:
@@ -257,7 +259,7 @@ class Failover(ABC, Generic[RequestT]):
             await self.handle_message(channel, message)
         self.groups.close(channel, left=event.kind == "left")
         requests = self.dispatcher.requests_on(event.group, event.epoch)
-        conviction = self.dispatcher.judge.on_loss(event, requests, clock.monotonic())  # before the fence ends attempts
+        self.dispatcher.judge.on_loss(event, lifecycle, requests, clock.monotonic())  # before the fence ends attempts
         self._clients.group_lost(event.group, event.epoch)
         for hook in self.hooks:
             hook.on_group_lost(event.group, event.epoch)
@@ -267,8 +269,6 @@ class Failover(ABC, Generic[RequestT]):
             self._events.failover(
                 **member, cause=event.cause, kind=event.kind, detect_ms=event.detect_s * 1e3, rids=rids
             )
-            if conviction is not None:
-                self.dispatcher.convict(conviction)
             for request in filter(None, map(self.dispatcher.in_flight.get, rids)):
                 request.kv_holder = lifecycle.shadow_holder
                 self.dispatcher.relocate(request, Cause.FAILOVER)
@@ -291,7 +291,13 @@ class Failover(ABC, Generic[RequestT]):
     def count_held(self) -> int:
         """How many requests wait in this frontend, and so are in no group's load report."""
         at_channels = sum(channel.held_requests for channel in self.groups.channels.values())
-        return len(self.dispatcher.hold) + len(self.slots.queue) + at_channels
+        return len(self.dispatcher.waiting) + len(self.slots.queue) + at_channels
+
+    def wait_reasons(self) -> dict[str, int]:
+        """How many requests wait in this frontend for each `WaitReason`."""
+        counts = self.dispatcher.waiting.reasons()
+        counts[WaitReason.CONCURRENCY] = len(self.slots.queue)
+        return {reason.value: counts[reason] for reason in WaitReason if counts[reason]}
 
     def abort(self, abort: Abort) -> None:
         self.dispatcher.abort(abort)

@@ -15,6 +15,7 @@ import msgspec
 
 from sglang_kevlar.core.activity_log import ActivityLog
 from sglang_kevlar.core.causes import Symptom, decode_symptoms
+from sglang_kevlar.core.evidence import FailureFacts, site_of
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, LossKind
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.settings import FailoverSettings
@@ -72,6 +73,7 @@ class Loss(msgspec.Struct, frozen=True):
     since: float
     #: when the failure had certainly begun, if that is later: it may have begun at any time between two polls
     certain_since: float | None = None
+    facts: FailureFacts = FailureFacts()
 
 
 def _was_busy(before: CpuTime, after: CpuTime, interval_s: float) -> bool:
@@ -297,7 +299,8 @@ class EpochWatch:
                 suspicions.append(what)
                 if watch.age > limit:
                     since = min(max(beat.since_ns / 1e9, 0.0), now - watch.watched)
-                    loss = loss or Loss("hang", f"{what}, {beat.tokens} tokens", since, now - watch.watched)
+                    cause, facts = f"{what}, {beat.tokens} tokens", FailureFacts(site_of(name))
+                    loss = loss or Loss("hang", cause, since, now - watch.watched, facts)
         return loss
 
     def _observe_passes(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:

@@ -12,16 +12,19 @@ from typing import Literal
 
 import msgspec
 
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
 from sglang_kevlar.core.causes import Diagnosis
 from sglang_kevlar.core.evidence import Incident, Verdict
 
 #: the features with which a resumed request reuses KV
 KV_REUSE = frozenset({"kv-replication", "kv-promotion", "persistent-kv"})
-#: Those of `upstream.contract.OPTIONAL` that can be switched while the server runs. Safe mode has none of them.
-SWITCHABLE = (
+#: the features that the self-check covers, and that safe mode switches off
+SELF_CHECKED = (
     *sorted(KV_REUSE),
     *("kv-copy-kernel", "forced-decode", "sampling-guard", "sampling-kernel", "known-answer-audit", "kv-audit"),
 )
+#: those of `upstream.contract.OPTIONAL` that can be switched while the server runs
+SWITCHABLE = (*SELF_CHECKED, BATCH_LIMIT)
 #: after so many unexplained crashes in a row, a group is in safe mode
 SAFE_MODE_CRASHES = 3
 #: The failure of an epoch that has served for this long is unrelated to earlier failures.
@@ -47,6 +50,9 @@ class Switch(msgspec.Struct, frozen=True):
     epoch: int = -1
     #: whether an operator has enabled the feature since it was last off, so that it needs no proof
     is_enabled_by_operator: bool = False
+    #: of `BATCH_LIMIT`: the limit that the group keeps, and whether only an operator lifts it
+    limit: BatchSize = BatchSize()
+    is_permanent: bool = False
 
     @property
     def is_off(self) -> bool:
@@ -89,7 +95,7 @@ class SwitchBoard:
         if diagnosis is not None and (feature := diagnosis.feature):
             self.switches[group][feature] = Switch("off", "crash", cause)
             self._confirm(feature)
-        elif incident.verdict in (Verdict.OPEN, Verdict.REQUEST):  # a request may be cleared later
+        elif incident.verdict in (Verdict.OPEN, Verdict.REQUEST, Verdict.LOAD):  # a verdict may be revised
             self._crashes[group].append(incident)
 
     def forget(self, group: int) -> None:
@@ -103,8 +109,8 @@ class SwitchBoard:
 
     def enter_safe_mode(self, group: int) -> None:
         self._crashes[group].clear()
-        why = f"the group has crashed {SAFE_MODE_CRASHES} times in a row, and no request or device explains that"
-        for feature in SWITCHABLE:
+        why = f"the group has crashed {SAFE_MODE_CRASHES} times in a row, and no request, device or load explains that"
+        for feature in SELF_CHECKED:
             self._order_off(group, feature, Switch("off", "safe mode", why))
 
     def recheck_due(self, now: float) -> None:
@@ -129,7 +135,7 @@ class SwitchBoard:
             if feature in self._everywhere and self._everywhere[feature].cause in _WEAK_CAUSES:
                 del self._everywhere[feature]
             reason = f"it is checked again at the next `ctl restart`; {switch.reason}"
-            self.switches[group][feature] = self._orders[group][feature] = Switch("pending", switch.cause, reason)
+            self.order(group, feature, Switch("pending", switch.cause, reason))
 
     def disable(self, feature: str, switch: Switch) -> None:
         self._everywhere[feature] = switch
@@ -140,9 +146,14 @@ class SwitchBoard:
         """Returns the groups that need a restart for it."""
         self._everywhere.pop(feature, None)
         groups = [group for group in self.switches if feature in self.features_off(group)]
+        needs_restart = feature in SELF_CHECKED
         for group in groups:
-            self.switches[group][feature] = self._orders[group][feature] = PENDING
-        return groups
+            self.order(group, feature, PENDING if needs_restart else Switch("on"))
+        return groups if needs_restart else []
+
+    def order(self, group: int, feature: str, switch: Switch) -> None:
+        self.switches[group][feature] = switch
+        self._orders[group][feature] = switch
 
     def features_off(self, group: int) -> frozenset[str]:
         return frozenset(feature for feature, switch in self.switches[group].items() if switch.is_off)
@@ -161,4 +172,4 @@ class SwitchBoard:
         before = self.switches[group].get(feature)
         # An order that is meant to last replaces a switch that would be checked again.
         if before is None or before.state != "off" or (before.cause in _WEAK_CAUSES and switch.cause == "operator"):
-            self.switches[group][feature] = self._orders[group][feature] = switch
+            self.order(group, feature, switch)

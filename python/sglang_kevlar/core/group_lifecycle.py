@@ -11,6 +11,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Literal
 
+from sglang_kevlar.core.batch_sizes import BatchRules
 from sglang_kevlar.core.causes import Diagnosis, Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.group_limits import UNLIMITED
@@ -87,6 +88,10 @@ class GroupLifecycle:
         self.reported_at = math.inf
         #: equal for groups that should be equally fast; empty while that is unknown
         self.hardware = ""
+        #: None if the frontend cannot limit the group's batches: an external worker, or an older version
+        self.batch_rules: BatchRules | None = None
+        #: when the frontend connected to it (monotonic time)
+        self.connected_at = 0.0
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
         self.gpu_name = ""
         #: the weight version that an external worker has last reported; None for other groups

@@ -23,6 +23,8 @@ ADAPTER_SLOTS, HAS_HOST_CACHE = "adapter_slots", "has_host_cache"
 QUEUE_RULES = "queue_rules"
 #: `GroupLifecycle.hardware`
 HARDWARE = "hardware"
+#: the fields of `GroupLifecycle.batch_rules`, as a dictionary
+BATCH_RULES = "batch_rules"
 #: `GroupLifecycle.gpu_name`
 GPU_NAME = "gpu_name"
 #: TP size, PP size and share of a `core.layout.ReducedLayout`; absent in the configured layout
@@ -55,6 +57,8 @@ WEIGHTS_AT = "weights_at"
 WEIGHTS_NAME = "weights_name"
 #: the id of the weights that the ranks have loaded; absent if the group runs a version without ids
 WEIGHTS_ID = "weights_id"
+#: The only key while a group on another host is down: its `core.evidence.FailureFacts`. Older versions ignore it.
+FAILURE_FACTS = "failure_facts"
 
 GroupPhase = Literal["starting", "ready", "down", "stopped"]
 

@@ -19,6 +19,8 @@ PAGE_SIZE = 4096
 MAGIC = 0x4B45564C
 #: magic, sequence, phase, batch tokens, phase start ns, beat ns, steps, usual seconds, waits for the device
 LAYOUT = struct.Struct("<IIIIQQQd?")
+#: The `BatchRecord` of a rank: whether there is one, and its five values. It is read only when the rank has failed.
+BATCHES_LAYOUT, BATCHES_OFFSET = struct.Struct("<?IIII?"), 256
 
 
 class Phase(IntEnum):

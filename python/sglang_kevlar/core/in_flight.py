@@ -153,10 +153,6 @@ class InFlight(ABC):
         return None
 
     @property
-    def has_outlasted_trial(self) -> bool:
-        return math.isfinite(self.tried_until)
-
-    @property
     def shows_progress(self) -> bool:
         """False if the request may have been running for long without any output."""
         return bool(self.delivered_tokens) or self.migrates_without_loss

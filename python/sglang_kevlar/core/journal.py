@@ -109,6 +109,10 @@ class Entry:
     ever_started: bool = False
     #: one for each group that failed or stalled under the request, the oldest first (`core.blame`)
     strikes: tuple[Strike, ...] = ()
+    #: how many failovers of earlier requests with the same body count for --max-redirects
+    inherited_failovers: int = 0
+    #: whether it has waited in the frontend, so that no queue's limit refuses it any more
+    was_held: bool = False
     #: the id of the weights that compute its tokens (`core.weights_name`); empty if that is unknown
     weights_id: str = ""
 
@@ -202,7 +206,7 @@ class Journal:
         assert not entry.delivered or entry.weights == has, f"request {entry.rid} continues with other weights"
         self._next_attempt += 1
         # SGLang aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
-        end = MIGRATED_SUFFIX if entry.was_accepted else ";"
+        end = MIGRATED_SUFFIX if entry.was_accepted or entry.was_held else ";"
         wire_rid = f"{self.mark}{entry.rid}{WIRE_SEPARATOR}{self._incarnation}.{self._next_attempt}{end}"
         entry.started = entry.had_token = entry.is_progress_presumed = False
         entry.attempt = Attempt(wire_rid, group, epoch, entry.reserved_tokens, now)
@@ -247,13 +251,22 @@ class Journal:
     def add_strike(self, entry: Entry, strike: Strike) -> None:
         entry.strikes += (strike,)
 
+    def inherit_strikes(self, entry: Entry, strikes: Sequence[Strike]) -> None:
+        """``strikes``: those of an earlier request with the same body."""
+        entry.strikes = (*strikes, *entry.strikes)
+        entry.inherited_failovers += sum(strike.is_counted for strike in strikes)
+
+    def mark_held(self, entry: Entry) -> None:
+        entry.was_held = True
+
     def count_resend(self, entry: Entry) -> None:
         entry.resends += 1
 
     def attempts_left(self, entry: Entry) -> int:
         """How many more failovers and resends --max-redirects allows."""
         refunds = min(MAX_REFUNDS, sum(strike.is_refunded for strike in entry.strikes))
-        return self._args.max_redirects + refunds - (entry.redirects - entry.uncounted_migrations + entry.resends)
+        failovers = entry.redirects - entry.uncounted_migrations + entry.inherited_failovers
+        return self._args.max_redirects + refunds - failovers - entry.resends
 
     def forbid_resume(self, entry: Entry, why: str) -> None:
         """From now on the request can neither resume nor start again. ``why`` is a clause."""

@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from sglang_kevlar.core.causes import Diagnosis, decode_diagnosis
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_TIMEOUT_S, EpochWatch, Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, GroupReportMessage, KillGroupMessage, LossKind
@@ -55,6 +56,7 @@ class GroupLost(msgspec.Struct, frozen=True):
     #: seconds for which the failure had certainly lasted, so that no request that was sent since can have caused it
     certain_for_s: float = 0.0
     diagnosis: Diagnosis | None = None
+    facts: FailureFacts = FailureFacts()
 
     @property
     def is_crash(self) -> bool:
@@ -140,12 +142,14 @@ class GroupTable(Generic[G]):
         assert not g.lifecycle.is_ready, f"{g.lifecycle} has not ended"
         g.lifecycle = GroupLifecycle(g, epoch, EpochWatch(self._args, now), cause)
 
-    def _on_phase(self, g: G, phase: GroupPhase, cause: str, kind: LossKind | None, now: float) -> list[Event]:
+    def _on_phase(
+        self, g: G, phase: GroupPhase, cause: str, kind: LossKind | None, now: float, facts: FailureFacts | None = None
+    ) -> list[Event]:
         """The group itself says in which phase its current epoch is."""
         if phase in ("down", "stopped"):
             g.lifecycle.stays_down = kind in (None, "left")
             cause = cause or ("shut down" if phase == "stopped" else "reported down")
-            return self._lose(g, Loss(kind or "report", cause, now), now, kill=False)
+            return self._lose(g, Loss(kind or "report", cause, now, facts=facts or FailureFacts()), now, kill=False)
         if g.lifecycle.is_over:
             # The order to kill this epoch may have been lost.
             return [g.lifecycle.kill or KillGroupMessage(g.id, g.epoch, g.lifecycle.cause, "report")]
@@ -155,6 +159,10 @@ class GroupTable(Generic[G]):
         """What the ranks of a lost epoch have left behind. Those of other hosts put it into the reported cause."""
         return None
 
+    def examine(self, group: int, epoch: int, loss: Loss) -> FailureFacts:
+        """``loss.facts``, with what the host can tell besides. Called once, for an epoch that was ready."""
+        return loss.facts
+
     def _lose(self, g: G, loss: Loss, now: float, *, planned: bool = False, kill: bool = True) -> list[Event]:
         """``kill``: the group does not know yet that this epoch is over."""
         events: list[Event] = []
@@ -163,7 +171,8 @@ class GroupTable(Generic[G]):
         if g.lifecycle.is_ready:
             certain_since = loss.since if loss.certain_since is None else loss.certain_since
             detect_s, certain_for_s = max(0.0, now - loss.since), max(0.0, now - certain_since)
-            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s, diagnosis))
+            facts = self.examine(g.id, g.epoch, loss)
+            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s, diagnosis, facts))
         g.lifecycle.end(loss.cause)
         if kill:
             g.lifecycle.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned)

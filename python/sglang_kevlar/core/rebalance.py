@@ -16,7 +16,7 @@ import heapq
 import math
 from collections import Counter
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from sglang_kevlar.core import clock
@@ -42,7 +42,8 @@ MAX_TRIES = 2
 #: A group that so many waiting requests do not fit counts as full, which bounds the work of one poll.
 MAX_MISFITS = 32
 #: One portion examines the first requests of each queue: so many in all, and at least so many of each.
-EXAMINED_REQUESTS, EXAMINED_PER_QUEUE = 512, 16
+EXAMINED_REQUESTS = 512
+EXAMINED_PER_QUEUE = 16
 #: For this long after requests of different priorities have waited, a backlog stays in the frontend. Otherwise each
 #: request of high priority would have all of it withdrawn again.
 SHORT_QUEUES_S = 30.0
@@ -72,7 +73,9 @@ class Targets:
     """The groups that may start a waiting request, during one portion of moves."""
 
     def __init__(self, groups: ConnectedGroups, dispatcher: Dispatcher[Any], queues: dict[int, list[Queued]]) -> None:
-        self._groups, self._dispatcher, self._queues = groups, dispatcher, queues
+        self._groups = groups
+        self._dispatcher = dispatcher
+        self._queues = queues
         self._loads = groups.router.groups
         #: what a request has to exceed to be first in each group's queue
         self._heads = {group: _head_of(load, queues.get(group, [])) for group, load in self._loads.items()}
@@ -83,21 +86,23 @@ class Targets:
 
     def open_to(self, request: InFlight) -> list[GroupLoad]:
         """The groups in whose queue the request would be first."""
-        if (found := self._open.get(precedence := _precedence(request))) is None:
-            priority, is_stream = precedence
-            may_preempt = self._groups.queue_rules.preemption_threshold is not None
-            found = self._open[precedence] = [
-                load
-                for group, load in self._loads.items()
-                if self._misfits[group] < MAX_MISFITS
-                and (load.has_place or may_preempt)
-                # An external worker takes a resumed stream for a new request.
-                and (priority, is_stream and self._groups.channels[group].reports_progress) > self._heads[group]
-            ]
-        return found
+        precedence = _precedence(request)
+        if precedence not in self._open:
+            self._open[precedence] = [load for load in self._loads.values() if self._is_open(load, precedence)]
+        return self._open[precedence]
+
+    def _is_open(self, load: GroupLoad, precedence: Precedence) -> bool:
+        group = load.lifecycle.group
+        may_preempt = self._groups.queue_rules.preemption_threshold is not None
+        is_full = self._misfits[group] >= MAX_MISFITS or not (load.has_place or may_preempt)
+        priority, is_stream = precedence
+        # An external worker takes a resumed stream for a new request.
+        goes_as_stream = is_stream and self._groups.channels[group].reports_progress
+        return not is_full and (priority, goes_as_stream) > self._heads[group]
 
     def would_start(self, load: GroupLoad, request: InFlight) -> bool:
-        group, capacity = load.lifecycle.group, self.capacity(load)
+        group = load.lifecycle.group
+        capacity = self.capacity(load)
         if capacity.would_start(request):
             return True
         self._misfits[group] += 1
@@ -118,7 +123,8 @@ class Targets:
         self._open.clear()
 
     def capacity(self, load: GroupLoad) -> Capacity:
-        if (group := load.lifecycle.group) not in self._capacities:
+        group = load.lifecycle.group
+        if group not in self._capacities:
             self._running = self._running or self._dispatcher.journal.by_group()
             waiting = {each.request.entry.rid for each in self._queues.get(group, ())}
             on_group = [entry for entry in self._running[group] if entry.runs_on(group, load.lifecycle.epoch)]
@@ -134,7 +140,7 @@ class Rebalancer:
         """``lock``: `Failover.lock`."""
         self._groups = groups
         self._dispatcher = dispatcher
-        self._reservations = dispatcher.reservations
+        self._reservations = dispatcher.waiting.reservations
         self._lock = lock
         self._next_measurement = 0.0
         self._limit_queues_until = 0.0
@@ -151,7 +157,8 @@ class Rebalancer:
         self._reserve_for_streams()
 
     def _measure_prefills(self) -> None:
-        if (now := clock.monotonic()) >= self._next_measurement:
+        now = clock.monotonic()
+        if now >= self._next_measurement:
             self._next_measurement = now + MIN_WAIT_S
             for channel in self._groups.channels.values():
                 channel.lifecycle.prefill_time.on_load_reports(channel.rank_loads())
@@ -161,7 +168,8 @@ class Rebalancer:
         """Other frontends may fill a group that we share with them. An external worker's source counts by itself."""
         for group, load in self._groups.router.groups.items():
             channel = self._groups.channels[group]
-            if channel.reports_progress and (channel.remote or self._dispatcher.journal.mark):
+            may_be_shared = channel.remote or bool(self._dispatcher.journal.mark)
+            if channel.reports_progress and may_be_shared:
                 load.recent_requests.append(load.requests)
                 total = sum(rank.running + rank.queued for rank in load.lifecycle.ranks.values())
                 is_full = 0 < load.places <= total
@@ -171,11 +179,12 @@ class Rebalancer:
         if self._reservations.orders_priorities:
             return True
         loads = self._groups.router.groups.values()
-        if not (with_queue := [load for load in loads if _has_queue(load)]):
+        with_queue = [load for load in loads if _has_queue(load)]
+        if not with_queue:
             return False
-        if any(self._waiting_streams()):
-            return True
-        if len(with_queue) < len(loads) or (len(loads) > 1 and self._groups.queue_rules.priority_sign):
+        has_group_without_queue = len(with_queue) < len(loads)
+        priorities_span_groups = len(loads) > 1 and bool(self._groups.queue_rules.priority_sign)
+        if has_group_without_queue or priorities_span_groups or any(self._waiting_streams()):
             return True
         # Every group has a queue, which only a retracted stream may pass.
         return any(each.is_retracted for load in loads for each in islice(self._reported_on(load), 1))
@@ -186,7 +195,8 @@ class Rebalancer:
         """The migrated streams that wait for their new group to start them, each with that group."""
         for rid in self._dispatcher.redirected:
             request = self._dispatcher.in_flight[rid]
-            if (attempt := request.entry.attempt) is None or not request.delivered_tokens:
+            attempt = request.entry.attempt
+            if attempt is None or not request.delivered_tokens:
                 continue
             if not request.entry.had_token or self._groups.channels[attempt.group].awaits_output(attempt.wire_rid):
                 yield request, attempt.group
@@ -196,7 +206,8 @@ class Rebalancer:
         queues: dict[int, list[Queued]] = {}
         silent: dict[int, list[Entry]] | None = None
         loads = self._groups.router.groups
-        examined = max(EXAMINED_PER_QUEUE, EXAMINED_REQUESTS // (sum(map(_has_queue, loads.values())) or 1))
+        with_queue = [load for load in loads.values() if _has_queue(load)]
+        examined = max(EXAMINED_PER_QUEUE, EXAMINED_REQUESTS // max(1, len(with_queue)))
         for group, load in loads.items():
             queue = [*islice(self._reported_on(load), examined)]
             if not self._groups.channels[group].reports_progress and _has_queue(load):
@@ -230,10 +241,11 @@ class Rebalancer:
         return silent
 
     def _held_back(self) -> list[Queued]:
-        dispatcher = self._dispatcher
-        first = heapq.nsmallest(EXAMINED_REQUESTS, dispatcher.hold) if self._reservations.orders_priorities else []
-        requests = (dispatcher.in_flight[held.rid] for held in first)
-        return [Queued(each, None, each.waits_since or 0.0) for each in requests if dispatcher.yields_to_priority(each)]
+        if not self._reservations.orders_priorities:
+            return []
+        waiting = self._dispatcher.waiting
+        requests = (self._dispatcher.in_flight[held.rid] for held in heapq.nsmallest(EXAMINED_REQUESTS, waiting))
+        return [Queued(each, None, each.waits_since or 0.0) for each in requests if waiting.yields_to_priority(each)]
 
     def _may_leave(self, queued: Queued) -> bool:
         request = queued.request
@@ -245,8 +257,8 @@ class Rebalancer:
         if queued.load.lifecycle.known.worker_type:  # the requests of a decode worker wait for their prefill worker
             return False
         if queued.is_retracted:
-            return self._dispatcher.migrates_safely(request)
-        return request.cause is not Cause.HANDOFF and self._dispatcher.may_move(request)
+            return self._dispatcher.eligibility.migrates_safely(request)
+        return request.cause is not Cause.HANDOFF and self._dispatcher.eligibility.may_move(request)
 
     # ---- reservations --------------------------------------------------------------------------------------------
 
@@ -259,85 +271,117 @@ class Rebalancer:
     def _reserve_for_priority(self, waiting: list[Queued]) -> None:
         """``waiting``: all requests that wait, by priority."""
         loads = self._groups.router.groups
-        highest = -math.inf
-        if self._groups.queue_rules.priority_sign and len(loads) > 1:
-            # The client's wait counts, which a move does not end.
-            since = clock.monotonic() - MIN_WAIT_S
-            due = (each for each in waiting if (each.request.waits_since or 0.0) <= since and self._may_leave(each))
-            first = next((each for each in due if len(self._dispatcher.candidates(each.request.entry)) > 1), None)
-            highest = highest if first is None else first.request.priority
+        highest = self._highest_priority_due(waiting)
         self._reservations.priority_waits(highest)
-        if waiting and waiting[-1].request.priority < highest:
+        has_several_priorities = bool(waiting) and waiting[-1].request.priority < highest
+        if has_several_priorities:
             self._limit_queues_until = clock.monotonic() + SHORT_QUEUES_S
-        elif not len(self._dispatcher.hold):
+        elif not len(self._dispatcher.waiting):
             self._limit_queues_until = 0.0
         if clock.monotonic() < self._limit_queues_until:
             by_group = self._dispatcher.journal.by_group()
             for group, load in loads.items():
-                self._reservations.limit_queue(load.lifecycle, sum(entry.started for entry in by_group[group]))
+                started = [entry for entry in by_group[group] if entry.started]
+                self._reservations.limit_queue(load.lifecycle, len(started))
+
+    def _highest_priority_due(self, waiting: list[Queued]) -> float:
+        """The priority of the first request that has waited for a while, and that several groups could run."""
+        if not self._groups.queue_rules.priority_sign or len(self._groups.router.groups) < 2:
+            return -math.inf
+        due_since = clock.monotonic() - MIN_WAIT_S
+        for queued in waiting:
+            request = queued.request
+            is_due = (request.waits_since or 0.0) <= due_since  # the client's wait counts, which a move does not end
+            if is_due and self._may_leave(queued) and len(self._dispatcher.eligibility.candidates(request)) > 1:
+                return request.priority
+        return -math.inf
 
     # ---- moves ---------------------------------------------------------------------------------------------------
 
     def _move_some(self) -> bool:
         """Returns whether more requests may have to move."""
         queues = self._queues()
-        waiting = sorted([*self._held_back(), *(each for queue in queues.values() for each in queue)], key=_start_order)
+        waiting = sorted(chain(self._held_back(), *queues.values()), key=_start_order)
         self._reserve_for_streams()
         self._reserve_for_priority(waiting)
-        targets, budget = Targets(self._groups, self._dispatcher, queues), DISPATCH_TOKENS_PER_ITERATION
+        targets = Targets(self._groups, self._dispatcher, queues)
+        budget = DISPATCH_TOKENS_PER_ITERATION
         streams = Counter(each.load.lifecycle.group for each in waiting if each.load and _is_resuming(each))
-        for each in waiting:
-            request = each.request
-            has_choice = (
-                targets.open_to(request) or _is_resuming(each) or self._reservations.may_delay(request.priority)
-            )
-            if not (has_choice and self._may_leave(each)):
+        for queued in waiting:
+            request = queued.request
+            open_groups = targets.open_to(request)
+            has_choice = bool(open_groups) or _is_resuming(queued) or self._reservations.may_delay(request.priority)
+            if not has_choice or not self._may_leave(queued):
                 continue
             if budget <= 0:
-                # Held requests must not get there before the next portion.
-                for load in targets.open_to(request) if request.delivered_tokens else ():
-                    self._reservations.expect(load.lifecycle, request.priority)
+                if request.delivered_tokens:  # held requests must not get there before the next portion
+                    for load in open_groups:
+                        self._reservations.expect(load.lifecycle, request.priority)
                 return True
-            budget -= self._place(each, targets, streams)
+            budget -= self._place(queued, targets, streams)
         return False
 
     def _place(self, queued: Queued, targets: Targets, streams: Counter[int]) -> int:
         """Move a request, hold it back, or leave it. Returns the cost. ``streams``: how many wait on each group."""
-        dispatcher, request, source = self._dispatcher, queued.request, queued.load
+        request, source = queued.request, queued.load
         target = self._capacity_for(queued, targets)
         if source is not None and _is_resuming(queued):
-            if target is None and (target := self._shorter_queue_for(queued, source, streams)) is not None:
-                streams[target.lifecycle.group] += 1
-                targets.enqueue(target, request)
-            streams[source.lifecycle.group] -= target is not None
-        group = None if target is None else target.lifecycle.group
-        if group is None and (source is None or queued.is_retracted or not dispatcher.must_give_way(request, source)):
+            target = target or self._requeue_stream(queued, source, targets, streams)
+            if target is not None:
+                streams[source.lifecycle.group] -= 1
+        if target is not None:
+            self._move(queued, target.lifecycle.group)
+            return REQUEST_COST + request.entry.context_tokens
+        if source is None or queued.is_retracted or not self._dispatcher.waiting.must_give_way(request, source):
             return 0
+        self._move(queued, None)
+        return REQUEST_COST
+
+    def _requeue_stream(
+        self, queued: Queued, source: GroupLoad, targets: Targets, streams: Counter[int]
+    ) -> GroupLoad | None:
+        """Count a stream that no group can run now in a shorter queue, if there is one. Returns that queue's group."""
+        target = self._shorter_queue_for(queued, source, streams)
+        if target is not None:
+            streams[target.lifecycle.group] += 1
+            targets.enqueue(target, queued.request)
+        return target
+
+    def _move(self, queued: Queued, group: int | None) -> None:
+        """``group``: None to hold the request in the frontend."""
+        request, source = queued.request, queued.load
         if source is None:
-            dispatcher.dispatch_held(request, group)
-        else:
-            if queued.is_retracted:
-                request.queue_moves, request.left_queues = 0, {}
-            request.queue_moves += group is not None
-            request.left_queues[source.lifecycle] = source.ended_requests, _tries(request, source) + 1
-            dispatcher.relocate(request, queued.cause, group)
-            source.lifecycle.queued_requests = max(0, source.lifecycle.queued_requests - 1)
-        return REQUEST_COST + (0 if group is None else request.entry.context_tokens)
+            self._dispatcher.dispatch_held(request, group)
+            return
+        if queued.is_retracted:
+            request.queue_moves = 0
+            request.left_queues = {}
+        if group is not None:
+            request.queue_moves += 1
+        request.left_queues[source.lifecycle] = source.ended_requests, _tries(request, source) + 1
+        self._dispatcher.relocate(request, queued.cause, group)
+        source.lifecycle.queued_requests = max(0, source.lifecycle.queued_requests - 1)
 
     def _capacity_for(self, queued: Queued, targets: Targets) -> GroupLoad | None:
         """The group that should run a request from now on. One that will move shortly may reserve it."""
-        request, is_stream = queued.request, bool(queued.request.delivered_tokens)
+        request = queued.request
+        is_stream = bool(request.delivered_tokens)
         is_early = queued.load is not None and not is_stream and queued.waited_s < MIN_WAIT_S
         goes_first = self._reservations.orders_priorities and not self._reservations.is_outranked(request.priority)
-        if (is_early and not goes_first) or not (loads := targets.open_to(request)):
+        if is_early and not goes_first:
+            return None
+        loads = targets.open_to(request)
+        if not loads:
             return None
         able = self._able_to_run(queued, loads)
         tried = {load.lifecycle.group for load in able if _tries(request, load)}
         demand = self._dispatcher.demand(request, queued.cause)._replace(tried_groups=tried)
         ranking = self._groups.router.ranking(demand, able)
-        if (target := next((load for load in ranking if targets.would_start(load, request)), None)) is None:
+        target = next((load for load in ranking if targets.would_start(load, request)), None)
+        if target is None:
             return None
-        if queued.waited_s >= (due_s := _due_s(queued, demand, target)):
+        due_s = _due_s(queued, demand, target)
+        if queued.waited_s >= due_s:
             targets.add(target, request)
             return target
         if goes_first and queued.waited_s + MIN_WAIT_S >= due_s:
@@ -352,28 +396,30 @@ class Rebalancer:
         # What kept a request waiting may be a limit that no report shows. It holds until a request ends there.
         untried = [load for load in loads if queued.is_retracted or _tries(request, load) < MAX_TRIES]
         if queued.load is None:
-            candidates = self._dispatcher.candidates_in_role(request.entry)
+            candidates = self._dispatcher.eligibility.candidates_in_role(request)
             able = [load for load in untried if load.lifecycle.group in candidates]
         else:
-            able = self._dispatcher.able_to_take(request, untried)
+            able = self._dispatcher.eligibility.able_to_take(request, untried)
         is_stream = bool(request.delivered_tokens)
         return [load for load in able if is_stream or not self._reservations.is_reserved(load, request.priority)]
 
     def _shorter_queue_for(self, queued: Queued, source: GroupLoad, streams: Counter[int]) -> GroupLoad | None:
         """A group at which fewer ``streams`` wait, and which would give its next place to an unstarted request."""
-        request, here = queued.request, streams[source.lifecycle.group]
+        request = queued.request
+        here = streams[source.lifecycle.group]
         backoff = _backoff(request.queue_moves)
         if queued.waited_s < backoff * (MIN_WAIT_S if here > 1 else STUCK_WAIT_S):
             return None
         full = [load for load in self._groups.router.groups.values() if load.is_full and not load.lifecycle.is_slow]
-        able = self._dispatcher.able_to_take(request, full)
+        able = self._dispatcher.eligibility.able_to_take(request, full)
         there = min((streams[load.lifecycle.group] for load in able), default=here)
-        if there and there + 1 >= here:
+        evens_out = there + 1 < here
+        if there and not evens_out:
             return None
         demand = self._dispatcher.demand(request, queued.cause)
         shortest = (load for load in able if streams[load.lifecycle.group] == there)
         target = next(self._groups.router.ranking(demand, shortest))
-        wait_s = backoff * (MIN_WAIT_S if there + 1 < here else STUCK_WAIT_S)
+        wait_s = backoff * (MIN_WAIT_S if evens_out else STUCK_WAIT_S)
         return target if queued.waited_s >= wait_s + _lost_prefill_s(request, demand, target) else None
 
 
@@ -391,7 +437,7 @@ def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> 
     # The count lacks the latest arrivals, which must not hide a request that has evidently waited for longer.
     passed_over = load.lifecycle.passed_over
     queue.sort(key=lambda each: (each.attempt.wire_rid in passed_over, each.found_group_full, -each.priority))
-    our_share = -(-waiting * load.requests // (load.all_requests or 1))
+    our_share = math.ceil(waiting * load.requests / max(1, load.all_requests))
     return queue[max(0, len(queue) - our_share) :]
 
 
@@ -447,7 +493,9 @@ def _due_s(queued: Queued, demand: Demand, target: GroupLoad) -> float:
     if request.delivered_tokens and queued.lacks_place:
         return MIN_WAIT_S if moves else min(prefill_s, MIN_WAIT_S)
     # One move in vain may be due to an old report, so the next one comes sooner.
-    return MIN_WAIT_S * (_backoff(moves - 1) / 2 if moves and not queued.lacks_place else 1) + prefill_s
+    has_moved_in_vain = moves > 0 and not queued.lacks_place
+    backoff = _backoff(moves - 1) / 2 if has_moved_in_vain else 1
+    return MIN_WAIT_S * backoff + prefill_s
 
 
 def _lost_prefill_s(request: InFlight, demand: Demand, target: GroupLoad) -> float:

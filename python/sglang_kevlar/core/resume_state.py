@@ -6,7 +6,7 @@ from array import array
 
 import msgspec
 
-#: the suffix of a wire id if another group had accepted the request before
+#: the suffix of a wire id if another group had accepted the request before, or the frontend has held it
 MIGRATED_SUFFIX = "+;"
 #: ``err_type`` with which a group reports that a request crashes the scheduler (`worker.poison_bisect`)
 POISON_ERR_TYPE = "culprit"

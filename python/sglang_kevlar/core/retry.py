@@ -109,19 +109,21 @@ class Retries:
 
     def other_groups(self, request: InFlight, group: int) -> list[int]:
         """The groups but ``group`` that could serve the request, the best first."""
-        others = (load for other, load in self.dispatcher.candidates(request.entry).items() if other != group)
+        others = (load for other, load in self.dispatcher.eligibility.candidates(request).items() if other != group)
         return [load.lifecycle.group for load in self.dispatcher.ranking(request, Cause.RETRY, others)]
 
     def _situation(self, request: InFlight, group: int, fault: Fault) -> Situation:
         dispatcher, entry = self.dispatcher, request.entry
-        may_migrate = not request.is_probe and dispatcher.may_migrate(request)
+        may_migrate = not request.is_probe and dispatcher.eligibility.may_migrate(request)
         why_final = entry.non_resumable_reason if entry.has_begun or entry.delivered else None
         has_run = entry.redirects > entry.uncounted_migrations or entry.resends or request.delivered_tokens
         others = self.other_groups(request, group) if may_migrate else []
         if fault.kind is FaultKind.QUEUE_FULL and not request.delivered_tokens:
             loads = self.groups.router.groups
             others = [
-                other for other in others if dispatcher.reservations.spares_streams(loads[other], request.priority)
+                other
+                for other in others
+                if dispatcher.waiting.reservations.spares_streams(loads[other], request.priority)
             ]
         return Situation(
             group,
@@ -129,8 +131,8 @@ class Retries:
             request.delivered_tokens,
             0 if request.is_probe else dispatcher.journal.attempts_left(entry),
             why_final,
-            # A new request gets the worker's own refusal.
-            waits_for_capacity=bool(has_run or entry.moves or fault.is_outage),
+            # A new request gets the worker's own refusal, unless it has waited here.
+            waits_for_capacity=bool(has_run or entry.moves or entry.was_held or fault.is_outage),
             was_running=may_migrate and entry.had_token and not entry.is_progress_presumed,
         )
 

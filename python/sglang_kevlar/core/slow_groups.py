@@ -190,7 +190,9 @@ class SlowGroups:
 
     def _migrate_streams(self, source: GroupLoad, loads: list[GroupLoad], limit: int) -> None:
         dispatcher = self.dispatcher
-        streams = [request for request in self._streams_on(source.lifecycle) if dispatcher.migrates_safely(request)]
+        streams = [
+            request for request in self._streams_on(source.lifecycle) if dispatcher.eligibility.migrates_safely(request)
+        ]
         has_carriers = any(request.may_carry_slowness for request in streams)
         # A group whose last sample was slow gets no more streams, although it is not marked as slow yet.
         slow_from = self._speeds[source.lifecycle].latest / SLOW_FACTOR
@@ -199,7 +201,7 @@ class SlowGroups:
         ]
         for request in _leavers(streams):
             free = [load for load in fast if not load.is_full]
-            if not free or not limit or len(dispatcher.hold):
+            if not free or not limit or len(dispatcher.waiting):
                 return
             able = [load for load in free if _has_capacity(load, source, request.entry.reserved_tokens)]
             if (load := dispatcher.target_for(request, Cause.RELIEF, able)) is not None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from sglang_kevlar.core.blame import Judge, Standing
 from sglang_kevlar.core.in_flight import InFlight
+
+logger = logging.getLogger(__name__)
 
 #: how long a request with `Standing.PACED` waits at most; after one failure the cause is mostly something else
 MAX_PACED_WAIT_S = 1.0
@@ -29,6 +32,8 @@ class TrialLock:
 @dataclass
 class _Trial:
     request: InFlight
+    #: whether its group takes no other request meanwhile
+    is_isolated: bool
     #: how many tokens the request had at ``progressed_at``; None until it has started
     tokens: int | None = None
     progressed_at: float = math.inf
@@ -54,12 +59,20 @@ class SuspectTrials:
     def __contains__(self, rid: str) -> bool:
         return rid in self._held
 
+    @property
+    def isolated_group(self) -> int | None:
+        """The group on which a suspect is being tried alone."""
+        if self._trial is None or not self._trial.is_isolated:
+            return None
+        attempt = self._trial.request.entry.attempt
+        return None if attempt is None else attempt.group
+
     def standing(self, rid: str) -> Standing:
         """That of a held request."""
         return self._held[rid][1] if rid in self._held else Standing.FREE
 
     def hold(self, request: InFlight) -> None:
-        """The request was taken off its group, and is about to be held."""
+        """The request is about to be held, or is held and has inherited strikes."""
         request.tried_until = -math.inf
         if self._trial is not None and self._trial.request is request:
             self._trial = None
@@ -93,8 +106,7 @@ class SuspectTrials:
                 return True
             paced = None if self._paced is None else self._paced.entry
             return (paced is None or paced.attempt is None or paced.had_token) and streams_have_resumed()
-        if standing is Standing.NEEDS_TRIAL:
-            self.poll(now)
+        if standing.is_tried:
             return self._trial is None and self.lock.acquire()
         return standing is Standing.FREE
 
@@ -103,24 +115,30 @@ class SuspectTrials:
         standing = self.standing(request.entry.rid)
         if standing is Standing.PACED:
             self._paced = request
-        elif standing is Standing.NEEDS_TRIAL:
-            self._trial, request.tried_until = _Trial(request), math.inf
+        elif standing.is_tried:
+            self._trial = _Trial(request, is_isolated=standing is Standing.NEEDS_ISOLATION)
+            request.tried_until = math.inf
+            how = "alone on its worker group" if self._trial.is_isolated else "while no other suspect runs"
+            logger.info("Request %r is suspected of failures, and is tried %s.", request.entry.rid, how)
 
     def poll(self, now: float) -> None:
         """End the trial if its request has ended, is cleared, or has been silent for too long."""
         if self._paced is not None and self._paced.entry.attempt is None:
             self._paced = None
         if (trial := self._trial) is not None and self._is_over(trial, now):
-            self._trial, trial.request.tried_until = None, now
+            self._trial = None
+            trial.request.tried_until = now
+            self._judge.on_trial_over(trial.request)
         if self._trial is None:
             self.lock.release()
 
     def _is_over(self, trial: _Trial, now: float) -> bool:
         request, entry = trial.request, trial.request.entry
-        if entry.attempt is None or self._judge.standing(request) is not Standing.NEEDS_TRIAL:
+        if entry.attempt is None or not self._judge.standing(request).is_tried:
             return True
         if entry.started and trial.tokens != request.delivered_tokens:
-            trial.tokens, trial.progressed_at = request.delivered_tokens, now
+            trial.tokens = request.delivered_tokens
+            trial.progressed_at = now
         # A request that shows no output has no client to wait for.
         grace_s = 0.0 if entry.is_progress_presumed else MAX_SILENT_TRIAL_S
         return now - trial.progressed_at > grace_s + 2 * self._judge.longest_run_s(request)

@@ -18,7 +18,7 @@ def format_groups(status: Json) -> str:
     engine = f"on SGLang {_cell(status['upstream'])}" if status.get("upstream") else "without SGLang"
     lines = [
         f"SGLang-Kevlar {_cell(status.get('version'))} {engine}, up "
-        f"{_seconds(status.get('uptime_s'))}, {_cell(status.get('held', 0))} requests waiting",
+        f"{_seconds(status.get('uptime_s'))}, {_waiting(status)}",
         "",
         _table(head, rows),
     ]
@@ -35,12 +35,23 @@ def format_groups(status: Json) -> str:
         for group in status["groups"]
         if group.get("cause")
     ]
+    lines += map(_batch_limit, status.get("batch_limits", []))
     if off := [row for row in status.get("features", []) if row["state"] != "on"]:
         lines += ["", format_features(off)]
     if quarantined := [device for device in status.get("devices", []) if device["state"] == "quarantined"]:
         lines += ["", _devices(quarantined)]
     lines += [_layout(layout) for layout in status.get("layouts", []) if layout["displaced"] or layout["reason"]]
     return "\n".join(lines)
+
+
+def _waiting(status: Json) -> str:
+    reasons = ", ".join(f"{_cell(reason)}: {_cell(count)}" for reason, count in status.get("waiting", {}).items())
+    return f"{_cell(status.get('held', 0))} requests waiting" + (f" ({reasons})" if reasons else "")
+
+
+def _batch_limit(limit: Json) -> str:
+    until = "until `ctl disable batch-limit`" if limit["permanent"] else "for now"
+    return f"group {_cell(limit['group'])} runs smaller batches {until}, as with {_cell(limit['flags'], 200)}"
 
 
 def _commits_and_replaced_weights(status: Json) -> list[str]:

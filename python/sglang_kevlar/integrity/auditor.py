@@ -163,7 +163,7 @@ class Auditor:
     def _is_spare(self, schedule: _Schedule) -> bool:
         """Whether a probe would overtake no client's request, in the frontend or in the group's queue."""
         load = schedule.channel.load()
-        return not len(self._failover.dispatcher.hold) and (load is None or not load.num_waiting_reqs)
+        return not len(self._failover.dispatcher.waiting) and (load is None or not load.num_waiting_reqs)
 
     def _fits(self, group: int, context: Context) -> bool:
         """Whether the group can recompute a context without retracting a client's request."""

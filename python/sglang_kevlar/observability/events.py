@@ -11,7 +11,7 @@ import logging
 import statistics
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -30,6 +30,9 @@ STALLS_KEPT = 4096
 RID_CHARS = 128
 #: how many ids one line lists
 REFUSED_LISTED = 1000
+#: A reason for which requests wait is logged once it has lasted this long, and again at this interval.
+WAIT_LOGGED_AFTER_S = 1.0
+WAIT_LOG_INTERVAL_S = 60.0
 
 
 @dataclass
@@ -123,6 +126,9 @@ class FailoverEvents:
         #: for each pending request, the group and epoch to which it was sent
         self._sent_to: dict[str, tuple[int, int]] = {}
         self._held_since: dict[str, float] = {}
+        #: by `WaitReason`: how many requests wait, and when that is logged next
+        self._waiting: Mapping[str, int] = {}
+        self._wait_log_due: dict[str, float] = {}
 
     def failover(self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str]) -> None:
         """A group was lost with the requests ``rids``. ``kind`` is one of a few words, and a label in the metrics."""
@@ -226,6 +232,18 @@ class FailoverEvents:
         record = self._record(rid)
         if record is not None:
             record.held += 1
+
+    def waiting(self, reasons: Mapping[str, int]) -> None:
+        """How many requests wait in the frontend now, by `WaitReason`. Call this at each poll."""
+        if reasons != self._waiting:
+            self._waiting = reasons
+            self._metrics.waiting(reasons)
+        now = clock.monotonic()
+        self._wait_log_due = {reason: self._wait_log_due.get(reason, now + WAIT_LOGGED_AFTER_S) for reason in reasons}
+        for reason, due_at in self._wait_log_due.items():
+            if now >= due_at:
+                self._wait_log_due[reason] = now + WAIT_LOG_INTERVAL_S
+                log_event(logging.INFO, event="waiting", reason=reason, requests=reasons[reason])
 
     def dispatched(self, rid: str) -> None:
         """A new request goes to a group. For a request that lost its group, `redirected` is called."""

@@ -15,7 +15,7 @@ import contextlib
 import os
 import re
 import socket
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import product
 from types import SimpleNamespace
@@ -24,10 +24,12 @@ from typing import Any, Literal, get_args
 from sglang_kevlar.core.failure import FailureKind
 from sglang_kevlar.core.group_messages import GroupFormed, LossKind
 from sglang_kevlar.core.interfaces import DiscardOutcome
+from sglang_kevlar.core.waiting import WaitReason
 
 #: Gauges that are 1 for each set of labels to which a condition applies: their help text and their labels.
 CONDITIONS = {
     "feature_off": ("An optional feature is off in a worker group.", ("group", "feature", "cause")),
+    "batch_limit": ("A worker group runs smaller batches after crashes, as with these flags.", ("group", "flags")),
     "device_quarantined": ("A GPU is out of service (quarantined).", ("host", "device", "uuid")),
     "group_displaced": ("A worker group runs on other or fewer GPUs than it was configured with.", ("name", "layout")),
 }
@@ -140,6 +142,9 @@ class NoMetrics:
     def held(self, requests: int) -> None:
         """So many requests are held now."""
 
+    def waiting(self, reasons: Mapping[str, int]) -> None:
+        """So many requests wait in this frontend now, by `WaitReason`."""
+
     def frontend_queue(self, model: str, requests: int, frontend: int = 0) -> None:
         """Show held requests in SGLang's queue gauge. ``frontend``: the index among those that share a port."""
 
@@ -226,6 +231,7 @@ class PrometheusMetrics(NoMetrics):
             "router_requests_total", "Responses of a router, by mode and the reason for relay mode.", ("mode", "why")
         )
         self._held = gauge("held_requests", "Requests that wait for a worker group.", mode="livesum")
+        self._waiting = gauge("waiting_requests", "Requests that wait in the frontend.", ("reason",), "livesum")
         # A frontend that starts does not know the groups yet, and says 0.
         self._ready = gauge("group_ready", "1 while the worker group serves.", ("group",), "livemax")
         epoch = "Epoch of the worker group: a number that increases at each of its starts."
@@ -271,6 +277,7 @@ class PrometheusMetrics(NoMetrics):
         #: the groups of which something is shown; None: all
         self._shown: set[int] | None = None
         self.held(0)
+        self.waiting({})
         for kind in get_args(FailureKind):
             self._refused.labels(kind)
         for result in get_args(DiscardOutcome):
@@ -363,6 +370,10 @@ class PrometheusMetrics(NoMetrics):
 
     def held(self, requests: int) -> None:
         self._held.set(requests)
+
+    def waiting(self, reasons: Mapping[str, int]) -> None:
+        for reason in WaitReason:
+            self._waiting.labels(reason.value).set(reasons.get(reason, 0))
 
     def frontend_queue(self, model: str, requests: int, frontend: int = 0) -> None:
         if self._queue_gauge is not None:  # a router's workers may serve another model by now

@@ -1,6 +1,7 @@
 """Keeps a worker group's feature switches in the run directory, where its later epochs find them.
 
-Each feature has its own file, so that ranks and supervisor need no lock. Beside them, a rank notes an error of its GPU.
+Each feature has its own file, so that ranks and supervisor need no lock. Beside them, a rank notes an error of its GPU,
+and the supervisor how an epoch has ended.
 """
 
 from __future__ import annotations
@@ -13,11 +14,13 @@ import msgspec
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.causes import Diagnosis
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import FailureFacts, Verdict
 from sglang_kevlar.core.feature_switches import Switch
 
 #: holds the last epoch that an error of a GPU has ended
 _DEVICE_ERROR = "device-error"
+#: holds the last epoch that has ended, with its `FailureFacts`
+_FACTS = "failure-facts"
 
 
 class SwitchFiles:
@@ -33,11 +36,25 @@ class SwitchFiles:
         return found
 
     def write(self, feature: str, switch: Switch) -> None:
-        with contextlib.suppress(OSError):  # the disk is full; the switch then lasts for this epoch
+        self._replace(f"{feature}.json", switch)
+
+    def save_facts(self, epoch: int, facts: FailureFacts) -> None:
+        self._replace(_FACTS, (epoch, facts))
+
+    def read_facts(self, epoch: int) -> FailureFacts | None:
+        """None if the supervisor has not seen the end of this epoch."""
+        try:
+            saved, facts = msgspec.json.decode((self._directory / _FACTS).read_bytes(), type=tuple[int, FailureFacts])
+        except OSError:
+            return None
+        return facts if saved == epoch else None
+
+    def _replace(self, name: str, content: object) -> None:
+        with contextlib.suppress(OSError):  # the disk is full; a switch then lasts for this epoch
             self._directory.mkdir(exist_ok=True)
-            draft = self._directory / f"{feature}.{os.getpid()}"
-            draft.write_bytes(msgspec.json.encode(switch))
-            draft.replace(draft.with_suffix(".json"))
+            draft = self._directory / f"{name}.{os.getpid()}"
+            draft.write_bytes(msgspec.json.encode(content))
+            draft.replace(self._directory / name)
 
     def blame_unfinished_check(self, epoch: int, cause: str) -> None:
         """An epoch has failed by itself. A rank that hangs or gets a fatal signal cannot blame a feature."""

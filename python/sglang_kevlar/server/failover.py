@@ -54,7 +54,7 @@ class SglangFailover(Failover[SglangRequest]):
         self.attribution_line: AttributionLine | None = None
         self.sessions = ClientSessions(self.groups)
         self.outputs = OutputProcessor(clients, self.dispatcher, self.retries, self.groups, events, self.hooks)
-        self.hooks += [self.sessions, self.outputs.stalls, StartHooks(plan, self.dispatcher.hold)]
+        self.hooks += [self.sessions, self.outputs.stalls, StartHooks(plan, self.dispatcher.waiting.queue)]
         self.hooks += (make(self) for make in hooks)  # one by one, so that a hook can find earlier ones
 
     def hook(self, kind: type[HookT]) -> HookT:
@@ -86,6 +86,8 @@ class SglangFailover(Failover[SglangRequest]):
         if request.preferred_group is None:
             key = message.routing_key if generates else None
             request.preferred_group = self.groups.router.of_key(key or routing_key.get())
+        if outcome is not None and outcome.was_held:
+            self.journal.mark_held(entry)
         self.accept(request, pinned_group)
         if outcome is not None and request.waits_since is not None:
             request.waits_since -= outcome.media_waited_s

@@ -12,6 +12,8 @@ from fastapi.responses import JSONResponse, Response
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.batch_limits import CLEAN_S
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRules
 from sglang_kevlar.core.feature_switches import KV_REUSE, SWITCHABLE, Switch, SwitchBoard
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import HAD_CRASHED, SWITCHES
@@ -77,12 +79,15 @@ class SwitchesPlugin(ServerPlugin):
             for feature, each in switches.items()
             if each.is_off or (each.state == "on" and feature in SWITCHABLE)
         ]
-        return {"features": rows}
+        return {"features": rows, "batch_limits": self._hooks.batch_limits()}
 
     def update_metrics(self) -> None:
-        off = [row for row in self.status()["features"] if row["state"] != "on" and self._paths.frontend == 0]
-        labels = {(str(row["group"]), row["feature"], row["cause"]) for row in off}
-        self._frontend.metrics.conditions("feature_off", labels)
+        if self._paths.frontend != 0:
+            return
+        status, metrics = self.status(), self._frontend.metrics
+        off = [row for row in status["features"] if row["state"] != "on"]
+        metrics.conditions("feature_off", {(str(row["group"]), row["feature"], row["cause"]) for row in off})
+        metrics.conditions("batch_limit", {(str(row["group"]), row["flags"]) for row in status["batch_limits"]})
 
 
 class _Hooks(RequestHooks):
@@ -97,6 +102,9 @@ class _Hooks(RequestHooks):
         #: by group: the features that the log has reported as off
         self._logged: dict[int, frozenset[str]] = {}
         self._poll_at = 0.0
+        self._limits = frontend.failover.dispatcher.judge.limits
+        #: by group: those of its last epoch, also while it is down
+        self._batch_rules: dict[int, BatchRules] = {}
 
     def channels(self) -> list[Channel]:
         return [channel for group, channel in self._failover.groups.channels.items() if group in self._epochs]
@@ -110,6 +118,11 @@ class _Hooks(RequestHooks):
         except msgspec.ValidationError:  # an external worker, or a group of another version
             return
         self._epochs[ready.group] = ready.lifecycle, clock.monotonic()
+        if ready.lifecycle.batch_rules is not None:
+            self._batch_rules[ready.group] = ready.lifecycle.batch_rules
+        kept = switches.get(BATCH_LIMIT)
+        if kept is not None and kept.limit and ready.group not in self._board.switches:
+            self._limits.adopt(ready.lifecycle, kept.limit, kept.is_permanent)
         self._board.on_ready(ready.group, switches, bool(ready.init_info.get(HAD_CRASHED)))
         self._follow(ready.lifecycle)
 
@@ -125,8 +138,13 @@ class _Hooks(RequestHooks):
         self.send_all_orders()  # ahead of the requests that migrate
 
     def on_dispatch(self, request: InFlight, message: Any) -> None:
-        if request.entry.delivered and (attempt := request.entry.attempt) and attempt.group in self._epochs:
+        attempt = request.entry.attempt
+        if attempt is None or attempt.group not in self._epochs:
+            return
+        if request.entry.delivered:
             self._mark_approximate(request.entry, self._epochs[attempt.group][0], _FOR_EXACTNESS)
+        if request.entry.strikes and attempt.group in self._limits.by_group:
+            self.send_orders(self._failover.groups.channels[attempt.group])  # ahead of the request
 
     async def poll(self) -> None:
         if clock.monotonic() < self._poll_at:
@@ -135,6 +153,8 @@ class _Hooks(RequestHooks):
         for group in self._board.switches.keys() - {*self._failover.worker_groups.ids(), *self._epochs}:
             self._board.forget(group)
             self._logged.pop(group, None)
+            self._batch_rules.pop(group, None)
+            self._limits.forget(group)
         for channel in self.channels():
             group, name = channel.group, channel.place.name
             if self._paths.frontend and not channel.remote:  # the first frontend gives the orders
@@ -145,6 +165,8 @@ class _Hooks(RequestHooks):
         self.send_all_orders()
 
     def send_all_orders(self) -> None:
+        for group in self._board.switches.keys() - self._epochs.keys():
+            self._order_limit(group)  # so that the status has the limit while the group restarts
         for channel in self.channels():
             if channel.lifecycle.is_up_to_date:
                 self.send_orders(channel)
@@ -152,10 +174,44 @@ class _Hooks(RequestHooks):
     def send_orders(self, channel: Channel) -> None:
         if channel.group not in self._epochs or channel.closed:
             return
+        if self.may_order(channel):
+            self._order_limit(channel.group)
         if (orders := self._board.take_orders(channel.group)) and self.may_order(channel):
             self._failover.groups.send(channel, SwitchFeaturesReq(switches=orders))
         if self._follow(channel.lifecycle):
             self._failover.groups.notify_hooks()
+
+    def batch_limits(self) -> list[dict[str, Any]]:
+        """``batch_limits`` of /kevlar/status."""
+        rows = []
+        for group, rules in sorted(self._batch_rules.items()):
+            switch = self._board.switches[group].get(BATCH_LIMIT)
+            if switch is not None and switch.limit:
+                sizes = {name: size or None for name, size in msgspec.structs.asdict(switch.limit).items()}
+                flags = rules.flags_for(switch.limit)
+                rows.append({"group": group, **sizes, "flags": flags, "permanent": switch.is_permanent})
+        return rows
+
+    def _order_limit(self, group: int) -> None:
+        """Let the group's switch follow the limit that `core.batch_limits` has decided."""
+        switch, rules = self._board.switches[group].get(BATCH_LIMIT), self._batch_rules.get(group)
+        if switch is None or switch.is_off or rules is None:
+            self._limits.forget(group)
+            return
+        limit = self._limits.by_group.get(group)
+        if limit is None:
+            if switch.limit:
+                self._board.order(group, BATCH_LIMIT, Switch("on"))
+            return
+        if (limit.size, limit.is_permanent) == (switch.limit, switch.is_permanent):
+            return
+        until = f"`ctl disable {BATCH_LIMIT}`" if limit.is_permanent else f"{CLEAN_S / 60:g} minutes without a crash"
+        reason = f"at most {limit.size}, until {until}; to keep that, start with {rules.flags_for(limit.size)}"
+        self._board.order(
+            group, BATCH_LIMIT, Switch("on", "", reason, limit=limit.size, is_permanent=limit.is_permanent)
+        )
+        if self._paths.frontend == 0:
+            logger.warning("Load may have caused crashes, so worker group %d runs %s.", group, reason)
 
     def _follow(self, lifecycle: GroupLifecycle) -> bool:
         """Note and log what is off. Returns whether that has changed."""

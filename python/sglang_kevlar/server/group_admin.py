@@ -40,7 +40,8 @@ class GroupAdmin:
             "version": __version__,
             "upstream": None,
             "uptime_s": round(clock.monotonic() - self._started_at, 3),
-            "held": len(failover.dispatcher.hold) + len(failover.slots.queue),
+            "held": len(failover.dispatcher.waiting) + len(failover.slots.queue),
+            "waiting": failover.wait_reasons(),
             "groups": groups,
             "full_disks": [],
             "commits": {},
@@ -59,6 +60,7 @@ class GroupAdmin:
             "devices": [],
             "layouts": [],
             "features": [],
+            "batch_limits": [],
         }
 
     def drain(self, group: int, grace: float | None, owner: DrainOwner = "operator") -> None:

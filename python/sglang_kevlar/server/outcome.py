@@ -81,6 +81,8 @@ class RequestOutcome:
     media_turn: int | None = None
     #: how long it has waited there, which counts for SGLang's waiting timeout
     media_waited_s: float = 0.0
+    #: whether it has waited there while no group served (`Entry.was_held`)
+    was_held: bool = False
     #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
     kept: StreamProgress | None = None
     #: the fast path on which tokens bypass the endpoint, if the endpoint need not process them

@@ -249,7 +249,11 @@ class OutputProcessor:
 
     def _group_with_adapter(self, channel: Channel, request: SglangRequest, reason: Any) -> int | None:
         """If the request's group lacks its LoRA adapter: the next group to try. Each group is tried once."""
-        if not reason or reason.get("err_type") != MISSING_ADAPTER or not self._dispatcher.may_migrate(request):
+        if (
+            not reason
+            or reason.get("err_type") != MISSING_ADAPTER
+            or not self._dispatcher.eligibility.may_migrate(request)
+        ):
             return None
         tried = {lifecycle.group for lifecycle in request.refused_by}
         return next((group for group in self._retries.other_groups(request, channel.group) if group not in tried), None)

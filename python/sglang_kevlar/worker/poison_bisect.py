@@ -3,7 +3,8 @@
 After an exception the scheduler's state cannot be trusted, so the group restarts and its requests resume on other
 groups. If one of them is the cause, the next group would crash as well. So before the process exits, it replays the
 suspects and bisects them; their outputs are discarded. A request is the poison if it raises an exception again when it
-runs alone, and a harmless request passes afterwards.
+runs alone, and a harmless request passes afterwards. If memory has run out and every request passes in a smaller batch,
+the cause is the load.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from traceback import walk_tb
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -27,8 +29,13 @@ from sglang.srt.runtime_context import get_parallel
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
+from sglang_kevlar.core.causes import is_out_of_memory
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE, ResumeState
+from sglang_kevlar.runtime.bootstrap import describe
+from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.worker.batch_limiter import batch_rules
 from sglang_kevlar.worker.collectives import min_over_ranks
 from sglang_kevlar.worker.messages import as_resumed
 
@@ -53,21 +60,26 @@ _SEND_DELAY_S = 0.02
 
 def suspects_of(error: BaseException) -> list[Req]:
     """The requests that the scheduler was working on when it raised ``error``: one, or those of a batch."""
-    frames = []
-    trace = error.__traceback__
-    while trace is not None:
-        frames.append(trace.tb_frame)
-        trace = trace.tb_next
-    for frame in reversed(frames):
+    work = next(_work_at(error), None)
+    if work is None:
+        return []
+    return [work] if isinstance(work, Req) else list(work.reqs)
+
+
+def batch_at(error: BaseException) -> ScheduleBatch | None:
+    """The batch that the scheduler was working on when it raised ``error``."""
+    return next((work for work in _work_at(error) if isinstance(work, ScheduleBatch)), None)
+
+
+def _work_at(error: BaseException) -> Iterator[Req | ScheduleBatch]:
+    """The requests and batches in the traceback, the innermost first."""
+    for frame, _ in reversed([*walk_tb(error.__traceback__)]):
         # Arguments only: after a loop over requests, a local variable still holds the last request.
         code = frame.f_code
         for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]:
             value = frame.f_locals.get(name)
-            if isinstance(value, Req):
-                return [value]
-            if isinstance(value, ScheduleBatch):
-                return list(value.reqs)
-    return []
+            if isinstance(value, Req | ScheduleBatch):
+                yield value
 
 
 class TrialOverError(Exception):
@@ -101,6 +113,13 @@ class Trial:
         return [_with_own_images(message) for message in messages]
 
 
+class _Finding(NamedTuple):
+    #: the message of the request that makes the scheduler raise, and that exception
+    poison: tuple[Any, Exception] | None = None
+    #: whether every suspect has run without an exception
+    have_all_passed: bool = False
+
+
 class PoisonBisect:
     """One search, after a scheduler's loop has raised an exception."""
 
@@ -118,8 +137,14 @@ class PoisonBisect:
         if not messages or not _all_ranks_raised():
             return None
         with outputs_discarded(self._scheduler):
+            finding = self._search(messages)
+            may_be_load = is_out_of_memory(describe(error)) and contract.holds(BATCH_LIMIT)
+            if may_be_load and self._fit_smaller_batches(finding):
+                if len(messages) == len(suspects):
+                    self._report_load()
+                return None
             # Some faults appear only in a batch with requests of another type, and some only without them.
-            found = self._search(messages) or self._search(messages, with_neighbor=True)
+            found = finding.poison or self._search(messages, with_neighbor=True).poison
         if found is None:
             return None
         message, raised = found
@@ -134,22 +159,42 @@ class PoisonBisect:
         time.sleep(_SEND_DELAY_S)
         return message
 
-    def _search(self, suspects: list[Any], with_neighbor: bool = False) -> tuple[Any, Exception] | None:
-        """The message of the request that makes the scheduler raise, and that exception."""
-        while True:
-            some = suspects[: (len(suspects) + 1) // 2]
+    def _search(self, suspects: list[Any], with_neighbor: bool = False) -> _Finding:
+        #: the batches that have yet to run, the next one last
+        untried = _halves(suspects)
+        while untried:
+            some = untried.pop()
             raised, passed = self._try([*some, harmless(some[0])] if with_neighbor else some)
-            if raised is None and not passed:
-                return None  # no time is left, or a rank is missing
-            if raised is None:
-                suspects = suspects[len(some) :]
-                if not suspects:
-                    return None
+            if passed and raised is None:
+                if untried:  # the cause is in the other half, if it is a request
+                    untried += _halves(untried.pop())
+            elif raised is None:
+                return _Finding()  # no time is left, or a rank is missing
             elif len(some) > 1:
-                suspects = some
+                untried += _halves(some)
             else:
                 # If a harmless request fails too, the scheduler itself is broken.
-                return (some[0], raised) if self._try([harmless(some[0])])[1] else None
+                _, is_healthy = self._try([harmless(some[0])])
+                return _Finding((some[0], raised) if is_healthy else None)
+        return _Finding(have_all_passed=True)
+
+    def _fit_smaller_batches(self, finding: _Finding) -> bool:
+        """Whether all requests pass in smaller batches. A prompt that is too much by itself is tried in chunks."""
+        if finding.poison is None:
+            return finding.have_all_passed
+        scheduler, record = self._scheduler, self._scheduler.batches.record
+        smaller = batch_rules(scheduler).smaller_than(record.running, record.ran_well)
+        if not smaller.prefill_tokens:
+            return False
+        scheduler.batch_limit = smaller
+        culprit, _ = finding.poison
+        raised, _ = self._try([culprit])
+        return raised is None  # a long prompt may not finish in time, and is then tried under the frontend's limit
+
+    def _report_load(self) -> None:
+        batches = self._scheduler.batches
+        logger.error("Memory ran out with %s, and its requests ran in smaller batches.", batches.record.running)
+        batches.on_too_large()
 
     def _try(self, messages: Sequence[Any]) -> tuple[Exception | None, bool]:
         """Run these requests and no other. Returns the exception that the scheduler raises, and whether all passed."""
@@ -166,6 +211,12 @@ class PoisonBisect:
         finally:
             scheduler.trial = None
         return (raised, trial.passed) if _all_ranks_raised() else (None, False)
+
+
+def _halves(messages: list[Any]) -> list[list[Any]]:
+    """The second half and then the first; one message stays one batch."""
+    middle = (len(messages) + 1) // 2
+    return [half for half in (messages[middle:], messages[:middle]) if half]
 
 
 @contextmanager

@@ -33,9 +33,11 @@ from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord, BatchSize
 from sglang_kevlar.core.causes import ErrorKind, kind_of_error
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.group_messages import (
+    BATCH_RULES,
     GPU_NAME,
     HARDWARE,
     KV_REUSE_TOKENS,
@@ -57,6 +59,7 @@ from sglang_kevlar.upstream.profiler_spans import record_only_while_profiling
 from sglang_kevlar.upstream.request_hooks import add_stop_hooks
 from sglang_kevlar.upstream.sampling_guard import check_parameters, has_kernels, mark_results, watch_for_markers
 from sglang_kevlar.worker import forced_decode, resume
+from sglang_kevlar.worker.batch_limiter import BatchRecorder, batch_rules, limited
 from sglang_kevlar.worker.blame import feature_of
 from sglang_kevlar.worker.channels import DpAttentionReceiver, RewritingReceiver
 from sglang_kevlar.worker.dp_attention import DpAttentionRouter
@@ -78,7 +81,7 @@ from sglang_kevlar.worker.messages import (
     resume_of,
 )
 from sglang_kevlar.worker.pass_times import PassTimes
-from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, for_replay, suspects_of
+from sglang_kevlar.worker.poison_bisect import PoisonBisect, Trial, batch_at, for_replay, suspects_of
 from sglang_kevlar.worker.pool_reserve import leave_reserve
 from sglang_kevlar.worker.probe_metrics import ProbeMetrics, without_probes
 from sglang_kevlar.worker.queue_reporter import REPORT_INTERVAL_S, QueueReporter
@@ -99,6 +102,8 @@ class _NoHeartbeat:
     def forward(self, tokens: int, usual_s: float = 0.0) -> None: ...
 
     def wait_for_device(self, is_waiting: bool) -> None: ...
+
+    def batches(self, record: BatchRecord | None) -> None: ...
 
     def control(self) -> None: ...
 
@@ -155,6 +160,8 @@ class KevlarScheduler(_Base):
     _queue_reporter: QueueReporter | None = None
     #: the requests that are out of the waiting queue while SGLang chooses a prefill batch; empty at all other times
     _outranked: Sequence[Req] = ()
+    #: None while batches have SGLang's sizes, as they have until the group is ready
+    batch_limit: BatchSize | None = None
 
     send_output_work: Any
     pp_outputs: Any
@@ -250,6 +257,7 @@ class KevlarScheduler(_Base):
         #: because a step may have to wait for the previous batch, and in a pipeline for all microbatches.
         self._running_batch_tokens: deque[int] = deque(maxlen=depth)
         self._pass_times = PassTimes()
+        self.batches = BatchRecorder(self.heartbeat.batches)
         self._reports_device_waits = self.device == "cuda" and self.server_args.nnodes == 1
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
@@ -283,6 +291,12 @@ class KevlarScheduler(_Base):
         self.set_features([each for each in self._connectors if each not in stopped], self._plugins)
         for connector in stopped:
             self._deferred = [*connector.switch_off(), *self._deferred]
+        if BATCH_LIMIT in switches:
+            self._follow_batch_limit()
+            self._retry_admission()
+
+    def _follow_batch_limit(self) -> None:
+        self.batch_limit = None if self._switches is None else self._switches.batch_limit or None
 
     def switch_off_unproven(self) -> None:
         """All ranks call this before they serve: after the self-check, or in its place."""
@@ -383,6 +397,8 @@ class KevlarScheduler(_Base):
             feature.add_init_info(info)
         if self._switches is not None:
             info[SWITCHES] = msgspec.to_builtins(self._switches.switches)
+            if not contract.moved(BATCH_LIMIT):
+                info[BATCH_RULES] = msgspec.to_builtins(batch_rules(self))
         return info
 
     def when_ready(self, init_info: dict[str, Any], report: Callable[[dict[str, Any]], None]) -> None:
@@ -394,6 +410,7 @@ class KevlarScheduler(_Base):
     def _become_ready(self, init_info: dict[str, Any]) -> None:
         if self.ipc_channels.send_to_tokenizer.socket is not None:
             self._queue_reporter = QueueReporter(get_parallel().attn_dp_rank)
+        self._follow_batch_limit()
         self._report_ready(init_info)
 
     # --- the loop
@@ -409,13 +426,15 @@ class KevlarScheduler(_Base):
         try:
             loop()
         except Exception as error:
+            kind = kind_of_error(describe(error))
+            self.batches.on_crash(batch_at(error), has_lost_peer=kind is ErrorKind.PEER_LOSS)
             for connector in self._connectors:
                 connector.on_crash()
             if self._self_check is not None:
                 # A kernel's error surfaces later, in the code that waits for it.
                 checked = self._self_check.feature
                 self._blame(checked if "kernel" in checked else feature_of(error) or checked, error, is_serving=False)
-            elif (kind := kind_of_error(describe(error))) is ErrorKind.DEVICE:
+            elif kind is ErrorKind.DEVICE:
                 self._blame(None, error, is_serving=True)
             elif kind is ErrorKind.MEMORY:  # its traceback says nothing, but a request may reproduce it
                 self._find_poison(error, loop)
@@ -718,7 +737,10 @@ class KevlarScheduler(_Base):
 
     def get_new_batch_prefill(self, *args: Any, **kwargs: Any) -> Any:
         try:
-            return _Base.get_new_batch_prefill(self, *args, **kwargs)
+            if self.batch_limit is None:
+                return _Base.get_new_batch_prefill(self, *args, **kwargs)
+            with limited(self, self.batch_limit):
+                return super().get_new_batch_prefill(*args, **kwargs)
         finally:
             if self._outranked:
                 scheduler_api.set_queue(self.waiting_queue, [*self.waiting_queue, *self._outranked])
@@ -759,6 +781,7 @@ class KevlarScheduler(_Base):
             if now >= reporter.due_at:
                 reporter.report(self, now)
             next_at = min(next_at, reporter.due_at)
+        self.batches.on_launch(batch, is_prefill)
         prefill = self._begin_prefill(batch) if is_prefill else None
         kind, tokens, context = self._describe_pass(batch, is_prefill)
         self._running_batch_tokens.append(tokens)
@@ -822,6 +845,8 @@ class KevlarScheduler(_Base):
         self._pass_times.on_result(clock.monotonic())
         if isinstance(result, GenerationBatchResult) and isinstance(result.next_token_ids, torch.Tensor):
             watch_for_markers(batch.reqs, result.next_token_ids.tolist())
+        if self.batches.awaits_result:
+            self.batches.on_result(batch)
         for hook in self._hooks.before_result:
             hook(batch, result)
         if self._probe_metrics is not None and self._probe_metrics.running:
@@ -863,6 +888,7 @@ class KevlarScheduler(_Base):
         self.is_quiet, self._steady_until = False, 0.0
         self._running_batch_tokens.clear()
         self._pass_times.on_idle()
+        self.batches.on_idle()
         self.heartbeat.idle()
 
 

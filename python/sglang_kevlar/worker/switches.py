@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
 from sglang_kevlar.core.feature_switches import SWITCHABLE, Switch
 from sglang_kevlar.runtime.bootstrap import Incarnation
 from sglang_kevlar.runtime.switch_files import SwitchFiles
@@ -36,6 +37,7 @@ class RankSwitches:
         everyones, restarts = zip(*gather_from_ranks((own, self._incarnation.afresh)), strict=True)
         found = [item for switches in everyones for item in switches.items()]
         self.switches = flagged | dict(sorted(found, key=lambda item: _PRECEDENCE.index(item[1].state)))
+        self.switches.setdefault(BATCH_LIMIT, Switch("on"))  # it needs no self-check
         for feature, switch in self.switches.items():
             # The self-check would delay the recovery from a crash, so it waits for a planned restart.
             if switch.state == "pending" and any(restarts):
@@ -43,6 +45,10 @@ class RankSwitches:
             if self.switches[feature] != own.get(feature) and not self._incarnation.ahead:
                 self._files.write(feature, self.switches[feature])
         self._apply()
+
+    @property
+    def batch_limit(self) -> BatchSize:
+        return self.switches[BATCH_LIMIT].limit if contract.holds(BATCH_LIMIT) else BatchSize()
 
     def is_unchecked(self, feature: str) -> bool:
         return contract.holds(feature) and (feature not in self.switches or self.switches[feature].state == "checking")

@@ -22,7 +22,15 @@ import numpy as np
 import torch
 
 from kevlar_testing import limited_hosts, stand_ins, warm
-from kevlar_testing.e2e import garbage, hybrid_drafts, ordered_faults, planted_faults, planted_models, step_calls
+from kevlar_testing.e2e import (
+    batch_faults,
+    garbage,
+    hybrid_drafts,
+    ordered_faults,
+    planted_faults,
+    planted_models,
+    step_calls,
+)
 from sglang_cpu import pacing
 from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core import prefill_time
@@ -43,12 +51,12 @@ from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 
 def killed_by_token_777() -> None:
-    """Each batch with a prompt that begins with this token kills its scheduler."""
+    """Each batch with a prompt that begins with this token kills its scheduler, as a fault in a kernel would."""
     run_batch = KevlarScheduler.run_batch
 
     def run_or_die(scheduler: KevlarScheduler, batch: Any, *args: Any, **kwargs: Any) -> Any:
         if any(req.origin_input_ids[0] == 777 for req in batch.reqs):
-            os.kill(os.getpid(), signal.SIGKILL)
+            os.kill(os.getpid(), signal.SIGSEGV)
         return run_batch(scheduler, batch, *args, **kwargs)
 
     KevlarScheduler.run_batch = run_or_die  # type: ignore[method-assign]
@@ -434,6 +442,7 @@ def no_memory_for_copies() -> None:
     PoolRows._read = read  # type: ignore[method-assign, assignment]
 
 
+with_batch_faults = batch_faults.install
 conda_in_gvisor = limited_hosts.conda_in_gvisor
 no_memfds = limited_hosts.no_memfds
 

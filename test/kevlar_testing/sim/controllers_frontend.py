@@ -50,7 +50,7 @@ class Controllers(AdminMixin):
         self.saved_drains = SavedDrains(paths, failover.worker_groups)
         self.saved_drains.restore()
         config = SimpleNamespace(model_config=SimpleNamespace(dtype="torch.float32"))
-        switches = SwitchesPlugin(paths)
+        self.switches = switches = SwitchesPlugin(paths)
         switches.attach(SimpleNamespace(failover=failover, manager=config))
         self.board, self._traffic = switches._board, Traffic(failover, False)
         failover.hooks += [self.saved_drains, self._traffic, ScriptedProbes(world)]

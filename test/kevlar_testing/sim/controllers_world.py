@@ -21,14 +21,15 @@ from kevlar_testing.event_loops import VirtualLoop
 from kevlar_testing.fakes.actor_world import World, play
 from kevlar_testing.fakes.frontend_fakes import FakeChannel
 from kevlar_testing.sim.controllers_frontend import Controllers
-from kevlar_testing.sim.controllers_replica import STEP_S, Poison, Replica
+from kevlar_testing.sim.controllers_replica import RULES, STEP_S, LoadFault, Poison, Replica
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
 from sglang_kevlar.core.causes import Diagnosis
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import FailureFacts, Verdict
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.feature_switches import Switch
-from sglang_kevlar.core.group_messages import HAD_CRASHED, HARDWARE, SWITCHES
+from sglang_kevlar.core.group_messages import BATCH_RULES, HAD_CRASHED, HARDWARE, SWITCHES
 from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership
 from sglang_kevlar.core.weights_name import AT_START
@@ -63,12 +64,21 @@ class ControllersWorld(World):
         #: whether `FEATURE` crashes each decode step, and whether its rank can tell
         self.has_faulty_feature = self.feature_is_named = False
         self._had_crashed: set[int] = set()
+        self.load_fault: LoadFault | None = None
+        self.load_crashes = 0
+        #: the largest batches that any replica has finished
+        self.ran_well = BatchSize()
+        #: --max-queued-requests of each replica
+        self.max_queued: int | None = None
+        #: returns how long a restart takes
+        self.restart_s: Callable[[], float] = lambda: self.random.choice([0.3, 2, 8])
         #: through how many more starts each group's weights are corrupt, and when each last gave a client a token
         self.corrupt_for, self.served_at = [0] * len(self.known), [0.0] * len(self.known)
 
     def _start_frontend(self, loop: VirtualLoop, args: KevlarArgs) -> None:
         super().__init__(loop, args)
         self.table = GroupMembership(args)
+        self.table.examine = self._examine
         self.known = [*self.table.groups.values()]
         self.actor.journal.weights = AT_START
         self.controllers = Controllers(self, self._run_dir.name)
@@ -91,6 +101,10 @@ class ControllersWorld(World):
         replica = self.replicas[channel.group] = Replica(self, channel)
         self.actor.spawn(replica.run())
 
+    async def prepare_group(self, channel: FakeChannel) -> str | None:
+        await self.controllers.switches.prepare_group(channel)
+        return await super().prepare_group(channel)
+
     def sent(self, channel: FakeChannel, message: Any) -> None:
         self.replicas[channel.group].receive(message)
 
@@ -99,7 +113,7 @@ class ControllersWorld(World):
             self.actor.on_event(event)
             if isinstance(event, GroupLost):
                 self.replicas[event.group].wake()
-                down_s = max(0.0, self.outages[event.group][1] - self.loop.now) + self.random.choice([0.3, 2, 8])
+                down_s = max(0.0, self.outages[event.group][1] - self.loop.now) + self.restart_s()
                 self.loop.call_later(down_s, self.start, event.group)
 
     def kill(self, group: int, epoch: int, cause: str, planned: bool = False) -> None:
@@ -111,13 +125,22 @@ class ControllersWorld(World):
 
     def _announce(self, group: int) -> None:
         info = {"max_total_num_tokens": 10**7, HARDWARE: "A10", HAD_CRASHED: group in self._had_crashed}
-        info[SWITCHES] = msgspec.to_builtins(self.switches[group])
+        info[SWITCHES] = msgspec.to_builtins({BATCH_LIMIT: Switch("on")} | self.switches[group])
+        if not self.is_external:
+            info[BATCH_RULES] = msgspec.to_builtins(RULES)
         self._had_crashed.discard(group)
         self.report(self.table.begins(self.known[group], info, self.loop.now))
 
-    def end(self, group: int, kind: Any, cause: str = "sim", since: float | None = None) -> None:
+    def end(self, group: int, kind: Any, cause: str = "sim", since: float | None = None, **facts: Any) -> None:
+        """``facts``: fields of `FailureFacts`."""
         known, now = self.known[group], self.loop.now
-        self.report(self.table.ends(known, known.epoch, Loss(kind, cause, now if since is None else since), now))
+        loss = Loss(kind, cause, now if since is None else since, facts=FailureFacts(**facts))
+        self.report(self.table.ends(known, known.epoch, loss, now))
+
+    def _examine(self, group: int, epoch: int, loss: Loss) -> FailureFacts:
+        replica = self.replicas.get(group)
+        is_current = replica is not None and replica.channel.epoch == epoch
+        return msgspec.structs.replace(loss.facts, batch=replica.record if is_current else None)
 
     def crash(self, group: int, diagnosis: Diagnosis | None = None) -> None:
         self._had_crashed.add(group)
@@ -184,11 +207,20 @@ class ControllersWorld(World):
         assert len(lost) <= may_lose, f"requests beside the fault are lost: {lost}"
         self.wanted.clear()
         self.batches.clear()
-        await self.until(lambda: all(known.lifecycle.serves for known in self.known), "all groups serve", 100)
+        await self.until(self.all_serve, "all groups serve", 100)
         await asyncio.sleep(1.5)
 
+    def all_serve(self) -> bool:
+        return all(known.lifecycle.serves for known in self.known)
+
     def check_features_are_on(self) -> None:
-        assert not any(self.switches), f"features are switched off: {self.switches}"
+        off = [feature for switches in self.switches for feature, switch in switches.items() if switch.is_off]
+        assert not off, f"features are switched off: {off}"
+
+    def limits(self) -> list[Switch]:
+        """The batch limits that the replicas keep."""
+        kept = (switches.get(BATCH_LIMIT) for switches in self.switches)
+        return [switch for switch in kept if switch is not None and switch.limit]
 
     def enable_features(self) -> None:
         """As `ctl enable all` and `ctl restart --all` do."""
@@ -198,6 +230,7 @@ class ControllersWorld(World):
         for group, switches in enumerate(self.switches):
             board.take_orders(group)
             switches.clear()
+            self.actor.dispatcher.judge.limits.forget(group)
             self.end(group, "operator")
 
 
@@ -212,7 +245,7 @@ async def bad_request(w: ControllersWorld, poison: Poison, bound: int, beside: i
     _, has_drained = await asyncio.gather(w.arrivals(arrivals), w.maybe_drain())
     if has_drained and poison.how == "hangs":
         # A drain may take it off a group whose hang is not noticed yet. Two groups then seem to fail for one cause.
-        bound = max(bound, 3) + 1
+        bound = max(bound, 4) + 1
     await w.until(lambda: rid in w.refusals() or w.harm[poison] > bound, "the bad request ends")
     assert w.harm[poison] <= bound, f"{poison} has cost {w.harm[poison]} replicas"
     harm, retry = w.harm.pop(poison), w.ask(10_000, poison)
@@ -228,9 +261,9 @@ async def poison_episode(w: ControllersWorld, beside: int) -> None:
         [
             (Poison("raises", draw.choice([None, at])), 1),
             # A request that arrives meanwhile may be a second one without a token.
-            (Poison(how, None), 2 + bool(arrivals or w.is_external)),
-            # A request that arrives meanwhile may be without a token at two failures, and so be accused first.
-            (Poison(how, at, draw.choice([0, 0, 7, 31])), 3 + bool(arrivals)),
+            (Poison(how, None), 3 + bool(arrivals or w.is_external)),
+            # A request that arrives meanwhile may be without a token at two failures, and so be singled out first.
+            (Poison(how, at, draw.choice([0, 0, 7, 31])), 4 + bool(arrivals)),
             (Poison("aborts", at, draw.randint(33, 45)), w.args.max_redirects + 1),
         ]
     )
@@ -333,7 +366,7 @@ async def feature_episode(w: ControllersWorld, beside: int) -> None:
     for _ in range(10):
         await w.streams(min(beside, 8))
         await w.settle(may_lose=0 if w.feature_is_named else 8)
-        w.actor.dispatcher.poison_cache._refusals.clear()  # all ordinary requests are equal here
+        w.actor.dispatcher.judge.convicted._entries.clear()  # all ordinary requests are equal here
         if all(FEATURE in switches for switches in w.switches):
             break
     else:
@@ -381,7 +414,10 @@ EPISODES = {
 
 
 def play_controllers(
-    script: Callable[[ControllersWorld], Coroutine[Any, Any, None]], groups: int, seed: int = 0
+    script: Callable[[ControllersWorld], Coroutine[Any, Any, None]],
+    groups: int,
+    seed: int = 0,
+    hold_timeout_s: float = HOLD_TIMEOUT_S,
 ) -> None:
     async def main(w: ControllersWorld) -> None:
         w.random, w.is_external = random.Random(seed), seed % 4 == 3
@@ -392,7 +428,7 @@ def play_controllers(
             await script(w)
 
     args = KevlarArgs(
-        worker_groups=groups, hang_timeout=HANG_TIMEOUT_S, hold_timeout=HOLD_TIMEOUT_S, on_corruption="restart"
+        worker_groups=groups, hang_timeout=HANG_TIMEOUT_S, hold_timeout=hold_timeout_s, on_corruption="restart"
     )
     with patch.dict(os.environ):
         os.environ.pop(NO_SLOW_DETECTION_ENVIRONMENT, None)

@@ -71,11 +71,12 @@ class CheckedEvents(FailoverEvents):
         actor = self.sim.failover
         # Each weight version has its own groups.
         requests = actor.dispatcher
-        moved = held_of(requests.hold, moved=True)
+        moved = held_of(requests.waiting, moved=True)
         alike = [held for held in moved if held != rid and self.weights(held) == self.weights(rid)]
         # A suspect has to wait for its trial, and delays no other request.
         waiting = [held for held in alike if self.sim.served(held) and held not in requests.trials]
-        assert not waiting, f"new request {rid} goes before redirected {waiting}"
+        is_retry_of_suspect = bool(requests.in_flight[rid].entry.strikes)
+        assert not waiting or is_retry_of_suspect, f"new request {rid} goes before redirected {waiting}"
         super().dispatched(rid)
 
     def moved(self, rid: str, **where: int) -> None:
@@ -83,7 +84,7 @@ class CheckedEvents(FailoverEvents):
         super().moved(rid, **where)
 
     def weights(self, rid: str) -> str:
-        return self.sim.failover.dispatcher.weights_for(self.sim.failover.dispatcher.in_flight[rid].entry)
+        return self.sim.failover.dispatcher.eligibility.weights_for(self.sim.failover.dispatcher.in_flight[rid].entry)
 
 
 class Sim(ResponseSink):
@@ -304,7 +305,7 @@ class Sim(ResponseSink):
 
     def served(self, rid: str) -> bool:
         requests = self.failover.dispatcher
-        return requests.is_served(requests.in_flight[rid].entry)
+        return requests.eligibility.is_served(requests.in_flight[rid])
 
     def submit(
         self, again: Client | None = None, outcome: RequestOutcome | None = None, call: Call | None = None
@@ -452,7 +453,7 @@ class Sim(ResponseSink):
         for rid, request in actor.dispatcher.in_flight.items():
             assert rid in self.open or request.ended, f"{rid} is in flight, and its client has gone"
             attempt = request.entry.attempt
-            held = rid in actor.dispatcher.hold
+            held = rid in actor.dispatcher.waiting
             assert not (held and attempt), f"{rid} is held and runs"
             if attempt is not None:
                 key = (attempt.group, attempt.epoch)
@@ -470,7 +471,7 @@ class Sim(ResponseSink):
         assert self.open.keys() <= actor.dispatcher.in_flight.keys(), "a client waits for a request that nobody has"
         for group, load in actor.groups.router._loads.items():
             assert load.requests == per_group.get((group, load.lifecycle.epoch), 0), f"group {group} has another load"
-        new, moved = (held_of(actor.dispatcher.hold, moved) for moved in (False, True))
+        new, moved = (held_of(actor.dispatcher.waiting, moved) for moved in (False, True))
         assert len(new) <= self.args.hold_queue, "too many wait"
         for held_request in [*new.values(), *moved.values()]:
             # Waiting for a trial does not count.
@@ -481,7 +482,7 @@ class Sim(ResponseSink):
             self.given_out = now
         elif self.well_since <= now - 1:
             assert self.given_out > now - 1, "some were given out, and then no more"
-        if len(actor.dispatcher.trials):
+        if len(actor.dispatcher.trials) or actor.dispatcher.trials.isolated_group is not None:
             self.tried_at = now
         # After a crash some requests wait for their trial. The actor checks the trial's deadline four times a second.
         if actor.groups.router.groups and not actor.dispatcher._pumping and now - self.tried_at > 0.5:
@@ -509,7 +510,7 @@ class Sim(ResponseSink):
 
     def check_bounds(self, now: float) -> None:
         actor = self.failover
-        assert len(actor.dispatcher.hold) <= len(actor.dispatcher.in_flight) == len(actor.journal)
+        assert len(actor.dispatcher.waiting) <= len(actor.dispatcher.in_flight) == len(actor.journal)
         assert actor.dispatcher.redirected <= actor.dispatcher.in_flight.keys()
         # Tasks of channels that were just closed may still be finishing.
         assert len(actor._tasks) <= 20 * len(self.groups), "tasks pile up"
@@ -579,7 +580,7 @@ class Sim(ResponseSink):
         assert not self.streams, f"responses never ended: {[stream.client.rid for stream in self.streams]}"
         assert (
             not self.failover.dispatcher.in_flight
-            and not len(self.failover.dispatcher.hold)
+            and not len(self.failover.dispatcher.waiting)
             and not len(self.failover.journal)
         )
         assert len(self.failover.groups.router.groups) == self.failover.worker_groups.active

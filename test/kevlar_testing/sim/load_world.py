@@ -93,7 +93,7 @@ class LoadWorld(World):
         """Without the suspects of a crash, which must not be tried on just any replica."""
         schedulers, dispatcher = self.in_service(), self.actor.dispatcher
         waiting: list[tuple[Job, Scheduler | None]] = [(job, each) for each in schedulers for job in each.queue]
-        for held in dispatcher.hold if schedulers else ():
+        for held in dispatcher.waiting if schedulers else ():
             request = dispatcher.in_flight[held.rid]
             waiting.append((schedulers[0].job_for(request.message, request.delivered_tokens), None))
         for job, source in waiting:
@@ -208,7 +208,7 @@ def simulate(seed: int, is_external: bool, limit: Limit = "places") -> Counter[s
             if w.random.random() < 0.1 * (0.9, 1.1, 0.5)[seed % 3] * full_rate:
                 ask(w, w.random.choice([0, 0, 0, 0, 0, 1, -1, 20]) * (seed % 5 < 4))
             w.check_waits()
-            coverage["held"] += bool(len(w.actor.dispatcher.hold) and w.in_service())
+            coverage["held"] += bool(len(w.actor.dispatcher.waiting) and w.in_service())
         faults.result()
         await w.finish()
 

@@ -4,54 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from kevlar_testing.fakes.actor_world import ARGS, World, play
-from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_CONVICTIONS
+from kevlar_testing.fakes.suspects import advance, crash, entry_of, running, two_strikes
+from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_CONVICTIONS, OVERLAP_S
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.membership import GroupLost
 from sglang_kevlar.core.trials import MAX_PACED_WAIT_S, MAX_SILENT_TRIAL_S
 from sglang_kevlar.integrity.sglang_probes import MAX_CRASHES, SglangProbes
-from sglang_kevlar.worker.messages import StartedReqOutput
-
-
-def entry_of(w: World, rid: str) -> Any:
-    return w.actor.dispatcher.in_flight[rid].entry
-
-
-def running(w: World) -> list[str]:
-    return sorted(rid for rid in w.actor.dispatcher.in_flight if entry_of(w, rid).attempt)
-
-
-async def advance(w: World, tokens: int, *rids: str) -> None:
-    """The requests start, and get so many tokens."""
-    for rid in rids:
-        attempt, entry = w.attempt(rid), entry_of(w, rid)
-        w.actor.groups.channels[attempt.group].put(StartedReqOutput(rid=attempt.wire_rid, recomputed_tokens=0))
-        text = "x" * (tokens if entry.had_token else tokens + len(entry.delivered))
-        await (w.output(attempt.group, (attempt.wire_rid, [7] * tokens, text, None)) if tokens else asyncio.sleep(0.01))
-
-
-async def crash(w: World, rid: str = "a", after_s: float = 0.1, restarts: bool = True) -> None:
-    """The group of this request crashes."""
-    attempt = w.attempt(rid)
-    await asyncio.sleep(after_s)
-    w.lose(attempt.group, attempt.epoch)
-    await asyncio.sleep(0.01)
-    if restarts:
-        await w.ready(attempt.group, epoch=attempt.epoch + 1)
-
-
-async def two_strikes(w: World, *rids: str) -> None:
-    await w.ready(0)
-    for number, rid in enumerate(rids):
-        w.submit(rid, prompt=number + 1)
-    for _ in range(2):
-        await advance(w, 1, *rids)
-        await crash(w, rids[0])
 
 
 def message(w: World) -> str:
@@ -66,6 +29,7 @@ def test_request_is_poison_after_two_crashes_without_a_token() -> None:
             assert not w.aborted
             await advance(w, 0, "a")
             await crash(w)
+        await asyncio.sleep(OVERLAP_S)  # the other group might have failed too
         assert w.refusals() == {"a": "poison"} and "request a: worker groups 0, 1 died" in message(w)
 
     play(script)
@@ -156,6 +120,11 @@ def test_suspects_of_two_crashes_are_tried_one_at_a_time_and_a_conviction_frees_
         (second,) = set(running(w)) - {"new", first}
         await advance(w, 1, second)
         await crash(w, second)
+        assert not w.aborted
+        assert [rid for rid in running(w) if w.attempt(rid).group == w.attempt(second).group] == [second]
+        await advance(w, 1, second)
+        await crash(w, second)
+        await asyncio.sleep(OVERLAP_S)
         assert w.refusals() == {second: "poison"} and len(running(w)) == 4
         assert {w.actor.journal.attempts_left(entry_of(w, rid)) for rid in running(w)} == {ARGS.max_redirects}
 
@@ -198,10 +167,15 @@ def test_trial_spares_the_last_group_while_it_has_streams_and_another_is_due_bac
 def test_only_request_without_a_token_is_cleared_if_a_stream_beside_it_is_the_poison() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
+        w.drain(1)
         w.submit("a"), w.submit("bad", prompt=9)
         await advance(w, 1, "a", "bad")
         await crash(w)
         await advance(w, 0, "a")
+        await advance(w, 1, "bad")
+        await crash(w, "bad")
+        assert running(w) == ["a"]
+        await advance(w, CLEAN_TOKENS + 1, "a")
         for _ in range(2):
             await advance(w, 1, "bad")
             await crash(w, "bad")

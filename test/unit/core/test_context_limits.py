@@ -10,8 +10,8 @@ import pytest
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.context_limits import MIN_RETURN_S
-from sglang_kevlar.core.dispatcher import MAX_REFUSALS
 from sglang_kevlar.core.drain import RETRY_INTERVAL_S
+from sglang_kevlar.core.eligibility import MAX_REFUSALS
 from sglang_kevlar.server.outcome import RequestOutcome
 
 ARGS = KevlarArgs(worker_groups=2, hold_timeout=MIN_RETURN_S)
@@ -77,7 +77,7 @@ def test_a_new_request_that_fits_only_a_restarting_group_is_held(prompt, max_new
         world.lose(0)
         await asyncio.sleep(0.5)
         world.submit(prompt=prompt, max_new_tokens=max_new_tokens)
-        assert len(world.actor.dispatcher.hold) == is_held and len(world.requests(1)) == (not is_held)
+        assert len(world.actor.dispatcher.waiting) == is_held and len(world.requests(1)) == (not is_held)
 
     play(script, ARGS)
 
@@ -91,7 +91,7 @@ def test_a_long_request_waits_for_its_group_to_restart_and_short_ones_pass_it():
         world.lose(0)
         await asyncio.sleep(1)
         world.submit("short")
-        assert world.attempt("short").group == 1 and len(world.actor.dispatcher.hold) == 2
+        assert world.attempt("short").group == 1 and len(world.actor.dispatcher.waiting) == 2
         await world.ready(0, epoch=2, max_req_input_len=LARGE)
         assert len(world.requests(0)) == 2 and not world.refusals()
 
@@ -130,7 +130,7 @@ def test_a_held_request_goes_to_the_largest_group_once_no_larger_one_is_due(how)
         world.lose(0)
         await asyncio.sleep(1)
         limits = world.actor.groups.limits
-        assert len(world.actor.dispatcher.hold) == 1 and limits.max_model_len(1 << 20) == 1 << 20
+        assert len(world.actor.dispatcher.waiting) == 1 and limits.max_model_len(1 << 20) == 1 << 20
         if how == "returns smaller":
             await world.ready(0, epoch=2, max_req_input_len=100, reduced_layout=[1, 1, 0.5])
         world.known[0].lifecycle.stays_down = how == "has no devices"
@@ -218,7 +218,7 @@ def test_a_stream_resumes_on_the_small_group_at_once_and_waits_only_when_it_outg
         await asyncio.sleep(0.01)
         await world.output(1, (world.wire(), [8], "7 8 ", None))
         await world.output(1, (world.wire(), [9], "9 ", LENGTH))
-        assert len(world.actor.dispatcher.hold) == 1
+        assert len(world.actor.dispatcher.waiting) == 1
         await world.ready(0, epoch=2, max_req_input_len=LARGE)
         await world.output(0, (world.wire(), [9, 10], "7 8 9 10 ", None))
         assert world.text["a"] == "7 8 9 10 "

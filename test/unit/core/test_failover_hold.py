@@ -32,7 +32,7 @@ def test_full_hold_queue_refuses_a_request_after_submit_returns():
         await asyncio.sleep(0)
         assert w.refusals() == {"c": "queue_full"}
         assert (outcome.failure.status, outcome.failure.retry_after) == (503, RETRY_AFTER_S)
-        assert "c" in outcome.failure.message and len(w.actor.dispatcher.hold) == 2
+        assert "c" in outcome.failure.message and len(w.actor.dispatcher.waiting) == 2
 
     play(script)
 
@@ -44,7 +44,7 @@ def test_admitted_batch_is_held_completely_beyond_the_queue_limit():
             w.actor.submit(tokenized(rid, [1]), RequestOutcome(), None, call)
             call.requests.append(rid)
         await asyncio.sleep(0.01)
-        assert w.refusals() == {"d": "queue_full"} and len(w.actor.dispatcher.hold) == 3
+        assert w.refusals() == {"d": "queue_full"} and len(w.actor.dispatcher.waiting) == 3
 
     play(script)
 
@@ -60,7 +60,7 @@ def test_held_request_is_refused_after_the_hold_timeout(noise):
                 w.actor.on_event(GroupTrusted(1, 7))
             await asyncio.sleep(0.11)
         assert w.refusals() == {"a": "no_group"}
-        assert outcome.failure.status == 503 and outcome.failure.retry_after and not len(w.actor.dispatcher.hold)
+        assert outcome.failure.status == 503 and outcome.failure.retry_after and not len(w.actor.dispatcher.waiting)
 
     play(script)
 
@@ -72,7 +72,7 @@ def test_with_a_group_out_new_requests_queue_in_the_other_as_in_sglang(is_draine
         await w.ready(*range(1 + is_drained), capacity=60, places=1)
         for rid in "abcd":
             w.submit(rid, prompt=30, max_new_tokens=10)
-        assert w.requests(0) == [*map(w.wire, "abcd")] and not len(w.actor.dispatcher.hold)
+        assert w.requests(0) == [*map(w.wire, "abcd")] and not len(w.actor.dispatcher.waiting)
 
     play(script)
 
@@ -161,7 +161,7 @@ def test_held_requests_are_ended_over_several_loop_iterations(aborted):
             w.actor.abort(AbortReq(abort_all=True))
         else:
             asyncio.get_running_loop().now += 10
-            w.actor.dispatcher.expire()
+            w.actor.dispatcher.poll()
         left = 1000
         while left:
             assert left - len(held) <= ABORTS_PER_ITERATION
@@ -191,7 +191,7 @@ def test_abort_all_reaches_groups_that_serve_and_the_hold_queue():
         w.drain(0)
         w.actor.route()
         w.submit("b")
-        assert "b" in w.actor.dispatcher.hold
+        assert "b" in w.actor.dispatcher.waiting
         w.actor.on_event(GroupReady(begin(w.known[1], 1), {}))
         await asyncio.sleep(0.05)
         w.actor.groups.channels[1].full = True  # not connected yet: nothing can be sent

@@ -35,7 +35,7 @@ async def begun(w: World) -> None:
     w.lose(0)
     while not moved(w):
         await asyncio.sleep(0)
-    assert 0 < len(moved(w)) < MANY and len(w.actor.dispatcher.hold) == MANY - len(moved(w))
+    assert 0 < len(moved(w)) < MANY and len(w.actor.dispatcher.waiting) == MANY - len(moved(w))
 
 
 def moved(w: World) -> list[str]:
@@ -53,7 +53,7 @@ def test_other_streams_get_tokens_between_chunks_of_a_migration():
             await asyncio.sleep(0)
         assert len(moved(w)) < MANY
         await asyncio.sleep(0.01)
-        assert moved(w) == RIDS and not len(w.actor.dispatcher.hold)
+        assert moved(w) == RIDS and not len(w.actor.dispatcher.waiting)
         # The longest requests migrate first, in the order in which they were fenced.
         sent = [rid.split("~")[0] for group in (1, 2) for rid in w.requests(group) if rid[0] == "r"]
         assert sorted(sent) == RIDS and all(w.actor.journal.get(rid).redirects == 1 for rid in RIDS)
@@ -85,7 +85,7 @@ def test_new_request_waits_behind_migrating_requests():
         await begun(w)
         assert len(w.actor.groups.router.groups) == 2  # the standby serves: no capacity is lost
         w.submit("new")
-        assert "new" in w.actor.dispatcher.hold
+        assert "new" in w.actor.dispatcher.waiting
         await asyncio.sleep(0.01)
         everything = [*w.requests(1), *w.requests(2)]
         assert [rid.split("~")[0] for rid in everything].count("new") == 1
@@ -102,7 +102,7 @@ def test_group_may_crash_between_chunks_of_a_migration():
         w.lose(1)
         w.lose(2)
         await asyncio.sleep(0.01)
-        assert not moved(w) and len(w.actor.dispatcher.hold) == MANY + 1
+        assert not moved(w) and len(w.actor.dispatcher.waiting) == MANY + 1
         await w.ready(0, epoch=2, capacity=1_000_000)
         assert moved(w) == RIDS and {w.attempt(rid).group for rid in RIDS} == {0}
         assert all(w.actor.journal.get(rid).redirects == (2 if rid in first else 1) for rid in RIDS)

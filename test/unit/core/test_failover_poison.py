@@ -7,6 +7,7 @@ import asyncio
 from typing import Any
 
 from kevlar_testing.fakes.actor_world import World, play
+from sglang_kevlar.core.blame import OVERLAP_S
 from sglang_kevlar.worker.messages import StartedReqOutput
 
 
@@ -30,7 +31,7 @@ def test_poison_request_is_refused_after_three_crashes():
         await asyncio.sleep(0)
         attempt = w.attempt()
         w.lose(attempt.group, attempt.epoch)
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(OVERLAP_S + 0.3)
         assert w.refusals() == {"a": "poison"} and not w.actor.dispatcher.in_flight
 
     play(script)

@@ -12,7 +12,7 @@ import pytest
 
 from kevlar_testing.fakes.actor_world import ARGS, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq, SamplingParams, TokenizedGenerateReqInput, tokenized
-from sglang_kevlar.core import poison_cache
+from sglang_kevlar.core import digest_cache
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.server.in_flight import digest_of
@@ -61,7 +61,7 @@ def test_repeat_of_a_poison_request_is_refused_without_another_crash(number: int
         await asyncio.sleep(0.01)
         assert w.refusals() == {"culprit": "poison", "again": "poison"} and w.attempt("other")
         assert "ValueError: x" in w.aborted[-1].finished_reason["message"]
-        await asyncio.sleep(poison_cache.TTL_S)
+        await asyncio.sleep(digest_cache.TTL_S)
         w.submit("later", prompt=7, sampling_params=SamplingParams(custom_params={"a": number}))
         assert w.attempt("later")
 
@@ -69,12 +69,12 @@ def test_repeat_of_a_poison_request_is_refused_without_another_crash(number: int
 
 
 def test_poison_cache_is_bounded_and_evicts_the_oldest(monkeypatch: Any) -> None:
-    monkeypatch.setattr(poison_cache, "MAX_ENTRIES", 3)
-    known = poison_cache.PoisonCache()
+    monkeypatch.setattr(digest_cache, "MAX_ENTRIES", 3)
+    known = digest_cache.DigestCache(lambda: 0.0)
     for length in range(1, 5):
-        known.add(digest_of(tokenized("r", [1] * length)), str(length), 0.0)
+        known.add(digest_of(tokenized("r", [1] * length)), str(length))
     digests = [partial(digest_of, tokenized("new", [1] * length)) for length in range(1, 5)]
-    assert [known.find(digest, 0.0) for digest in digests] == [None, "2", "3", "4"]
+    assert [known.find(digest) for digest in digests] == [None, "2", "3", "4"]
 
 
 def test_migrated_request_that_cannot_be_sent_is_a_server_error() -> None:
@@ -106,9 +106,9 @@ def test_poison_request_is_identified_by_its_images() -> None:
             "r", [1], mm_inputs=SimpleNamespace(mm_items=[SimpleNamespace(pad_values=(image,), f=feature)])
         )
 
-    known = poison_cache.PoisonCache()
-    known.add(digest_of(about(5)), "told", 0.0)
-    assert [known.find(partial(digest_of, request), 0.0) for request in (about(5), about(6), tokenized("r", [1]))] == [
+    known = digest_cache.DigestCache(lambda: 0.0)
+    known.add(digest_of(about(5)), "told")
+    assert [known.find(partial(digest_of, request)) for request in (about(5), about(6), tokenized("r", [1]))] == [
         "told",
         None,
         None,

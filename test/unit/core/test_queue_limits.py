@@ -34,7 +34,7 @@ async def ask(w: LoadWorld, count: int, priority: int) -> None:
 def waiting(w: LoadWorld) -> Counter[float]:
     """By priority, as the schedulers and the hold queue have them."""
     dispatcher = w.actor.dispatcher
-    held = [dispatcher.in_flight[each.rid].priority for each in dispatcher.hold]
+    held = [dispatcher.in_flight[each.rid].priority for each in dispatcher.waiting]
     return Counter([*held, *(job.priority for each in w.schedulers.values() for job in each.queue)])
 
 
@@ -48,7 +48,7 @@ def test_requests_of_three_priorities_all_end_after_one_waiting_timeout(monkeypa
         for priority in (6, 2, 1):
             w.ask(ENDLESS, priority=priority)
         await asyncio.sleep(19.5)
-        assert len(w.actor.dispatcher.hold) == 2 and not w.aborted
+        assert len(w.actor.dispatcher.waiting) == 2 and not w.aborted
         await asyncio.sleep(1)
         assert errors(w) == {(503, "Request waiting timeout reached."): 3} and not waiting(w)
 
@@ -82,7 +82,7 @@ def test_each_request_of_higher_priority_displaces_one_of_lower_priority_whereve
         await fill(w, max_queued=10)
         await ask(w, 20, priority=2)
         await ask(w, 4, priority=5)
-        assert len(w.actor.dispatcher.hold)
+        assert len(w.actor.dispatcher.waiting)
         await ask(w, 16, priority=5)
         assert waiting(w) == {5: 20} and errors(w) == {
             (503, "The request is aborted by a higher priority request."): 20

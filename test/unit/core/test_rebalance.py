@@ -59,7 +59,7 @@ def on_group(w: World, group: int) -> str:
     return "".join(
         rid
         for rid in w.actor.dispatcher.in_flight
-        if rid not in w.actor.dispatcher.hold and w.attempt(rid).group == group
+        if rid not in w.actor.dispatcher.waiting and w.attempt(rid).group == group
     )
 
 
@@ -277,11 +277,11 @@ def test_a_request_of_high_priority_gets_the_next_place_on_any_group():
         await high_waits(w)
         w.submit("m")
         await report(w, 1)
-        await asyncio.sleep(3 * w.actor.dispatcher.hold.timeout_s)
-        assert [held.rid for held in w.actor.dispatcher.hold] == ["l", "m"] and w.actor.count_held() == 2
+        await asyncio.sleep(3 * w.actor.dispatcher.waiting.queue.timeout_s)
+        assert [held.rid for held in w.actor.dispatcher.waiting] == ["l", "m"] and w.actor.count_held() == 2
         await w.output(1, (w.wire("b"), [1], "x", LENGTH))
         await asyncio.sleep(0.6)
-        assert w.requests(1)[2] == w.wire("h") and not len(w.actor.dispatcher.hold) and not w.refusals()
+        assert w.requests(1)[2] == w.wire("h") and not len(w.actor.dispatcher.waiting) and not w.refusals()
 
     play(script, KevlarArgs(worker_groups=2, hold_timeout=2.0))
 
@@ -335,7 +335,7 @@ def test_a_held_request_passes_a_lower_priority_on_a_worker_that_the_waiting_str
         w.lose(2)
         await asyncio.sleep(0.5)
         w.actor.submit(tokenized("n", [1, 2, 3], priority=1), None)
-        assert "n" in w.actor.dispatcher.hold
+        assert "n" in w.actor.dispatcher.waiting
         await asyncio.sleep(0.5)
         assert (on_group(w, 0), on_group(w, 1)) == ("as", "bln")
 
@@ -349,7 +349,7 @@ def test_priorities_take_only_half_of_the_hold_queue_and_refuse_no_request():
             w.submit(str(number))
             await asyncio.sleep(0.1)
         await asyncio.sleep(0.3)
-        assert len(w.actor.dispatcher.hold) == 9 and not w.refusals()
+        assert len(w.actor.dispatcher.waiting) == 9 and not w.refusals()
 
     play(script, KevlarArgs(worker_groups=2, hold_queue=20))
 
@@ -366,9 +366,9 @@ def test_a_backlog_that_was_held_for_a_high_priority_stays_in_the_frontend_for_a
             for group in (0, 1):
                 in_flight = w.actor.dispatcher.in_flight.values()
                 await report(w, group, [each.entry.rid for each in in_flight if is_queued_on(each.entry, group)])
-        assert len(w.actor.dispatcher.hold) == 100 - 2 * SHORT_QUEUE_REQUESTS
+        assert len(w.actor.dispatcher.waiting) == 100 - 2 * SHORT_QUEUE_REQUESTS
         await asyncio.sleep(SHORT_QUEUES_S)
-        assert not len(w.actor.dispatcher.hold)
+        assert not len(w.actor.dispatcher.waiting)
 
     def is_queued_on(entry: Any, group: int) -> bool:
         return entry.attempt is not None and entry.attempt.group == group and not entry.started

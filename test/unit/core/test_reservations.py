@@ -28,7 +28,7 @@ async def stream_waits(w: World, places: int = 1, capacity: int = 10_000, max_qu
 
 
 def held(w: World) -> list[str]:
-    return [each.rid for each in sorted(w.actor.dispatcher.hold)]
+    return [each.rid for each in sorted(w.actor.dispatcher.waiting)]
 
 
 def test_requests_wait_behind_the_stream_beyond_the_hold_timeout_and_leave_by_priority():

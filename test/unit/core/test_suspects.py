@@ -35,7 +35,7 @@ async def step(w: World) -> list[int]:
     return died
 
 
-def test_only_the_poison_request_is_refused_and_it_crashes_two_groups() -> None:
+def test_only_the_poison_request_is_refused_and_it_crashes_three_groups() -> None:
     async def script(w: World) -> None:
         await w.ready(0, 1)
         streams = [f"s{number}" for number in range(10)]
@@ -46,7 +46,8 @@ def test_only_the_poison_request_is_refused_and_it_crashes_two_groups() -> None:
         for rid in ("n0", "n1", POISON, "n2"):
             w.submit(rid)
         deaths = sum([len(await step(w)) for _ in range(40)])
-        assert w.refusals() == {POISON: "poison"} and deaths == 2
+        await asyncio.sleep(2)
+        assert w.refusals() == {POISON: "poison"} and deaths == 3
         assert sorted(w.actor.dispatcher.in_flight) == sorted([*streams, *newcomers])
         assert all(len(request.entry.delivered) > 10 for request in w.actor.dispatcher.in_flight.values())
 
@@ -65,7 +66,7 @@ def test_requests_are_scanned_once_per_message_however_many_suspects_wait() -> N
         await w.ready(1)
         requests, looks = w.actor.dispatcher, []
         settled = requests.all_have_resumed
-        requests.all_have_resumed = lambda: bool(looks.append(0)) or settled()
+        requests.waiting._streams_have_resumed = lambda: bool(looks.append(0)) or settled()
         assert len(requests.trials) > 30
         requests.pump()
         assert not looks, "one of them is tried"

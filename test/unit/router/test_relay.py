@@ -238,7 +238,7 @@ async def test_a_stream_that_was_requested_by_put_resumes():
 async def test_a_stream_waits_for_its_only_worker_to_restart():
     async with worker(counting(5)) as server, router(server) as ours:
         exchange = ours.begin("/generate", count_to(8))
-        await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+        await eventually(lambda: len(ours.core.failover.dispatcher.waiting))
         await server.restart()
         assert tokens_of(await exchange.end()) == [*range(1, 9)]
 
@@ -247,7 +247,7 @@ async def test_a_stream_waits_for_its_only_worker_to_restart():
 async def test_a_stream_is_not_resumed_by_a_worker_with_another_model():
     async with worker(counting(2)) as old, worker(counting(), model_path="other") as new, router(old) as ours:
         exchange = ours.begin("/generate", count_to(8))
-        await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+        await eventually(lambda: len(ours.core.failover.dispatcher.waiting))
         assert (await ours.ask("/workers", {"url": new.url})).status == 202
         assert "another model" in error_of(await exchange.end())["message"] and tokens_of(exchange) == [1, 2]
 
@@ -351,7 +351,7 @@ async def test_held_requests_are_not_sent_until_the_worker_serves():
     async with worker(respond_json) as server, router(server, hold_timeout=60.0) as ours:
         ours.core.registry.withhold(ours.workers[0], "its pod is not ready")
         exchange = ours.begin("/generate", {"text": "a"})
-        await eventually(lambda: len(ours.core.failover.dispatcher.hold))
+        await eventually(lambda: len(ours.core.failover.dispatcher.waiting))
         assert not server.asked
         ours.core.registry.withhold(ours.workers[0], "")
         assert (await exchange.end()).status == 200

@@ -177,7 +177,7 @@ async def test_requests_wait_for_a_new_worker_after_all_were_removed():
         await ours.ask(f"/workers/{id_of(old.url)}", method="DELETE")
         await eventually(lambda: not ours.workers)
         waiting = ours.begin("/generate", {"text": "a"})
-        await eventually(lambda: len(ours.core.failover.dispatcher.hold) or waiting.status)
+        await eventually(lambda: len(ours.core.failover.dispatcher.waiting) or waiting.status)
         assert (await ours.ask("/server_info", method="GET")).status == 503
         await ours.ask("/workers", {"url": new.url})
         assert (await waiting.end()).status == 200

@@ -186,7 +186,7 @@ async def test_migrated_requests_are_retried_first_on_a_full_worker(fleet) -> No
         await ours.workers[0].die()
         await eventually(lambda: survivor.asked)
         new = ours.ask(tokens=5)
-        await eventually(lambda: len(ours.failover.dispatcher.hold))
+        await eventually(lambda: len(ours.failover.dispatcher.waiting))
         if isinstance(ours._front, Router):  # a request that runs no model does not wait
             waiting = 1
             while waiting == 1:  # the stream counts too, except during a retry
@@ -298,7 +298,7 @@ async def test_outage_of_all_workers_is_blamed_on_no_request(fleet, monkeypatch,
     limit = SHORT_LEASE if outage == "silent" else SHORT_HANG
     async with fleet(hold_timeout=0.0, max_redirects=1, restart_backoff=0.01, **limit) as ours:
         dispatcher, known = ours.failover.dispatcher, ours.failover.worker_groups.known
-        dispatcher.hold.timeout_s = 60.0  # the flag ends only the wait for a paused worker
+        dispatcher.waiting.queue.timeout_s = 60.0  # the flag ends only the wait for a paused worker
         results = [await ours.begin(tokens=200) for _ in range(streams)]
         for worker in ours.workers:
             setattr(worker, outage, True)

@@ -148,7 +148,7 @@ def test_route_table_assigns_each_path_to_its_frontend(monkeypatch: pytest.Monke
 
 def _status(running: int, state: str = "ready", **changes: Any) -> dict[str, Any]:
     groups = [{"id": 0, "state": state, "running": running}]
-    said = {"groups": groups, "held": 1, "kept": {"bytes": 2}, "unprotected": {"requests": 3}}
+    said = {"groups": groups, "held": 1, "waiting": {state: 1}, "kept": {"bytes": 2}, "unprotected": {"requests": 3}}
     return {**said, "uptime_s": 9.0, "failovers": [], "mode": {"requests": {"token": 1, "relay": 2}}, **changes}
 
 
@@ -166,6 +166,7 @@ def test_statuses_of_all_frontends_are_merged() -> None:
     whole = forwarding.merge_status(own, [other])
     assert whole["groups"] == [{"id": 0, "state": "starting", "running": 5}]
     assert (whole["held"], whole["kept"], whole["uptime_s"]) == (2, {"bytes": 4}, 1.0)
+    assert whole["waiting"] == {"ready": 1, "starting": 1}
     assert whole["unprotected"] == {"requests": 6}
     assert whole["mode"] == {"requests": {"token": 2, "relay": 4}}
     seen = [(one["cause"], one["redirected"], one["stall_ms"]) for one in whole["failovers"]]

@@ -14,6 +14,7 @@ from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.worker import poison_bisect
+from sglang_kevlar.worker.batch_limiter import BatchRecorder
 from sglang_kevlar.worker.poison_bisect import (
     PoisonBisect,
     Req,
@@ -137,6 +138,21 @@ def test_no_request_is_blamed_if_all_pass() -> None:
     scheduler = Scheduler(lambda req: False)
     assert search(scheduler, *requests) == []
     assert scheduler.tried == ["a b", "c", "a b harmless a", "c harmless c"]
+
+
+@pytest.mark.parametrize(("error", "is_load"), [("CUDA out of memory.", True), ("another fault", False)])
+def test_a_batch_is_too_large_if_memory_ran_out_and_all_its_requests_pass_in_smaller_ones(error, is_load) -> None:
+    scheduler, records = Scheduler(lambda req: len(scheduler.running) > 2), []
+    scheduler.batches = BatchRecorder(records.append)
+
+    def fail(batch: ScheduleBatch) -> None:
+        raise ValueError(error)
+
+    with pytest.raises(ValueError, match=error) as caught:
+        fail(batch_of(*(made_of(tokenized(name, [1, 2])) for name in "abcdefgh")))
+    PoisonBisect(scheduler, scheduler.loop).run(caught.value)
+    assert scheduler.tried[:6] == ["a b c d", "a b", "c", "d", "e f", "g"]
+    assert [record.is_too_large for record in records] == [True] * is_load and scheduler.sent == []
 
 
 def test_a_poison_request_that_fails_only_in_a_batch_is_found() -> None:

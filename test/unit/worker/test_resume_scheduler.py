@@ -16,6 +16,7 @@ from kevlar_testing.fakes.scheduler_fakes import TextRequest, enqueue, idle_work
 from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.core import clock
+from sglang_kevlar.worker.batch_limiter import BatchRecorder
 from sglang_kevlar.worker.pass_times import PassTimes
 
 torchvision_shim.install()
@@ -97,6 +98,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
     made.batch_result_processor = SimpleNamespace(_maybe_update_reasoning_tokens=lambda req, ids: None)
     made._forced = ForcedDecode(idle_worker())
     made._running_batch_tokens = deque(maxlen=2)
+    made.batches = BatchRecorder(lambda record: None)
     made._pass_times, made.device, made.server_args = PassTimes(), "cpu", SimpleNamespace(nnodes=1)
     made.sent = []
     made.ipc_channels = SimpleNamespace(
@@ -288,9 +290,9 @@ def test_decode_steps_share_a_heartbeat_until_it_is_old_or_something_else_happen
         nonlocal now
         beats.seen.clear()
         for _ in range(steps):
-            scheduler.run_batch(batch(1 if extend_tokens else 2, extend_tokens))
+            scheduler.run_batch(step := batch(1 if extend_tokens else 2, extend_tokens))
             now += REPORT_INTERVAL_S / 19.5
-            scheduler.process_batch_result(None, SimpleNamespace(copy_done=None))
+            scheduler.process_batch_result(step, SimpleNamespace(copy_done=None))
         return beats.seen
 
     assert beats_of(21) == [2, 4], "the first step has no estimate yet"

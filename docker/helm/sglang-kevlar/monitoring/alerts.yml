@@ -116,3 +116,10 @@ groups:
         annotations:
           summary: "{{ $labels.feature }} is off in worker group {{ $labels.group }} of {{ $labels.instance }}"
           description: Requests still fail over. ctl features shows the reason; please report it. ctl enable turns the feature on again.
+
+      - alert: KevlarBatchesLimited
+        expr: sglang_kevlar_batch_limit == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} runs smaller batches after crashes"
+          description: "To keep the limit, start with {{ $labels.flags }}. ctl features says how long it lasts, and ctl disable batch-limit lifts it."

@@ -14,7 +14,8 @@ from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchS
 
 from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core.group_messages import KV_SOURCE, GroupPhase, LossKind
+from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.group_messages import FAILURE_FACTS, KV_SOURCE, GroupPhase, LossKind
 from sglang_kevlar.core.group_source import ChannelFullError
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady
 from sglang_kevlar.kv.replication.status import ShadowReader
@@ -49,7 +50,9 @@ class LocalGroup:
         #: the event of the last epoch that became ready, and the channel to that epoch while it is ready
         self._ready: GroupReady | None = None
         self._channel: GroupChannel | None = None
+        #: of the last epoch that was lost
         self._kind: LossKind | None = None
+        self._facts = FailureFacts()
         self._receiving: asyncio.Task[None] | None = None
         #: how many messages of `_PROGRESS` have come
         self.progress = 0
@@ -87,10 +90,13 @@ class LocalGroup:
         load = self._channel.load() if ready and self._channel is not None else None
         join = self._plan.join
         assert join is not None
+        info = ready.init_info if ready else None
+        if phase == "down":
+            info = {FAILURE_FACTS: msgspec.to_builtins(self._facts)}
         return GroupState(
             epoch=lifecycle.epoch,
             phase=phase,
-            init_info=ready.init_info if ready else None,
+            init_info=info,
             cause="" if ready else lifecycle.cause,
             kind=self._kind if phase == "down" else None,
             suspicions=list(lifecycle.suspicions),
@@ -131,6 +137,7 @@ class LocalGroup:
         elif isinstance(event, GroupLost):
             self.flush()
             self._kind = event.kind
+            self._facts = event.facts
             if self._channel is not None:
                 self._channel.close()
                 self._channel = None

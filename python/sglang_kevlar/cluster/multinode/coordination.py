@@ -8,7 +8,7 @@ So each epoch of a node belongs to one order. An epoch that was not ordered in t
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
 from sglang_kevlar.cluster.protocol import GroupState
@@ -151,7 +151,7 @@ class Nodes:
         cause = state.cause if state.phase not in RUNNING else f"it advanced to epoch {state.epoch} by itself"
         left = state.phase == "stopped"
         kind: LossKind = "left" if left else state.kind or "exit"
-        lost = _lost(rank, node, cause, kind, passing=left)
+        lost = replace(_lost(rank, node, cause, kind, passing=left), facts=state.failure_facts())
         if left and node.session is not None:
             # The node waits for this order before it kills its ranks, so no other rank sees them exit before the cause
             # is known.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from typing import Any
 
+import msgspec
 import zmq
 
 from sglang_kevlar.cluster.dialler import Dialler
@@ -22,7 +23,7 @@ from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.group_messages import GroupReportMessage
+from sglang_kevlar.core.group_messages import FAILURE_FACTS, GroupReportMessage
 from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.heartbeat import loop_heartbeat
 from sglang_kevlar.runtime.processes.shutdown import Stage
@@ -192,6 +193,7 @@ class Follower(NodeSupervisor):
         self._unsent = GroupState(
             epoch=report.epoch,
             phase=report.phase,
+            init_info={FAILURE_FACTS: msgspec.to_builtins(self._facts)} if report.phase == "down" else None,
             cause=report.cause,
             kind=report.kind,
             pids={member.name: member.pid for member in report.members},

@@ -134,7 +134,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
             self._ids[g.name] = (g.id, g.epoch)
         was_primary = g.is_primary()
         g.state, g.role = state, state.role
-        events += self._on_phase(g, state.phase, state.cause, state.kind, now)
+        events += self._on_phase(g, state.phase, state.cause, state.kind, now, state.failure_facts())
         if g.lifecycle.state == "starting":
             g.lifecycle.cause = state.cause
             if state.phase == "ready":

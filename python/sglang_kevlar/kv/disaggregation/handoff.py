@@ -152,7 +152,7 @@ class Handoffs(RequestHooks):
         ):
             return
         coming = [(copy.group, copy.tokens) for copy in self._copies.values()]
-        having = self._requests.supporting(request, self._groups.router.with_weights(entry.weights))
+        having = self._requests.eligibility.supporting(request, self._groups.router.with_weights(entry.weights))
         paths = {group: path for group in having if (path := self._roles.kv_path(attempt.group, group)) is not None}
         if not (targets := handoff_targets(entry, {group: having[group] for group in paths}, roles, coming)):
             if too_large is not None:
@@ -204,7 +204,7 @@ class Handoffs(RequestHooks):
     def _may_migrate(self, request: SglangRequest) -> bool:
         # During a flush the request's KV may predate the flush, which the decode group may have completed already.
         finds_kv = shares_kv(request.message.sampling_params) and not self._groups.flushing
-        return finds_kv and self._requests.may_migrate(request)
+        return finds_kv and self._requests.eligibility.may_migrate(request)
 
     def _retry_later(self, copy: _Copy, now: float) -> None:
         del self._copies[copy.attempt.wire_rid]

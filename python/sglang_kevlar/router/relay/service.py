@@ -176,6 +176,7 @@ class Relay(RequestHooks):
         """End a request whose client is gone. Closing the connection to its worker aborts it there."""
         dispatcher = self._failover.dispatcher
         if dispatcher.in_flight.get(request.entry.rid) is request:
+            request.abort_requested = True
             if request.entry.attempt is not None:
                 dispatcher.abort_attempt(request)
             dispatcher.close(request.entry)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import ipaddress
 import socket
 from contextlib import closing, suppress
 from urllib.parse import urlsplit
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.workers.probe import PROBE_INTERVAL_S, NotReadyError, UnusableWorkerError, server_info
@@ -16,6 +18,9 @@ from sglang_kevlar.router.workers.server_info import ServerFacts, facts_of
 
 #: Interval between two lookups of a worker's host name.
 RESOLVE_INTERVAL_S = 5.0
+#: A host that does not accept or refuse a connection within this time is unreachable. The failover waits for that.
+REACH_TIMEOUT_S = 0.25
+_NO_ROUTE = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH)
 
 
 async def wait_for_exit(http: WorkerHttp, idle: ServerConnection) -> Loss:
@@ -29,9 +34,23 @@ async def wait_for_exit(http: WorkerHttp, idle: ServerConnection) -> Loss:
                 idle = await http.connect()
             await asyncio.sleep(PROBE_INTERVAL_S)  # a proxy may close idle connections immediately
     except OSError as error:
-        return Loss("exit", f"{http.url} has exited: {error}", clock.monotonic())
+        facts = FailureFacts(is_from_outside=_is_network_error(error))
+        return Loss("exit", f"{http.url} has exited: {error}", clock.monotonic(), facts=facts)
     finally:
         idle.close()
+
+
+async def is_unreachable(http: WorkerHttp) -> bool:
+    """Whether the network is why a worker is silent. The kernel of a worker that hangs still accepts connections."""
+    try:
+        await http.touch(REACH_TIMEOUT_S)
+    except OSError as error:
+        return _is_network_error(error)
+    return False
+
+
+def _is_network_error(error: OSError) -> bool:
+    return isinstance(error, TimeoutError | socket.gaierror) or error.errno in _NO_ROUTE
 
 
 async def wait_for_other_server(http: WorkerHttp, facts: ServerFacts) -> Loss:

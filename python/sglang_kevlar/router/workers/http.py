@@ -310,6 +310,12 @@ class WorkerHttp:
             raise ConnectionRefusedError(errno.ECONNREFUSED, NOT_LISTENING)
         return connection
 
+    async def touch(self, seconds: float) -> None:
+        """Open a TCP connection and close it, which takes only the worker's kernel. Raises OSError."""
+        async with asyncio.timeout(seconds):
+            _, writer = await asyncio.open_connection(self._host, self._port)
+        writer.close()
+
     async def speaks_tls(self) -> bool:
         """Whether the worker accepts a TLS handshake, even though its URL has ``http://``."""
         context = ssl._create_unverified_context()

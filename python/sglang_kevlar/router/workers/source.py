@@ -23,13 +23,14 @@ import msgspec
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
 from sglang_kevlar.core.step_times import hardware_name
-from sglang_kevlar.router.workers.addresses import wait_for_exit, wait_for_other_server
+from sglang_kevlar.router.workers.addresses import is_unreachable, wait_for_exit, wait_for_other_server
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.workers.kv_events import follow, publishers_of
@@ -338,7 +339,8 @@ class ExternalWorkers(GroupSource):
             tokens = poll.tokens
             just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
             if silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6:
-                return Loss("hang", silent, now - silent_for, first_unanswered_at)
+                facts = FailureFacts(is_from_outside=await is_unreachable(state.http))
+                return Loss("hang", silent, now - silent_for, first_unanswered_at, facts)
             if not silent and channel is not None:
                 encoded.append(to_encode)
                 for callback in channel.on_next_answer[:waiting]:

@@ -20,13 +20,15 @@ import zmq.asyncio
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import Diagnosis
-from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, SUPERVISOR, SUSPECT_POLL_INTERVAL_S
+from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, SUPERVISOR, SUSPECT_POLL_INTERVAL_S, Loss
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.group_source import GroupSource, processes
-from sglang_kevlar.core.membership import Event, Group, GroupMembership
+from sglang_kevlar.core.membership import Event, Group, GroupMembership, GroupReady
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
+from sglang_kevlar.runtime.monitor.failure_watch import FailureWatch
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
 from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS
 from sglang_kevlar.runtime.switch_files import SwitchFiles
@@ -61,9 +63,21 @@ class _Membership(GroupMembership):
     def __init__(self, args: KevlarArgs, paths: Paths) -> None:
         super().__init__(args)
         self._paths = paths
+        #: of each group that is ready
+        self._failure_watches: dict[int, FailureWatch] = {}
+
+    def on_report(self, report: GroupReportMessage, now: float, gone: frozenset[str] = frozenset()) -> list[Event]:
+        events = super().on_report(report, now, gone)
+        if any(isinstance(event, GroupReady) for event in events):
+            self._failure_watches[report.group] = FailureWatch(self._paths, report)
+        return events
 
     def diagnose(self, group: int, epoch: int) -> Diagnosis | None:
         return SwitchFiles(self._paths, group).diagnose(epoch)
+
+    def examine(self, group: int, epoch: int, loss: Loss) -> FailureFacts:
+        with contextlib.closing(self._failure_watches.pop(group)) as watch:
+            return watch.examine(loss)
 
 
 class GroupMonitor(GroupSource):

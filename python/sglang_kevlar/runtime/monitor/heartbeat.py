@@ -15,7 +15,17 @@ import time
 from functools import lru_cache
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.heartbeat import LAYOUT, MAGIC, PAGE_SIZE, Heartbeat, Phase, unpack
+from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
+from sglang_kevlar.core.heartbeat import (
+    BATCHES_LAYOUT,
+    BATCHES_OFFSET,
+    LAYOUT,
+    MAGIC,
+    PAGE_SIZE,
+    Heartbeat,
+    Phase,
+    unpack,
+)
 from sglang_kevlar.runtime.processes import linux
 
 _SEQUENCE = struct.Struct("<I")
@@ -63,6 +73,15 @@ class HeartbeatWriter:
     def wait_for_device(self, is_waiting: bool) -> None:
         """Within the current phase, a wait for the GPU begins or ends."""
         self._page[_WAITS_OFFSET] = is_waiting
+
+    def batches(self, record: BatchRecord | None) -> None:
+        """None withdraws the record."""
+        if record is None:
+            self._page[BATCHES_OFFSET] = False
+            return
+        running, ran_well = record.running, record.ran_well
+        sizes = running.prefill_tokens, running.requests, ran_well.prefill_tokens, ran_well.requests
+        BATCHES_LAYOUT.pack_into(self._page, BATCHES_OFFSET, True, *sizes, record.is_too_large)
 
     def control(self) -> None:
         """A control request begins."""
@@ -132,6 +151,16 @@ class HeartbeatReader:
                 self._last = beat
                 break
         return self._last
+
+    def read_batches(self) -> BatchRecord | None:
+        """What the rank has written last. After its exit, this needs an earlier `read`, which has mapped the page."""
+        if self._page is None:
+            return None
+        exists, tokens, requests, good_tokens, good_requests, is_too_large = BATCHES_LAYOUT.unpack_from(
+            self._page, BATCHES_OFFSET
+        )
+        record = BatchRecord(BatchSize(tokens, requests), BatchSize(good_tokens, good_requests), is_too_large)
+        return record if exists else None
 
     def close(self) -> None:
         if self._page is not None:

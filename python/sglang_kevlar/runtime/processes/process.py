@@ -47,6 +47,21 @@ _EXITING = 0x4  # PF_EXITING
 DYING = _EXITING | 0x400  # PF_SIGNALED
 
 
+def is_ending(pid: int) -> bool:
+    """Whether a process is dead or exiting."""
+    stat = read_stat(pid)
+    return stat is None or stat.state in "ZX" or bool(stat.flags & DYING)
+
+
+def exit_status(pid: int) -> int | None:
+    """Of a process that `is_ending`. None once it is reaped, and 0 where the kernel does not tell."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return os.waitstatus_to_exitcode(int(split_stat(file.read())[49]))
+    except (OSError, ValueError, IndexError):
+        return None
+
+
 def times_run(pid: int) -> int:
     """A number that grows when the process runs, and stays the same while the process is stopped.
 
@@ -150,16 +165,12 @@ class Child:
 
     def ending(self) -> bool:
         """Whether the process is dead or exiting. A large process may need seconds to exit completely."""
-        stat = read_stat(self.pid)
-        return stat is None or stat.state in "ZX" or bool(stat.flags & DYING)
+        return is_ending(self.pid)
 
     def early_status(self) -> int:
         """The exit status of a process that is `ending`, as far as it can be known."""
-        try:
-            with open(f"/proc/{self.pid}/stat", "rb") as file:
-                return os.waitstatus_to_exitcode(int(split_stat(file.read())[49]))
-        except (OSError, ValueError, IndexError):
-            return -signal.SIGKILL
+        status = exit_status(self.pid)
+        return -signal.SIGKILL if status is None else status
 
     def can_run(self) -> bool:
         """Whether any thread of the process may still run. A thread that has begun to exit never returns to user code.

@@ -18,6 +18,7 @@ from typing import Generic, Protocol, TypeVar
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, EpochWatch
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, LossKind
 from sglang_kevlar.core.heartbeat import Observation
@@ -91,6 +92,8 @@ class EpochEnd:
     kind: LossKind | None = None
     #: whether the cause may be transient, so that even a failed first start is retried
     passing: bool = False
+    #: what another node has seen, if the epoch has failed there
+    facts: FailureFacts | None = None
 
 
 class EpochController(ABC, Generic[M]):

@@ -30,6 +30,7 @@ import zmq
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, EXIT_WEIGHTS_GONE, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import ErrorKind, decode_diagnosis, kind_of_error
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.group_messages import (
     HAD_CRASHED,
     REPORT_INTERVAL_S,
@@ -42,6 +43,7 @@ from sglang_kevlar.core.group_messages import (
     KillGroupMessage,
     ProcessRef,
 )
+from sglang_kevlar.runtime.processes.exit_watch import ExitWatch
 from sglang_kevlar.runtime.processes.linux import adopt_orphans, identify
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS, forget, reap_adopted, record
 from sglang_kevlar.runtime.processes.run_dir import end_recorded
@@ -115,6 +117,10 @@ class Supervisor(EpochController[Member]):
         self._switches = SwitchFiles(paths, group)
         #: whether the last epoch that served has failed by itself
         self._had_crashed = False
+        #: not None while an epoch serves
+        self._exit_watch: ExitWatch | None = None
+        #: of the last epoch that served
+        self._facts = FailureFacts()
         self._slowest_start_s = 0.0
         # At the first start, a rank may wait for the download or the compiler of another group.
         self._progress = StartProgress(os.getppid() if exit_on_failed_start else os.getpid())
@@ -262,6 +268,7 @@ class Supervisor(EpochController[Member]):
 
     def _become_ready(self, now: float) -> None:
         self._slowest_start_s = max(self._slowest_start_s, now - self._started_at)
+        self._exit_watch = ExitWatch({name: member.process.pid for name, member in self._members.items()})
         super()._become_ready(now)
 
     def _on_ready(self) -> None:
@@ -278,7 +285,15 @@ class Supervisor(EpochController[Member]):
     def _is_start_progressing(self) -> bool:
         return self._progress.has_progressed()
 
+    def _save_facts(self, elsewhere: FailureFacts | None = None) -> None:
+        """Tell the frontends how a serving epoch has ended. Call this before any member is reaped or killed."""
+        if self._exit_watch is not None:
+            self._facts = elsewhere or self._exit_watch.examine()
+            self._exit_watch = None
+            self._switches.save_facts(self._epoch, self._facts)
+
     def _end_epoch(self, end: EpochEnd) -> None:
+        self._save_facts(end.facts)
         is_own_fault = end.by_itself and kind_of_error(end.cause) is not ErrorKind.PEER_LOSS
         if self._phase == "ready":
             self._had_crashed = is_own_fault and "--allow-chaos" not in end.cause
@@ -320,6 +335,8 @@ class Supervisor(EpochController[Member]):
 
     def _on_exit(self, member: Member) -> None:
         self._unwatch(member.process.exit_fd)
+        if self._members.get(member.name) is member:
+            self._save_facts()
         status = member.process.reap()
         assert status is not None
         self._read_status(member)  # its last message may say more than its exit status

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Literal, TypeAlias
@@ -62,7 +63,8 @@ def merge_status(own: Json, others: Iterable[Json]) -> Json:
         group["running"] = sum(one["running"] for one in seen)
         group["state"] = min((one["state"] for one in seen), key=_STATES.index)
     own["held"] = sum(each["held"] for each in statuses)
-    own["kept"] = {name: sum(each["kept"][name] for each in statuses) for name in own["kept"]}
+    own["waiting"] = _add_up(statuses, "waiting")
+    own["kept"] = _add_up(statuses, "kept")
     if own["unprotected"] is not None:
         own["unprotected"]["requests"] = sum(each["unprotected"]["requests"] for each in statuses)
         modes = [each["mode"]["requests"] for each in statuses]
@@ -74,6 +76,13 @@ def merge_status(own: Json, others: Iterable[Json]) -> Json:
     own["uptime_s"] = min(each["uptime_s"] for each in statuses)
     own["failovers"] = _merge_failovers([each["failovers"] for each in statuses])
     return own
+
+
+def _add_up(statuses: Sequence[Json], field: str) -> dict[str, int]:
+    total: Counter[str] = Counter()
+    for each in statuses:
+        total.update(each[field])
+    return dict(total)
 
 
 def _merge_failovers(histories: Sequence[list[Json]]) -> list[Json]:

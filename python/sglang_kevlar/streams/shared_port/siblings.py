@@ -18,7 +18,6 @@ from sglang.srt.managers.io_struct import PauseGenerationReqInput
 from starlette.types import Scope
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core import clock
 from sglang_kevlar.server.endpoints import first_success
 from sglang_kevlar.streams.peers.forward import UNIX, Forwarder, UnreachableError
 from sglang_kevlar.streams.shared_port.call_table import CALLS
@@ -215,5 +214,5 @@ class SiblingFrontends:
 
     def poison_found(self, digest: bytes, refusal: str, epochs: list[EpochId]) -> None:
         """Another frontend has refused a poison request, see `RequestHooks.on_poison`."""
-        self._dispatcher.poison_cache.add(digest, refusal, clock.monotonic())
+        self._dispatcher.judge.convicted.add(digest, refusal)
         self._dispatcher.judge.on_poison_elsewhere(epochs)

@@ -1,0 +1,104 @@
+"""The sizes of a scheduler's batches, and how far they can be reduced. `core.batch_limits` decides when."""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+#: the optional feature (`upstream.contract.OPTIONAL`)
+BATCH_LIMIT = "batch-limit"
+#: A limit is at least this fraction of the largest batch that ran well.
+MIN_FRACTION = 1 / 4
+#: A limit allows more requests than ever ran well only up to this number. A backlog may be any multiple of what works,
+#: and each halving costs a restart.
+MAX_UNPROVEN_REQUESTS = 32
+
+
+class BatchSize(msgspec.Struct, frozen=True):
+    """The tokens of a prefill, and the requests of a decode step. In a limit, 0 means that there is none."""
+
+    prefill_tokens: int = 0
+    requests: int = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.prefill_tokens or self.requests)
+
+    def __str__(self) -> str:
+        parts = {"tokens in a prefill": self.prefill_tokens, "requests in a decode step": self.requests}
+        return " and ".join(f"{count} {unit}" for unit, count in parts.items() if count) or "no batch"
+
+    def largest(self, other: BatchSize) -> BatchSize:
+        return BatchSize(max(self.prefill_tokens, other.prefill_tokens), max(self.requests, other.requests))
+
+    def strictest(self, other: BatchSize) -> BatchSize:
+        """The limit that keeps both this limit and ``other``."""
+        return BatchSize(_lower(self.prefill_tokens, other.prefill_tokens), _lower(self.requests, other.requests))
+
+
+class BatchRecord(msgspec.Struct, frozen=True):
+    """What a rank knew of its batches when its epoch ended."""
+
+    #: the forward passes that had begun and had no result
+    running: BatchSize = BatchSize()
+    #: the largest ones of the epoch that had a result
+    ran_well: BatchSize = BatchSize()
+    #: whether memory ran out, and all requests of that batch then ran in smaller ones (`worker.poison_bisect`)
+    is_too_large: bool = False
+
+    def merged(self, other: BatchRecord) -> BatchRecord:
+        """With the record of another rank of the group."""
+        running, ran_well = self.running.largest(other.running), self.ran_well.largest(other.ran_well)
+        return BatchRecord(running, ran_well, self.is_too_large or other.is_too_large)
+
+
+class BatchRules(msgspec.Struct, frozen=True):
+    """Which limits a group's scheduler can keep."""
+
+    #: A limit of the prefill is a multiple of ``prefill_unit``, and at least ``min_prefill_tokens``.
+    prefill_unit: int
+    min_prefill_tokens: int
+    #: whether the scheduler splits long prompts; otherwise a limit only keeps prompts apart
+    is_chunked: bool = True
+    #: SGLang divides its flags among attention DP ranks, and the requests also among pipeline stages.
+    dp_ranks: int = 1
+    stages: int = 1
+
+    def smaller_than(self, failed: BatchSize, ran_well: BatchSize) -> BatchSize:
+        """The limit to try after a batch has failed; empty if no limit would have made that batch smaller."""
+        prefill_tokens = self._fewer_tokens(failed.prefill_tokens, ran_well.prefill_tokens)
+        # Under the overlap schedule, a decode step is in flight beside most prefills.
+        may_be_decode_step = not failed.prefill_tokens or failed.requests > ran_well.requests
+        requests = _fewer_requests(failed.requests, ran_well.requests) if may_be_decode_step else 0
+        return BatchSize(prefill_tokens, requests)
+
+    def _fewer_tokens(self, failed: int, ran_well: int) -> int:
+        """Smaller chunks cost little throughput and a crash costs minutes, so this takes the safest size at once."""
+        floor = max(self.min_prefill_tokens, ran_well * MIN_FRACTION)
+        tokens = math.ceil(floor / self.prefill_unit) * self.prefill_unit
+        if ran_well < failed:
+            tokens = max(tokens, ran_well - ran_well % self.prefill_unit)
+        return tokens if tokens < failed else 0
+
+    def flags_for(self, limit: BatchSize) -> str:
+        """SGLang's flags that set the same limit."""
+        flags = []
+        if limit.prefill_tokens and self.is_chunked:
+            flags.append(f"--chunked-prefill-size {limit.prefill_tokens * self.dp_ranks}")
+        elif limit.prefill_tokens:
+            flags.append(f"--max-prefill-tokens {limit.prefill_tokens}")
+        if limit.requests:
+            flags.append(f"--max-running-requests {limit.requests * self.dp_ranks * self.stages}")
+        return " ".join(flags)
+
+
+def _fewer_requests(failed: int, ran_well: int) -> int:
+    if ran_well < failed:
+        requests = max(ran_well, min(failed // 2, MAX_UNPROVEN_REQUESTS))
+    else:
+        requests = max(math.ceil(ran_well * MIN_FRACTION), failed // 2)
+    return requests if requests < failed else 0
+
+
+def _lower(limit: int, other: int) -> int:
+    return min(limit, other) if limit and other else limit or other

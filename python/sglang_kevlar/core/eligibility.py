@@ -1,0 +1,154 @@
+"""Which groups may run a request. `core.placement` chooses among them, and `core.waiting` says when."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.context_limits import ContextNeed, with_context
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_load import GroupLoad
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.core.trials import SuspectTrials
+from sglang_kevlar.core.weights_name import WeightsName, may_be_same
+
+#: A request that this many groups have refused to resume tries no further one, and returns to its origin.
+MAX_REFUSALS = 3
+
+Loads = dict[int, GroupLoad]
+
+
+@dataclass(eq=False, repr=False)
+class Eligibility:
+    """No method changes anything."""
+
+    journal: Journal
+    groups: ConnectedGroups
+    trials: SuspectTrials
+    hooks: Sequence[RequestHooks]
+
+    # ---- for any request -----------------------------------------------------------------------------------------
+
+    def is_served(self, request: InFlight) -> bool:
+        """Whether a serving group has the weights for this request, and fits it (`core.context_limits`)."""
+        if self.groups.limits.steps or request.entry.needed_weights_id:
+            return bool(self._fitting(request))
+        return self.groups.router.any_serves(self.weights_for(request.entry))
+
+    def candidates(self, request: InFlight) -> Loads:
+        """The groups by which the request `is_served`, except one on which a suspect is being tried alone."""
+        return self._without_isolated(self._fitting(request))
+
+    def candidates_in_role(self, request: InFlight) -> Loads:
+        return self.groups.router.in_role(request.entry, self.candidates(request))
+
+    def weights_for(self, entry: Entry) -> WeightsName:
+        """The name of the weights that a group must have to run this request."""
+        return entry.weights if self.journal.serves(entry.weights) else self.journal.weights
+
+    def lacks_weights(self, entry: Entry) -> bool:
+        """Whether groups serve, but none with the weights on which this stream began."""
+        serving = self.groups.router.groups
+        return bool(serving) and not _with_weights_id(entry, serving)
+
+    def size_class(self, request: InFlight) -> Hashable:
+        """Equal for requests that fit the same groups."""
+        limits = self.groups.limits
+        return limits.size_class(self._context_need(request)) if limits.steps else None
+
+    def needs_exact_group(self, request: InFlight) -> bool:
+        return not request.is_relayed and any(hook.needs_exact_group(request) for hook in self.hooks)
+
+    def _fitting(self, request: InFlight) -> Loads:
+        limits = self.groups.limits
+        loads = _with_weights_id(request.entry, self.groups.router.with_weights(self.weights_for(request.entry)))
+        return limits.candidates(self._context_need(request), loads) if limits.steps else loads
+
+    def _without_isolated(self, loads: Loads) -> Loads:
+        isolated = self.trials.isolated_group
+        return loads if isolated is None else {group: load for group, load in loads.items() if group != isolated}
+
+    def _context_need(self, request: InFlight) -> ContextNeed:
+        least, preferred = request.context_need(self.groups.limits.full.max_req_input_len)
+        return ContextNeed(max(least, request.min_context_tokens), max(preferred, request.min_context_tokens))
+
+    # ---- for a request that is on a group ------------------------------------------------------------------------
+
+    def may_migrate(self, request: InFlight) -> bool:
+        """Whether a running request may migrate now: its client still waits, and another group can resume it."""
+        is_wanted = not request.ended and not request.abort_requested
+        return is_wanted and self.journal.is_migratable(request.entry)
+
+    def may_move(self, request: InFlight) -> bool:
+        """Whether a request that has no output from its group yet can go to another one instead."""
+        return request.may_be_sent_again and self.may_migrate(request)
+
+    def migrates_safely(self, request: InFlight) -> bool:
+        """Whether a running request keeps its progress in a migration, and risks no error."""
+        is_exact = self._channel_of(request).lifecycle.known.exact or not self.needs_exact_group(request)
+        return is_exact and request.resumes_reliably and self.may_migrate(request)
+
+    def supporting(self, request: InFlight, loads: Loads) -> Loads:
+        """Those of ``loads`` to which a request may move by choice: they have its weights, and support its context or
+        all that its group does."""
+        if len(request.refused_by) >= MAX_REFUSALS:
+            return {}
+        loads = self._without_isolated(_with_weights_id(request.entry, loads))
+        if request.refused_by:
+            loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
+        if not self.groups.limits.steps:
+            return loads
+        source = self._channel_of(request).lifecycle
+        return with_context(min(self._context_need(request).preferred, source.max_context_tokens), loads)
+
+    def able_to_take(self, request: InFlight, loads: Sequence[GroupLoad]) -> list[GroupLoad]:
+        """Those of ``loads`` that could run a request in place of its group."""
+        if not loads:
+            return []
+        entry, router = request.entry, self.groups.router
+        able = router.in_role(entry, router.with_weights(self.weights_for(entry)))
+        if self.journal.other_weights is not None and _may_switch_weights(request):
+            able |= router.in_role(entry, router.with_weights(self.journal.weights))
+        able = self.supporting(request, able)
+        source = self._channel_of(request)
+        targets = (load for load in loads if load.lifecycle.group in able)
+        return [load for load in targets if _can_replace(self.groups.channels[load.lifecycle.group], source)]
+
+    def origin_of(self, request: InFlight) -> GroupLifecycle | None:
+        """The group that the request was taken from, if that can still run it. It may be drained."""
+        origin, entry = request.origin, request.entry
+        if origin is None or origin in request.refused_by:
+            return None
+        has_name = origin.weights == self.weights_for(entry)
+        has_weights = has_name and may_be_same(entry.needed_weights_id, origin.weights_id)
+        is_sound = origin.is_up_to_date and not origin.is_updating_weights and "audit" not in origin.known.drains
+        return origin if has_weights and is_sound else None
+
+    def _channel_of(self, request: InFlight) -> Channel:
+        return self.groups.channels[request.attempt.group]
+
+
+def _can_replace(target: Channel, source: Channel) -> bool:
+    """A request that one group has accepted may not be fit for another kind of group, or for a network."""
+    loses_exactness = source.lifecycle.known.exact and not target.lifecycle.known.exact
+    leaves_host = target.remote and not source.remote
+    return target is not source and not loses_exactness and not leaves_host
+
+
+def _may_switch_weights(request: InFlight) -> bool:
+    """Whether a queued request may begin with the current weights instead. The requests of a batch share theirs."""
+    entry, call = request.entry, request.call
+    is_unbound = call is None or (call.requests == [entry.rid] and not call.has_constraint)
+    return not entry.delivered and is_unbound
+
+
+def _with_weights_id(entry: Entry, loads: Loads) -> Loads:
+    """Those of ``loads`` on which the request's response may continue."""
+    needed = entry.needed_weights_id
+    if not needed:
+        return loads
+    return {group: load for group, load in loads.items() if may_be_same(needed, load.lifecycle.weights_id)}

@@ -1,0 +1,96 @@
+"""Faults that depend on the batch, and restarts that last until the test lets them end.
+
+They are planted around SGLang's own `run_batch` and `load_model`, so an unmodified SGLang server gets them too.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+#: names the folder through which the test and the ranks talk
+VARIABLE = "KEVLAR_TEST_BATCH_FAULTS"
+OUT_OF_MEMORY = "CUDA out of memory. Tried to allocate 2.00 GiB."
+ILLEGAL_ACCESS = "CUDA error: an illegal memory access was encountered"
+
+
+class BatchFaults:
+    """The test's side."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        (folder / "crashes").mkdir(parents=True)
+        self.plant()
+        self.environment = {VARIABLE: str(folder), "KEVLAR_TEST_BROKEN": "with_batch_faults"}
+
+    def plant(self, error: str = "", **most: int) -> None:
+        """``most``: the ``prefill_tokens``, ``requests`` or ``context`` above which a batch fails."""
+        (self._folder / "draft").write_text(json.dumps({"error": error, "most": most}))
+        (self._folder / "draft").replace(self._folder / "fault")
+
+    @property
+    def crashes(self) -> int:
+        """How many ranks the faults have hit."""
+        return len(os.listdir(self._folder / "crashes"))
+
+    def hold_restarts(self) -> None:
+        (self._folder / "hold").touch()
+
+    def finish_restarts(self) -> None:
+        """The ranks that wait now load their weights. Later ones wait again, if `hold_restarts` was called."""
+        for waiting in self._folder.glob("waits *"):
+            waiting.unlink()
+
+    @property
+    def restarts_waiting(self) -> int:
+        return len([*self._folder.glob("waits *")])
+
+    @contextmanager
+    def slow_restarts(self) -> Iterator[None]:
+        self.hold_restarts()
+        try:
+            yield
+        finally:
+            (self._folder / "hold").unlink()
+            self.finish_restarts()
+
+
+def install() -> None:
+    import torch
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.model_executor.model_runner import ModelRunner
+
+    folder = Path(os.environ[VARIABLE])
+    run_batch, load_model = Scheduler.run_batch, ModelRunner.load_model
+    has_lost_context = False
+
+    def run_or_fail(scheduler: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        nonlocal has_lost_context
+        fault = json.loads((folder / "fault").read_text())
+        sizes = {
+            "prefill_tokens": batch.extend_num_tokens if batch.forward_mode.is_extend() else 0,
+            "requests": len(batch.reqs) if batch.forward_mode.is_decode() else 0,
+            "context": max(len(req.origin_input_ids) + len(req.output_ids) for req in batch.reqs),
+        }
+        if has_lost_context or any(sizes[name] > most for name, most in fault["most"].items()):
+            (folder / "crashes" / str(os.getpid())).touch()
+            if fault["error"] == OUT_OF_MEMORY:
+                raise torch.OutOfMemoryError(OUT_OF_MEMORY)
+            has_lost_context = True  # as with CUDA, every later pass fails too
+            raise RuntimeError(ILLEGAL_ACCESS)
+        return run_batch(scheduler, batch, *args, **kwargs)
+
+    def load_when_allowed(runner: Any, *args: Any, **kwargs: Any) -> Any:
+        waiting = folder / f"waits {os.getpid()}"
+        if (folder / "hold").exists():
+            waiting.touch()
+        while waiting.exists() and (folder / "hold").exists():
+            time.sleep(0.01)
+        return load_model(runner, *args, **kwargs)
+
+    Scheduler.run_batch, ModelRunner.load_model = run_or_fail, load_when_allowed
