@@ -169,12 +169,15 @@ class MediaMemory:
         has_requests: Callable[[], bool] = lambda: True,
         sheds: Callable[[float, int], bool] = lambda priority, others: False,
         waiting_timeout_s: float = 0.0,
+        any_serves: Callable[[], bool] = lambda: True,
     ) -> None:
         """``limit``: budget for all requests together, in bytes. ``transport``: SGLang's --mm-feature-transport.
         ``owner``: distinguishes the frontends of one launch. ``has_requests``: whether any request in flight has
-        features. ``sheds``, ``waiting_timeout_s``: see `MediaQueue`."""
+        features. ``sheds``, ``waiting_timeout_s``, ``any_serves``: see `MediaQueue`."""
         # While requests are being preprocessed, the others may wait only for the CPU, which SGLang does not limit.
-        self.queue = MediaQueue(lambda *waiting: not self._preprocessing and sheds(*waiting), waiting_timeout_s)
+        self.queue = MediaQueue(
+            lambda *waiting: not self._preprocessing and sheds(*waiting), waiting_timeout_s, any_serves
+        )
         self._has_requests = has_requests
         self._in_use_at = 0.0
         #: how many requests are being preprocessed or stored now, and the bytes that each one is expected to need

@@ -38,10 +38,15 @@ class _Waiter:
 
 
 class MediaQueue:
-    def __init__(self, sheds: Callable[[float, int], bool], timeout_s: float) -> None:
-        """``sheds``: `Dispatcher.sheds`. ``timeout_s``: SGLang's waiting timeout, which is off unless positive."""
+    def __init__(
+        self, sheds: Callable[[float, int], bool], timeout_s: float, any_serves: Callable[[], bool] = lambda: True
+    ) -> None:
+        """``sheds``: `Dispatcher.sheds`. ``timeout_s``: SGLang's waiting timeout, which is off unless positive.
+        ``any_serves``: whether a group serves."""
         self.max_body_bytes = min(LARGE_BODIES_BUDGET_BYTES, memory_for_bodies() // BODY_COPIES)
-        self._sheds, self._timeout_s = sheds, timeout_s
+        self._sheds, self._timeout_s, self._any_serves = sheds, timeout_s, any_serves
+        #: Prompts with a lower arrival number have waited during an outage, so no queue's limit refuses them.
+        self._held_before = 0
         #: sorted
         self._waiting: list[_Waiter] = []
         self._arrivals = itertools.count()
@@ -76,6 +81,7 @@ class MediaQueue:
         except TimeoutError:
             return WAITING_TIMEOUT
         outcome.media_waited_s = max(outcome.media_waited_s, clock.monotonic() - since)
+        outcome.was_held |= arrival < self._held_before
         if outcome.media_turn is None:
             outcome.media_turn = next(self._arrivals)
         return waiter.refusal
@@ -98,10 +104,14 @@ class MediaQueue:
 
     def _refuse_excess(self) -> None:
         """Apply --max-queued-requests. Prompts that hold features already stay."""
+        if not self._any_serves():
+            self._held_before = next(self._arrivals)
         for last in reversed(self._waiting[-REFUSALS_PER_POLL:]):
-            if last.negated_priority == -math.inf or not self._sheds(-last.negated_priority, len(self) - 1):
+            is_displaced = self._waiting[0].arrival > last.arrival
+            stays = last.negated_priority == -math.inf or (last.arrival < self._held_before and not is_displaced)
+            if stays or not self._sheds(-last.negated_priority, len(self) - 1):
                 return
-            last.refusal = DISPLACED if self._waiting[0].arrival > last.arrival else QUEUE_FULL
+            last.refusal = DISPLACED if is_displaced else QUEUE_FULL
             self._waiting.pop().woken.set()
 
     @contextmanager

@@ -142,8 +142,9 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         owner = "" if plan.frontends == 1 else f"{paths.frontend}."
         transport = resolving_view(server_args).mm_feature_transport
         limit, sheds = plan.kevlar.media_memory << 20, self.failover.dispatcher.sheds
+        any_serves = self.failover.groups.router.any_serves
         self._media = MediaMemory(
-            plan.launch_id, limit, transport, owner, self._has_media, sheds, plan.kevlar.waiting_timeout
+            plan.launch_id, limit, transport, owner, self._has_media, sheds, plan.kevlar.waiting_timeout, any_serves
         )
         self._attach_plugins()
         registry = RouterAdapterRegistry if plan.kevlar.only_routes else AdapterRegistry
