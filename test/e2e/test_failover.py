@@ -65,7 +65,7 @@ def baseline(server: Server) -> list[tuple[Case, Answer]]:
 
 
 @pytest.mark.parametrize(
-    "round_number", [0, 1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, len(FAULTS)))]
+    "round_number", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, len(FAULTS)))]
 )
 @pytest.mark.timeout(600)
 def test_every_feature_survives_the_loss_of_its_group(server, baseline, round_number) -> None:

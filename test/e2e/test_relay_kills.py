@@ -96,7 +96,7 @@ def check(features: Sequence[Feature], expected: Sequence[Answer], hits: Sequenc
 
 @pytest.mark.parametrize(
     "only_scheduler",
-    [pytest.param(False, marks=pytest.mark.feature_kill("router")), True],
+    [pytest.param(False, marks=pytest.mark.feature_kill("router")), pytest.param(True, marks=pytest.mark.slow)],
     ids=["whole server", "scheduler"],
 )
 def test_streams_of_every_api_survive_a_kill(pool: WorkerPool, router: Server, only_scheduler: bool) -> None:
