@@ -3,7 +3,8 @@
 Each message is listed here with the fields that it had when this protocol version was introduced. A message in
 `BY_NAME` is sent with its field names, and unknown fields are rejected: a new field may only be sent when it differs
 from its default (`omit_defaults`), or else needs a new protocol version. A message in `BY_POSITION` is sent as an
-array: a new field must come last and have a default. `ShadowCounters` and `Flags` ignore unknown fields.
+array: a new field must come last and have a default. `ShadowCounters`, `Flags`, and `FailureFacts` with its parts
+ignore unknown fields.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import msgspec
 
 from sglang_kevlar.cluster import protocol, wire
 from sglang_kevlar.core import resume_state
+from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.kv.replication import protocol as shadow
 
@@ -25,6 +27,9 @@ Configuration version upstream model model_digest tp pp dtype quantization kv_ca
   flags
 Flags given agreed decided commits
 GroupState epoch phase init_info cause kind primary suspicions pids role loads shadow shadow_endpoints shadow_ranks busy
+FailureFacts site is_from_outside batch
+BatchRecord running ran_well is_too_large
+BatchSize prefill_tokens requests
 Setup argv kevlar
 ask session version
 told session setup
@@ -69,7 +74,7 @@ def listed(text: str) -> dict[str, list[str]]:
 def messages_by_name() -> dict[str, list[str]]:
     """Messages by their wire tags. A struct that is sent only inside a message has no tag, and is listed by class."""
     kinds = [kind for kind in vars(protocol).values() if isinstance(kind, type) and issubclass(kind, msgspec.Struct)]
-    kinds += [shadow.ShadowCounters]
+    kinds += [shadow.ShadowCounters, BatchRecord, BatchSize]
     return {
         kind.__struct_config__.tag or kind.__name__: list(kind.__struct_fields__)
         for kind in kinds
