@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import eventually, router
 from sglang_kevlar.router.workers import addresses
+from sglang_kevlar.router.workers.http import WorkerHttp
 
 pytestmark = pytest.mark.io
 
@@ -56,3 +58,18 @@ async def test_failed_lookup_is_no_exit(monkeypatch) -> None:
         await resolver.answers("127.0.0.1")
         assert not ours.core.kevlar_status()["failovers"]
     await worker.die()
+
+
+async def test_only_a_host_that_neither_accepts_nor_refuses_connections_is_unreachable() -> None:
+    with socket.socket() as listener, socket.socket() as queued:
+        listener.bind(("127.0.0.1", 0))
+        host, port = listener.getsockname()
+        with closing(WorkerHttp(f"http://{host}:{port}", None)) as http:
+            assert not await addresses.is_unreachable(http)  # refused: the worker has exited
+
+            listener.listen(0)
+            assert not await addresses.is_unreachable(http)  # accepted by the kernel of a worker that hangs
+            listener.accept()[0].close()
+
+            queued.connect((host, port))  # with a full backlog, the kernel drops packets as a broken network does
+            assert await addresses.is_unreachable(http)
