@@ -224,7 +224,10 @@ class Dispatcher(Generic[RequestT]):
 
     def _hold_accepted(self, request: RequestT) -> None:
         """No limit refuses a request that was accepted before. There are never more of those than were in flight."""
-        self.journal.mark_held(request.entry)
+        # A request that one worker has refused only passes through on its way to the next, which may refuse it too.
+        is_passing_through = request.cause is Cause.RETRY and request.preferred_group is not None
+        if not is_passing_through:
+            self.journal.mark_held(request.entry)
         self.waiting.add(request, was_accepted=True)
 
     # ---- suspects ------------------------------------------------------------------------------------------------
