@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from sglang.srt.runtime_context import get_parallel
 
 from sglang_kevlar.core.batch_sizes import BatchRecord, BatchRules, BatchSize
+from sglang_kevlar.upstream.adapter import scheduler_api
 
 #: the grid of the kernels for recurrent states
 _PREFILL_UNIT = 64
@@ -117,7 +118,7 @@ def limited(scheduler: Any, limit: BatchSize) -> Iterator[None]:
 
 def _chunk(scheduler: Any, limit: int) -> int:
     """The chunk size under a limit. With a smaller one, some prompts would wait for ever."""
-    indivisible = (req for req in scheduler.waiting_queue if getattr(req, "bidir_prefix_len", -1) >= 0)
+    indivisible = (req for req in scheduler.waiting_queue if scheduler_api.is_indivisible(req))
     tokens = max((len(req.origin_input_ids) for req in indivisible), default=0)
     if scheduler.is_mixed_chunk:  # SGLang deducts a token for each running request
         tokens += len(scheduler.running_batch.reqs) + _REPLAYED_TOKENS

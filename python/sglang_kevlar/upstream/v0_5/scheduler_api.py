@@ -30,6 +30,7 @@ __all__ = [
     "forget_all_requests",
     "guard_sessions",
     "input_sockets",
+    "is_indivisible",
     "is_paused",
     "overlaps",
     "set_queue",
@@ -167,3 +168,8 @@ def when_sampled(result: Any, action: Callable[[Any], None]) -> None:
 def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor], None]) -> Iterator[None]:
     """Penalties count the input tokens of the next pass (`penalties.count_inputs`)."""
     yield
+
+
+def is_indivisible(req: Any) -> bool:
+    """These releases can split every prompt."""
+    return False

@@ -28,6 +28,7 @@ __all__ = [
     "forget_all_requests",
     "guard_sessions",
     "input_sockets",
+    "is_indivisible",
     "is_paused",
     "overlaps",
     "set_queue",
@@ -163,3 +164,8 @@ def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor]
 
 def guard_sessions() -> None:
     """Work around bugs of this release line in client sessions. Call this before a scheduler is made."""
+
+
+def is_indivisible(req: Any) -> bool:
+    """Whether the scheduler must prefill a request's prompt in one chunk."""
+    return bool(req.bidir_prefix_len >= 0)
