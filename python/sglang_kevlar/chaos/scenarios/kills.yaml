@@ -1,8 +1,7 @@
 description: kill -9 of a random process in a random group, as long as another group is serving
-# The kills come so fast that one request may be running in several crashes. With default flags, the server refuses such
-# a request as the cause, and the check `refused` fails. To make that rare, start the server with
-# --poison-deaths 5 --max-redirects 50. For a thousand kills, add --kills 1000, and shorten the server's delay before a
-# restart with --restart-backoff 0.1 --restart-backoff-max 0.5.
+# The kills come so fast that one request may meet several of them. A signal from outside is no evidence against it, but
+# counts for --max-redirects. For a thousand kills, add --kills 1000, and start the server with --max-redirects 50
+# --restart-backoff 0.1 --restart-backoff-max 0.5.
 duration: 300
 load:
   clients: 6
