@@ -99,9 +99,9 @@ def test_a_handoff_that_leaks_its_load_is_noticed(monkeypatch):
 def test_a_forgotten_request_is_noticed(monkeypatch):
     real = HoldQueue.hold
 
-    def hold(self: HoldQueue, rid: str, now: float, redirected: bool, **more: Any) -> None:
+    def hold(self: HoldQueue, rid: str, now: float, redirected: bool, *more: Any) -> None:
         if not (redirected and rid.endswith("7")):
-            real(self, rid, now, redirected, **more)
+            real(self, rid, now, redirected, *more)
 
     monkeypatch.setattr(HoldQueue, "hold", hold)
     caught("are forgotten")
