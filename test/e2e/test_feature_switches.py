@@ -211,7 +211,7 @@ def test_errors_of_the_gpu_that_surface_in_a_feature_switch_nothing_off(serve, t
 def test_an_operator_disables_all_features_of_a_pipeline_under_load(serve):
     with serve("cpu", "--dtype", "float32", "--pp-size", "2", *ALL_FEATURES) as server:
         checked = {(row["feature"], row["state"], row["reason"]) for row in server.status()["features"]}
-        assert checked == {(feature, "on", "") for feature in CHECKED if feature != "forced-decode"}
+        assert checked == {(feature, "on", "") for feature in CHECKED - {"forced-decode"} | {"batch-limit"}}
         expected, streams = run_all(server, cases(0)), start_on(server, 0, cases(0))
         httpx.post(f"{server.url}/kevlar/features/all/disable").raise_for_status()
         assert_same(expected, streams.answers())
