@@ -41,6 +41,7 @@ OPTIONAL = {
     "persistent-kv": "The KV pool is not persistent, whatever --keep-kv says",
     "forced-decode": "The last tokens of a resumed request are prefilled, which rounds differently in half precision",
     "batch-limit": "A worker group that load has crashed keeps running batches of the same size",
+    "stuck-watch": "A scheduler that loops but admits no request is not restarted",
     "self-check": "Optional features run without having been checked on this model and device",
     "warm-standby": "No warm standby is prepared, so a crashed worker group takes longer to restart",
     "kv-transfer": "SGLang's KV transfer is not used between prefill and decode groups",

@@ -11,7 +11,7 @@ from sglang.srt.managers.io_struct import BaseReq, TokenizedEmbeddingReqInput, T
 
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.queue_report import RankReport
-from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 
 #: A scheduler queues these requests and runs them in forward passes; it handles all other messages at once. A frontend
 #: sends the requests of a batch one by one.
@@ -34,6 +34,8 @@ WEIGHT_WRITERS = (*WEIGHT_UPDATES, *MEMORY_REQUESTS, io_struct.CheckWeightsReqIn
 PROBE_SUFFIX = ".audit;"
 #: the start of the id of a health probe; its wire id may have a frontend's mark in front
 HEALTH_PROBE_PREFIX = "kevlar-probe-"
+#: The id of a scheduler's own probe (`worker.stuck_watch`). The suffix exempts it from --max-queued-requests.
+ADMISSION_PROBE_RID = f"{HEALTH_PROBE_PREFIX}admission{MIGRATED_SUFFIX}"
 
 #: ``err_type`` with which a group rejects a request whose LoRA adapter it could not restore
 MISSING_ADAPTER = "MissingAdapter"

@@ -15,7 +15,6 @@ import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import timedelta
 from http import HTTPStatus
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -54,6 +53,7 @@ _TRIAL_TOKENS = 4
 _MAX_OUTPUT_TOKENS = 1024
 #: the time within which all ranks of a group raise an exception that a request has caused
 _BARRIER_TIMEOUT_S = 0.2
+_BARRIER_POLL_INTERVAL_S = 0.002
 #: how long to wait for ZMQ's I/O thread to send the verdict before the process exits
 _SEND_DELAY_S = 0.02
 
@@ -257,10 +257,24 @@ def _all_ranks_raised() -> bool:
     if parallel.tp_size == 1:
         return True
     try:
-        torch.distributed.monitored_barrier(parallel.world_group.cpu_group, timedelta(seconds=_BARRIER_TIMEOUT_S))
-    except RuntimeError:
+        return _all_arrive(torch.distributed.distributed_c10d._get_default_store(), parallel.tp_rank, parallel.tp_size)
+    except RuntimeError:  # the first rank, which has the store, has crashed
         return False
-    return True
+
+
+def _all_arrive(store: Any, rank: int, ranks: int) -> bool:
+    """A barrier with a timeout on every rank, and with the same result on all.
+
+    Gloo's monitored barrier times out only on the first rank, and that timeout breaks its process group.
+    """
+    barrier = f"kevlar barrier {store.add(f'kevlar barriers of rank {rank}', 1)}"
+    deadline = clock.monotonic() + _BARRIER_TIMEOUT_S
+    arrived = store.add(barrier, 1)
+    while arrived < ranks and clock.monotonic() < deadline:
+        time.sleep(_BARRIER_POLL_INTERVAL_S)
+        arrived = store.add(barrier, 0)
+    first_result = store.compare_set(f"{barrier} result", "", "all" if arrived == ranks else "some")
+    return bool(first_result == b"all")
 
 
 def for_replay(message: Any) -> Any:

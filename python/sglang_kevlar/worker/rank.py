@@ -146,6 +146,7 @@ def _create_scheduler(
             heartbeat=incarnation.heartbeat,
             switches=RankSwitches(incarnation),
             replica=(incarnation.group, incarnation.plan.kevlar.worker_groups),
+            hang_timeout_s=incarnation.plan.kevlar.hang_timeout,
             wait_for_promotion=wait_for_promotion if incarnation.ahead else None,
         )
     except Exception as error:

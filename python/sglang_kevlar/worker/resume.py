@@ -21,7 +21,7 @@ from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.blame import feature_of
-from sglang_kevlar.worker.messages import ResumedGenerateReqInput, is_probe
+from sglang_kevlar.worker.messages import ADMISSION_PROBE_RID, ResumedGenerateReqInput, is_probe
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -71,12 +71,14 @@ def outranked(queue: Collection[Req], rules: QueueRules) -> list[Req]:
     """The waiting requests that must not start yet: those behind a resumed stream, and probes while a client waits.
 
     The order of the queue is not enough. SGLang skips a request that lacks a LoRA slot or whose KV is being prefetched,
-    and those behind it would keep taking what it waits for.
+    and those behind it would keep taking what it waits for. The probe of `worker.stuck_watch` goes before all.
     """
+    probes = [req for req in queue if is_probe(req)]
+    if any(req.rid == ADMISSION_PROBE_RID for req in probes):
+        return [req for req in queue if req.rid != ADMISSION_PROBE_RID]
     if streams := [rules.priority_of(req.priority) for req in queue if is_resuming(req) and not is_probe(req)]:
         first = max(streams), True
         return [req for req in queue if is_probe(req) or (rules.priority_of(req.priority), is_resuming(req)) < first]
-    probes = [req for req in queue if is_probe(req)]
     return probes if len(probes) < len(queue) else []
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import math
 import socket
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -89,6 +90,7 @@ from sglang_kevlar.worker.replicas import as_replica
 from sglang_kevlar.worker.sampler_warmup import compile_sampler
 from sglang_kevlar.worker.sampling_checks import check_forced_decode, check_sampling_guard, check_sampling_kernel
 from sglang_kevlar.worker.self_check import NextStepReq, SelfCheck, can_check
+from sglang_kevlar.worker.stuck_watch import StuckWatch, raise_if_stuck
 from sglang_kevlar.worker.switches import RankSwitches
 from sglang_kevlar.worker.warmup import warm_up
 from sglang_kevlar.worker.weights_id import loaded_weights_id
@@ -158,6 +160,7 @@ class KevlarScheduler(_Base):
     _probe_metrics: ProbeMetrics | None = None
     #: None if this rank sends no outputs, and until the group is ready
     _queue_reporter: QueueReporter | None = None
+    _stuck_watch: StuckWatch | None = None
     #: the requests that are out of the waiting queue while SGLang chooses a prefill batch; empty at all other times
     _outranked: Sequence[Req] = ()
     #: None while batches have SGLang's sizes, as they have until the group is ready
@@ -178,6 +181,7 @@ class KevlarScheduler(_Base):
         heartbeat: HeartbeatWriter | None = None,
         switches: RankSwitches | None = None,
         replica: tuple[int, int] = (0, 1),
+        hang_timeout_s: float = math.inf,
         wait_for_promotion: Callable[[], None] | None = None,
     ) -> None:
         """
@@ -187,12 +191,14 @@ class KevlarScheduler(_Base):
             heartbeat: Where the loop reports its phase, so that a hang can be told from a long forward pass.
             switches: Which optional features are off, and which have passed the self-check.
             replica: This worker group's number, and the number of groups.
+            hang_timeout_s: How long requests may wait without any batch, before the scheduler may count as stuck.
             wait_for_promotion: Makes this a warm standby. Called after warm-up; returns when the serving epoch is over.
         """
         register_wire_types()
         self._all_connectors, self._all_plugins = connectors, plugins
         self._followed_by_requests = tuple(kind for each in connectors for kind in each.followed_by_requests)
         self._replica, self._switches = replica, switches
+        self._hang_timeout_s = hang_timeout_s
         if heartbeat is not None:
             self.heartbeat = heartbeat
         with ExitStack() as stack:
@@ -410,6 +416,9 @@ class KevlarScheduler(_Base):
     def _become_ready(self, init_info: dict[str, Any]) -> None:
         if self.ipc_channels.send_to_tokenizer.socket is not None:
             self._queue_reporter = QueueReporter(get_parallel().attn_dp_rank)
+            waits_for_other_workers = self.server_args.disaggregation_mode != "null"
+            if contract.holds("stuck-watch") and contract.holds("streams-first") and not waits_for_other_workers:
+                self._stuck_watch = StuckWatch(self._hang_timeout_s)
         self._follow_batch_limit()
         self._report_ready(init_info)
 
@@ -547,6 +556,7 @@ class KevlarScheduler(_Base):
         in_lockstep = False
         if recv_reqs and not all(isinstance(recv_req, REQUESTS) for recv_req in recv_reqs):
             self.heartbeat.control()
+            raise_if_stuck(recv_reqs)
             in_lockstep = any(_has_any(recv_reqs, connector.lockstep_types()) for connector in self._connectors)
         for feature in self._features:
             feature.before_messages(recv_reqs)
@@ -699,13 +709,16 @@ class KevlarScheduler(_Base):
         finally:
             scheduler_api.set_queue(self.waiting_queue, [*accepted, *self.waiting_queue])
 
-    def _poll_timeout_aborts(self) -> list[AbortReq]:
-        # SGLANG_REQ_WAITING_TIMEOUT sheds load, and must not end a response that has begun.
-        aborts: list[AbortReq] = _Base._poll_timeout_aborts(self)
-        if not aborts:
-            return aborts
-        begun = {req.rid for req in self.waiting_queue if req.retracted_stain}
-        return [abort for abort in aborts if abort.rid not in begun]
+    def _poll_timeout_aborts(self) -> list[Any]:
+        """The messages that timeouts cause. SGLang broadcasts them to the ranks that have this rank's requests."""
+        messages: list[Any] = _Base._poll_timeout_aborts(self)
+        if messages:
+            # SGLANG_REQ_WAITING_TIMEOUT sheds load, and must not end a response that has begun.
+            begun = {req.rid for req in self.waiting_queue if req.retracted_stain}
+            messages = [abort for abort in messages if abort.rid not in begun]
+        if self._stuck_watch is not None and self._stuck_watch.messages:
+            messages = [*messages, self._stuck_watch.messages.pop()]
+        return messages
 
     # --- control requests
 
@@ -874,6 +887,8 @@ class KevlarScheduler(_Base):
             self._queue_reporter.on_idle(self, clock.monotonic())
         has_work = self._self_check is not None or bool(self._deferred)
         has_work = has_work or any(connector.on_idle() for connector in reversed(self._connectors))
+        if self._stuck_watch is not None and not has_work:
+            self._stuck_watch.on_idle(self, clock.monotonic())
         if self._dp_router is not None:
             has_work = self._dp_router.on_idle(has_work, would_sleep=self.idle_sleeper is not None)
         if not has_work:  # else the scheduler must not block on its socket
@@ -882,6 +897,8 @@ class KevlarScheduler(_Base):
     def _record_scheduler_state_for_paused_engine(self) -> None:
         # A paused engine calls this in each loop iteration, instead of `on_idle`.
         self._report_idle()
+        if self._stuck_watch is not None:
+            self._stuck_watch.restart()
         super()._record_scheduler_state_for_paused_engine()
 
     def _report_idle(self) -> None:

@@ -27,6 +27,7 @@ __all__ = [
     "TypeBasedDispatcher",
     "before_queue_is_sorted",
     "before_tokens_are_counted",
+    "find_leak",
     "forget_all_requests",
     "guard_sessions",
     "input_sockets",
@@ -141,6 +142,13 @@ def before_queue_is_sorted(running: Any, action: Callable[[], None]) -> None:
         sort(*args, **options)
 
     running.policy.calc_priority = calc_priority
+
+
+def find_leak(running: Any) -> str:
+    if running.enable_hisparse:  # SGLang does not check its pools either
+        return ""
+    has_leak, accounts = running.invariant_checker._check_all_pools(running.pool_stats_observer.get_pool_stats())
+    return "; ".join(filter(None, accounts)) if has_leak else ""
 
 
 def forget_all_requests(running: Any) -> None:

@@ -25,6 +25,7 @@ __all__ = [
     "TypeBasedDispatcher",
     "before_queue_is_sorted",
     "before_tokens_are_counted",
+    "find_leak",
     "forget_all_requests",
     "guard_sessions",
     "input_sockets",
@@ -130,6 +131,15 @@ def before_queue_is_sorted(running: Any, action: Callable[[], None]) -> None:
         return sort(*args, **options)
 
     running.schedule_planner.calc_priority = calc_priority
+
+
+def find_leak(running: Any) -> str:
+    """SGLang's account of its KV pools if that does not add up, and else "". No request may hold KV."""
+    checker = running.invariant_checker
+    if checker.get_skip_idle_pool_checks():
+        return ""
+    has_leak, accounts = checker._check_all_pools(running.pool_stats_observer.get_pool_stats())
+    return "; ".join(filter(None, accounts)) if has_leak else ""
 
 
 def forget_all_requests(running: Any) -> None:
