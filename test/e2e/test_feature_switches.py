@@ -9,7 +9,7 @@ import pytest
 
 from kevlar_testing import warm
 from kevlar_testing.e2e.audits import ctl
-from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.server import ON_GPU, Server
 from kevlar_testing.e2e.streams import Streams, start_on
 from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens, wait_linked
 from kevlar_testing.gpu_simulated import compiled
@@ -17,8 +17,6 @@ from sglang_kevlar.core.feature_switches import SAFE_MODE_CRASHES, SELF_CHECKED,
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
-ON_GPU = ("--device", "cuda", "--attention-backend", "torch_native", "--sampling-backend", "pytorch")
-ON_GPU += ("--disable-cuda-graph", "--mem-fraction-static", "0.5")
 ALL_FEATURES = ("--keep-kv", "on")
 DEVICES = ["cpu", "simulated GPU"]
 SLOW_ON_GPU = ["cpu", pytest.param("simulated GPU", marks=pytest.mark.slow)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -41,6 +42,19 @@ def test_a_killed_request_resumes_exactly(models: Path, tmp_path: Path, name: st
         assert not resumed.approximate
         if DEPLOYMENTS[name].algorithm:
             assert bed.most_drafts_accepted() >= (1 if name in ACCEPT_SINGLE_DRAFTS else 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name, each in DEPLOYMENTS.items() if "--attn-dp-size" not in each.flags])
+def test_a_request_resumes_exactly_after_a_reset(models: Path, tmp_path: Path, name: str) -> None:
+    deployment = replace(DEPLOYMENTS[name], flags=f"{DEPLOYMENTS[name].flags} --next-epoch off")
+    with serving(deployment, models, tmp_path, replicas=1) as bed:
+        baseline, pids = bed.run(), bed.server.group(0)["pids"]["ranks"]
+        resumed = bed.run_through_an_exception()
+        assert bed.server.group(0)["pids"]["ranks"] == pids, bed.server.log_end()
+        assert largest_difference([baseline], [resumed]) <= LOGPROB_TOLERANCE
+        assert 0 < resumed.recomputed <= bed.max_recomputed
+        assert not resumed.approximate
 
 
 @pytest.mark.slow

@@ -42,10 +42,15 @@ REPLAY_HISTORY = 16
 _FIRST_FRAME_FAULTS = ("truncate", "drop", "double", "swap")
 _FRAME_FAULTS = (*_FIRST_FRAME_FAULTS, "replay")
 _PAYLOAD_FAULTS = ("flip",)
+_RAISED = "the scheduler's loop was ordered to raise (--allow-chaos)"
 
 
 class InjectedError(Exception):
     """The scheduler's loop raises this on command."""
+
+
+class RaiseReq:
+    """The first rank broadcasts this, and each rank raises when it receives it."""
 
 
 def _corrupt_kv(allocator: Any, fill: str) -> None:
@@ -85,6 +90,8 @@ class FaultInjectionServer:
 
     def __init__(self, endpoint: str) -> None:
         self.frames = FrameFaults()
+        #: messages that the first rank has yet to send to all ranks
+        self.broadcasts: list[RaiseReq] = []
         self._decoder = msgspec.json.Decoder(Command)
         #: The newest command for the scheduler's loop. It replaces an earlier one that was not executed yet.
         self._waiting: RaiseCommand | HangCommand | CorruptKVCommand | CorruptWeightsCommand | None = None
@@ -103,8 +110,11 @@ class FaultInjectionServer:
     def obey(self, scheduler: Any = None) -> None:
         """Execute the pending command. The scheduler's loop calls this in each iteration."""
         order, self._waiting = self._waiting, None
-        if isinstance(order, RaiseCommand):
-            raise InjectedError("the scheduler's loop was ordered to raise (--allow-chaos)")
+        if isinstance(order, RaiseCommand) and order.on_all_ranks:
+            self.broadcasts.append(RaiseReq())
+            scheduler.is_quiet = False
+        elif isinstance(order, RaiseCommand):
+            raise InjectedError(_RAISED)
         if isinstance(order, HangCommand):
             time.sleep(order.seconds)
         if isinstance(order, CorruptKVCommand):
@@ -148,6 +158,16 @@ class FaultInjectionPlugin(RankPlugin):
 
     def before_step(self) -> None:
         self._server.obey(self._scheduler)
+
+    def has_pending_work(self) -> bool:
+        return bool(self._server.broadcasts)
+
+    def own_messages(self) -> list[Any]:
+        return [self._server.broadcasts.pop()] if self._server.broadcasts else []
+
+    def before_messages(self, messages: list[Any]) -> None:
+        if any(isinstance(message, RaiseReq) for message in messages):
+            raise InjectedError(_RAISED)
 
     def close(self) -> None:
         self._server.stop()

@@ -308,7 +308,10 @@ class Faults:
     async def _send_command(self, fault: Error | Hang | Frames | Corrupt, targets: list[Target], seed: int) -> None:
         for target in targets:
             endpoint = self._processes.paths.channel(target.group, target.epoch, f"chaos{target.rank}")
-            if isinstance(fault, Error):
+            if isinstance(fault, Error) and fault.all_ranks:
+                first = self._processes.paths.channel(target.group, target.epoch, "chaos0")
+                await asyncio.to_thread(send_command, first, RaiseCommand(on_all_ranks=True))
+            elif isinstance(fault, Error):
                 await asyncio.to_thread(send_command, endpoint, RaiseCommand())
             elif isinstance(fault, Corrupt):
                 command = CorruptWeightsCommand() if fault.damage == "weights" else CorruptKVCommand(fault.damage)

@@ -14,6 +14,9 @@ HARMS = tuple(harm for harm in get_args(Harm) if harm != "any")
 class RaiseCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="error"):
     """Raise an exception in the scheduler loop."""
 
+    #: whether all ranks raise it in the same step; only the first rank can order that
+    on_all_ranks: bool = False
+
 
 class HangCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="order", tag="hang"):
     """Hang the scheduler loop; the rank's other threads keep running."""

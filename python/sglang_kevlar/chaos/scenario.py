@@ -133,6 +133,9 @@ class Memory(_Fault, frozen=True, kw_only=True, tag_field="do", tag="memory"):
 class Error(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="error"):
     """Raise an exception in the scheduler loop."""
 
+    #: whether all ranks raise it in the same step, as with most bugs of SGLang; ``rank`` is then ignored
+    all_ranks: bool = False
+
 
 class Hang(_AtGroup, frozen=True, kw_only=True, tag_field="do", tag="hang"):
     """Hang the scheduler loop; the other threads of the process keep running."""

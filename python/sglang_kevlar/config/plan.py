@@ -119,6 +119,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     gpu_ids: list[list[int]]
     #: Whether each group has a warm standby (`runtime.supervisor.warm_standby`).
     makes_next: bool = False
+    #: Why the flags rule out a reset (`config.reset_support`). Empty if they allow one.
+    why_no_reset: str = "the launch was not prepared for it"
     #: Whether the ranks run on GPUs rather than CPUs.
     on_device: bool = False
     #: Whether those GPUs use the host's memory, from which the stores take theirs too.
@@ -311,6 +313,10 @@ class Paths:
     def promotion_speeds(self, group: int, rank: int) -> str:
         """What the rank's self-check has measured, for its successors (`kv.replication.payoff`)."""
         return f"{self.run_dir}/g{group}.rank{rank}.speeds"
+
+    def canary(self, group: int, rank: int) -> str:
+        """The rank's responses to the canary in its first epoch, for its successors too (`reform.canary`)."""
+        return f"{self.run_dir}/g{group}.rank{rank}.canary"
 
     def epoch_file(self, group: int) -> str:
         return f"{self.run_dir}/g{group}.epoch"

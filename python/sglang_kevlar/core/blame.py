@@ -15,6 +15,7 @@ the default --poison-deaths of 2:
   requests are then cleared of its incidents, and get those failovers back.
 * A request whose failures are further apart is tried with its last failover, for as long as its longest gap.
 * An incident during an audit's probe is a strike too, but singles out no request: the probe may be the cause.
+* A failure soon after a reset convicts no request, and costs none a failover: the reset may be the cause.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from enum import Enum, auto
 from itertools import pairwise
 from typing import NamedTuple
 
-from sglang_kevlar.core import clock
+from sglang_kevlar.core import clock, recovery
 from sglang_kevlar.core.batch_limits import BatchLimits
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord
 from sglang_kevlar.core.digest_cache import DigestCache
@@ -142,6 +143,8 @@ class Judge:
         incident.began_at = now - loss.certain_for_s
         incident.lost_at = now
         incident.site = loss.facts.site
+        is_on_probation = lifecycle.was_reset and incident.began_at - lifecycle.connected_at < recovery.PROBATION_S
+        incident.is_worn = is_on_probation and incident.site == "rank"
         if incident.verdict is Verdict.OPEN:
             incident.verdict = _verdict_on(loss)
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
@@ -156,7 +159,7 @@ class Judge:
         suspects = [request for request in requests if request.entry.strikes[-1].is_evidence]
         prime_suspect = None if incident.id in self._probed else self._single_out(incident, suspects, on_trial)
         _log_verdict(incident, loss, len(suspects), prime_suspect)
-        if prime_suspect is None:
+        if prime_suspect is None or incident.is_worn:
             return
         has_no_other_cause = self._was_alone(prime_suspect, suspects) and not load.may_be_cause
         has_failed_in_isolation = prime_suspect is isolated and not load.has_untried_chunks
@@ -488,6 +491,8 @@ def _log_verdict(incident: Incident, loss: GroupLost, suspects: int, prime_suspe
         evidence.append(str(loss.facts))
     if incident.is_common:
         evidence.append("another group failed at the same time")
+    if incident.is_worn:
+        evidence.append("the group had been reset shortly before")
     if suspects:
         evidence.append(f"suspected requests: {suspects}")
     if prime_suspect is not None:

@@ -85,6 +85,11 @@ def kind_of_error(error: str) -> ErrorKind:
     return next((kind for kind, pattern in _ERROR_KINDS.items() if re.search(pattern, error)), ErrorKind.OTHER)
 
 
+def is_gpu_error(error: str) -> bool:
+    """``error``: as for `kind_of_error`. Whether a library of the GPU has raised it."""
+    return re.search(_FROM_GPU, error) is not None
+
+
 def is_out_of_memory(error: str) -> bool:
     """``error``: as for `kind_of_error`. Unlike an illegal access, this leaves the device usable."""
     return re.search(_FROM_GPU + r"(?:out of memory|ALLOC_FAILED)", error) is not None

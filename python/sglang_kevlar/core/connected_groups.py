@@ -82,6 +82,7 @@ class ConnectedGroups:
             self.queue_rules = QueueRules(*rules)
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
         ready.lifecycle.connected_at = clock.monotonic()
+        ready.lifecycle.was_reset = ready.recovery is not None and ready.recovery.method == "reset"
         with contextlib.suppress(msgspec.ValidationError):
             ready.lifecycle.batch_rules = msgspec.convert(ready.init_info.get(BATCH_RULES), BatchRules)
         adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]

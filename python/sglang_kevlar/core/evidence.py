@@ -75,6 +75,8 @@ class Incident:
     lost_at: float | None = None
     #: whether another group failed at the same time, and no request can have carried the failure between them
     is_common: bool = False
+    #: whether a rank failed so soon after a reset that the reset may be the cause (`core.recovery.PROBATION_S`)
+    is_worn: bool = False
     #: earlier incidents whose requests had reached this group before it failed
     sources: set[EpochId] = field(default_factory=set)
     #: whether a request was the only one without a token, and has yet to be tried alone for that
@@ -129,4 +131,4 @@ class Strike:
     def is_refunded(self) -> bool:
         """Whether the request gets this failover back."""
         is_explained = self.incident.verdict in (Verdict.REQUEST, Verdict.LOAD)
-        return self.is_counted and (is_explained or self.incident.is_common)
+        return self.is_counted and (is_explained or self.incident.is_common or self.incident.is_worn)

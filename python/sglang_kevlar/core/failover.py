@@ -185,6 +185,8 @@ class Failover(ABC, Generic[RequestT]):
         except OSError as error:  # clients have taken all file descriptors of this process
             self.worker_groups.kill(ready.group, ready.epoch, f"the frontend cannot open a connection to it: {error}")
             return
+        if (recovery := ready.recovery) is not None:
+            self._events.recovered(ready.group, ready.epoch, recovery)
         channel.on_fault = self._on_fault
         self.spawn(self._attach(channel))
 

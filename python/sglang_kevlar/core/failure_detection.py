@@ -254,7 +254,8 @@ class EpochWatch:
             suspicions.append(f"{name} stopped")
             # A group serves without its supervisor, and needs it only to restart. So a stopped supervisor is no loss.
             if watched + tick > self._args.stop_grace and name != SUPERVISOR:
-                loss = loss or Loss("stopped", f"{name} stopped (state T) for {now - since:.2f} s", since)
+                cause = f"{name} stopped (state T) for {now - since:.2f} s"
+                loss = loss or Loss("stopped", cause, since, facts=FailureFacts(site_of(name)))
         self._stopped = seen
         return loss
 

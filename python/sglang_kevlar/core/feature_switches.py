@@ -15,6 +15,7 @@ import msgspec
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
 from sglang_kevlar.core.causes import Diagnosis
 from sglang_kevlar.core.evidence import Incident, Verdict
+from sglang_kevlar.core.recovery import RESET
 
 #: the features with which a resumed request reuses KV
 KV_REUSE = frozenset({"kv-replication", "kv-promotion", "persistent-kv"})
@@ -22,6 +23,7 @@ KV_REUSE = frozenset({"kv-replication", "kv-promotion", "persistent-kv"})
 SELF_CHECKED = (
     *sorted(KV_REUSE),
     *("kv-copy-kernel", "forced-decode", "sampling-guard", "sampling-kernel", "known-answer-audit", "kv-audit"),
+    RESET,
 )
 #: those of `upstream.contract.OPTIONAL` that can be switched while the server runs
 SWITCHABLE = (*SELF_CHECKED, BATCH_LIMIT)

@@ -92,6 +92,8 @@ class GroupLifecycle:
         self.batch_rules: BatchRules | None = None
         #: when the frontend connected to it (monotonic time)
         self.connected_at = 0.0
+        #: whether the epoch runs in the processes of the last one (`core.recovery`)
+        self.was_reset = False
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
         self.gpu_name = ""
         #: the weight version that an external worker has last reported; None for other groups

@@ -11,6 +11,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from sglang_kevlar.core.evidence import Site
+
 #: seconds between two reports when nothing changes
 REPORT_INTERVAL_S = 0.5
 
@@ -57,14 +59,16 @@ WEIGHTS_AT = "weights_at"
 WEIGHTS_NAME = "weights_name"
 #: the id of the weights that the ranks have loaded; absent if the group runs a version without ids
 WEIGHTS_ID = "weights_id"
+#: the `core.recovery.Recovery` by which the group has returned; absent after a supervisor's first start
+RECOVERY = "recovery"
 #: The only key while a group on another host is down: its `core.evidence.FailureFacts`. Older versions ignore it.
 FAILURE_FACTS = "failure_facts"
 
 GroupPhase = Literal["starting", "ready", "down", "stopped"]
 
-#: How an epoch was started: as a warm standby ("ahead"), around surviving or spare ranks that had their weights
-#: ("reformed"), from the fork server ("warm"), or with new processes ("cold").
-GroupFormed = Literal["ahead", "reformed", "warm", "cold"]
+#: How an epoch was started: as a warm standby ("ahead"), in the last epoch's ranks ("reset"), around surviving or spare
+#: ranks that had their weights ("reformed"), from the fork server ("warm"), or with new processes ("cold").
+GroupFormed = Literal["ahead", "reset", "reformed", "warm", "cold"]
 #: The state of the warm standby. "none": there is none, or not yet.
 NextState = Literal["none", "starting", "ready"]
 
@@ -131,3 +135,5 @@ class KillGroupMessage(msgspec.Struct, frozen=True, tag="kill"):
     kind: LossKind = "operator"
     planned: bool = False
     urgent: bool = False
+    #: which process hangs or is stopped
+    site: Site = "rank"

@@ -14,6 +14,7 @@ from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.core.recovery import Recovery
 
 DiscardOutcome = Literal["done", "failed"]
 
@@ -106,6 +107,8 @@ class RequestEvents(Protocol):
     def failover(
         self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str]
     ) -> None: ...
+
+    def recovered(self, group: int, epoch: int, recovery: Recovery) -> None: ...
 
     def held(self, rid: str) -> None: ...
 

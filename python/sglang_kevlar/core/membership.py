@@ -15,11 +15,19 @@ from typing import Generic, TypeVar
 import msgspec
 
 from sglang_kevlar.core.causes import Diagnosis, decode_diagnosis
-from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.evidence import FailureFacts, site_of
 from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_TIMEOUT_S, EpochWatch, Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
-from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, GroupReportMessage, KillGroupMessage, LossKind
+from sglang_kevlar.core.group_messages import (
+    RECOVERY,
+    GroupFormed,
+    GroupPhase,
+    GroupReportMessage,
+    KillGroupMessage,
+    LossKind,
+)
 from sglang_kevlar.core.heartbeat import Observation
+from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.core.settings import FailoverSettings
 
 
@@ -42,6 +50,14 @@ class GroupReady:
     @property
     def epoch(self) -> int:
         return self.lifecycle.epoch
+
+    @property
+    def recovery(self) -> Recovery | None:
+        """None after a first start, and for an external worker or a group of another version."""
+        try:
+            return msgspec.convert(self.init_info.get(RECOVERY), Recovery)
+        except msgspec.ValidationError:
+            return None
 
 
 class GroupLost(msgspec.Struct, frozen=True):
@@ -175,7 +191,7 @@ class GroupTable(Generic[G]):
             events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s, diagnosis, facts))
         g.lifecycle.end(loss.cause)
         if kill:
-            g.lifecycle.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned)
+            g.lifecycle.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned, site=loss.facts.site)
             events.append(g.lifecycle.kill)
         return events
 
@@ -245,7 +261,7 @@ class GroupMembership(GroupTable[Group]):
             if name == SUPERVISOR:
                 g.retry_at = now
             return []
-        return self._lose(g, Loss("exit", f"{name} exited", now), now)
+        return self._lose(g, Loss("exit", f"{name} exited", now, facts=FailureFacts(site_of(name))), now)
 
     def on_observation(self, group: int, epoch: int, obs: Observation, now: float) -> list[Event]:
         g = self.groups[group]

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from sglang_kevlar.core.recovery import METHOD_NAMES
+
 Json = dict[str, Any]
 _MAX_CELL_CHARS = 60
 _FINDINGS_SHOWN = 5
@@ -178,7 +180,7 @@ def _version(group: Json) -> str:
 def format_failovers(failovers: Sequence[Json]) -> str:
     if not failovers:
         return "none"
-    head = ["TIME", "GROUP", "CAUSE", "DETECTION", "MIGRATED", "RECOMPUTED", "REUSED", "STALL P50", "MAX"]
+    head = ["TIME", "GROUP", "CAUSE", "DETECTION", "MIGRATED", "RECOMPUTED", "REUSED", "STALL P50", "MAX", "RECOVERY"]
     return _table(head, [_failover(failover) for failover in failovers])
 
 
@@ -189,7 +191,13 @@ def _failover(failover: Json) -> list[str]:
         _milliseconds(failover.get("detect_ms")),
         *(_cell(failover.get(name)) for name in ("redirected", "recomputed_tokens", "restored_tokens")),
         *(_milliseconds(stall.get(name)) for name in ("p50", "max")),
+        _recovery(failover.get("recovery") or {}),
     ]
+
+
+def _recovery(recovery: Json) -> str:
+    method = METHOD_NAMES.get(recovery.get("method", ""), recovery.get("method"))
+    return _cell(f"{method} ({recovery['explanation']})" if recovery.get("explanation") else method, 200)
 
 
 def format_last_stall(status: Json) -> str:

@@ -60,6 +60,8 @@ def plan_for(launch: LaunchPlan, paths: Paths, group: int, assignment: Assignmen
     if (placement := assignment.placement) is None:
         return plan
     layout, devices = placement.layout, devices_for(launch, group, assignment)
+    if layout.pp_size > 1 and not plan.why_no_reset:
+        plan = replace(plan, why_no_reset="it does not support the pipeline that the group has shrunk to")
     if launch.join is not None and launch.node is not None:
         hosts = [part.host for part in placement.parts]
         node = NodeArgs(count=len(hosts), rank=hosts.index(host_id(launch)), head=assignment.head)

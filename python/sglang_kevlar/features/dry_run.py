@@ -14,6 +14,7 @@ from sglang_kevlar.config import cli, command_help, given_flags, group_count, re
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import JoinArgs, LaunchPlan, Paths
 from sglang_kevlar.config.start_summary import summary
+from sglang_kevlar.core.recovery import OFF, RESET, Obstacle, choose_recovery
 from sglang_kevlar.features import is_installed, preparation
 from sglang_kevlar.runtime.launcher import engine_environment, prepare, upstream_check
 from sglang_kevlar.runtime.launcher.plugins import PreparationPlugin, ResolvedLaunch
@@ -23,7 +24,7 @@ _USUAL_GPUS = 8
 
 
 def outlook(flags: Sequence[str]) -> list[str]:
-    """Sentences on replicas, replication, restarts and lost GPUs. Imports SGLang and reads the model's config."""
+    """Sentences on replicas, replication, recoveries and lost GPUs. Imports SGLang and reads the model's config."""
     argv = removed_flags.translated(given_flags.with_canonical_names(flags))
     given = given_flags.given(argv)
     if given & {"--stock", "--demo", "--version"} or command_help.is_requested(given):
@@ -34,7 +35,7 @@ def outlook(flags: Sequence[str]) -> list[str]:
     try:
         plan, launch = prepared(argv)
         replication = f"KV cache replication is {_replication(plan, launch)}"
-        return [_replicas(plan, launch), replication, *_restart(plan, launch), *_losses(plan)]
+        return [_replicas(plan, launch), replication, _exception(plan), *_restart(plan, launch), *_losses(plan)]
     except LaunchRefusedError as refusal:
         return [f"Failover cannot be predicted, because this host cannot run the command: {refusal}"]
 
@@ -87,6 +88,18 @@ def _replication(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     from sglang_kevlar.kv.dry_run import replication_outlook
 
     return replication_outlook(plan, launch)
+
+
+def _exception(plan: LaunchPlan) -> str:
+    is_disabled = not {RESET, "self-check"}.isdisjoint(plan.kevlar.disable_features)
+    why_no_reset = plan.why_no_reset or ("--disable-features" if is_disabled else "")
+    reset = Obstacle("unsupported", why_no_reset) if why_no_reset else None
+    recovery = choose_recovery({"standby": None if plan.makes_next else OFF, "reset": reset})
+    if recovery.method == "standby":
+        return "After an exception or a crash, the warm standby takes over"
+    if recovery.method == "reset":
+        return "After an exception or a detokenizer's failure, the ranks reset without a restart, and load no weights"
+    return f"After an exception or a crash, the worker group restarts ({recovery.explanation})"
 
 
 def _restart(plan: LaunchPlan, launch: ResolvedLaunch) -> list[str]:

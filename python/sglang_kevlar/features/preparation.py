@@ -86,6 +86,9 @@ class AbsentFeatures(PreparationPlugin):
     def why_no_warm_standby(self, plan: LaunchPlan, launch: ResolvedLaunch) -> str | None:
         return next((f"it {_needs(package)}" for package in _WARM_STANDBY_NEEDS if package in self._packages), None)
 
+    def why_no_reset(self) -> str:
+        return f"it {_needs('reform')}" if "reform" in self._packages else ""
+
 
 def _flags_that_need(package: str, kevlar: KevlarArgs, request: LaunchRequest) -> Iterator[str]:
     defaults = KevlarArgs()

@@ -26,7 +26,8 @@ def plugins(plan: LaunchPlan) -> list[type[SupervisorPlugin]]:
 
 def supervisor_class(plan: LaunchPlan) -> type[Supervisor]:
     """The supervisor of a group on one host."""
-    if not plan.reforms or plan.why_idle:
+    ranks_may_survive = plan.reforms or not plan.why_no_reset
+    if not ranks_may_survive or plan.why_idle:
         return Supervisor
     from sglang_kevlar.reform.supervisor import ReformingSupervisor
 

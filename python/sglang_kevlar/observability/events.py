@@ -16,7 +16,10 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+import msgspec
+
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stalls import Stall
 
@@ -56,6 +59,8 @@ class _Failover:
     stalls: list[float] = field(default_factory=list)
     stall_max: float = 0.0
     stall_ms: dict[str, float] | None = None
+    #: None until the group is ready again, and if it does not say how
+    recovery: Recovery | None = None
 
     def resumed(self, stall_s: float) -> None:
         self.stall_max = max(self.stall_max, stall_s)
@@ -90,7 +95,8 @@ class _Failover:
 
     def status(self) -> dict[str, Any]:
         at = datetime.fromtimestamp(self.at, UTC).isoformat(timespec="milliseconds")
-        return {"at": at, **self.counts(), "refused": len(self.refused), "pending": len(self.pending)}
+        requests = {"refused": len(self.refused), "pending": len(self.pending)}
+        return {"at": at, **self.counts(), **requests, "recovery": msgspec.to_builtins(self.recovery)}
 
 
 @dataclass(frozen=True)
@@ -149,6 +155,14 @@ class FailoverEvents:
                 self._sent_to.pop(rid, None)
             if oldest.pending:
                 self._write(oldest)
+
+    def recovered(self, group: int, epoch: int, recovery: Recovery) -> None:
+        """A group is ready again, in ``epoch``."""
+        self._metrics.recovered(group, recovery.method, recovery.reason)
+        log_event(logging.INFO, event="recovery", group=group, epoch=epoch, **msgspec.to_builtins(recovery))
+        record = next((each for each in reversed(self._history.values()) if each.group == group), None)
+        if record is not None and record.recovery is None:
+            record.recovery = recovery
 
     def redirected(self, rid: str, *, group: int, epoch: int, delivered_tokens: int) -> None:
         """A request of a lost group was sent to another one. It stays pending until it has a token there."""

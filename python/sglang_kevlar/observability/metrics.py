@@ -174,6 +174,9 @@ class NoMetrics:
     def formed(self, group: int, how: str, seconds: float) -> None:
         """A group became ready ``seconds`` after its epoch began. ``how``: see `core.group_messages.GroupFormed`."""
 
+    def recovered(self, group: int, method: str, reason: str) -> None:
+        """A group is ready again. See `core.recovery.Recovery`."""
+
     def weight_transfer(self, outcome: TransferOutcome, size: int, seconds: float) -> None:
         """A try to give a group the weights of another has ended. ``size``: number of bytes that were copied."""
 
@@ -265,6 +268,11 @@ class PrometheusMetrics(NoMetrics):
         self._formed = counter("groups_formed_total", "Worker groups that became ready.", ("group", "how"))
         self._formed_seconds = counter(
             "groups_formed_seconds_total", "Seconds that worker groups took to become ready.", ("group", "how")
+        )
+        self._recoveries = counter(
+            "recoveries_total",
+            "Recoveries of worker groups, by their method and by why no faster one applied.",
+            ("group", "method", "reason"),
         )
         self._transfers = counter("weight_transfers_total", "Attempted weight copies between groups.", ("outcome",))
         self._transferred = counter("weight_transfer_bytes_total", "Bytes of weights copied between groups.")
@@ -451,6 +459,9 @@ class PrometheusMetrics(NoMetrics):
     def formed(self, group: int, how: str, seconds: float) -> None:
         self._formed.labels(group, how).inc()
         self._formed_seconds.labels(group, how).inc(seconds)
+
+    def recovered(self, group: int, method: str, reason: str) -> None:
+        self._recoveries.labels(group, method, reason).inc()
 
     def weight_transfer(self, outcome: TransferOutcome, size: int, seconds: float) -> None:
         self._transfers.labels(outcome).inc()

@@ -1,6 +1,7 @@
 """The life cycle of a group whose ranks may outlive an epoch, and take part in the next one.
 
-`reform.policy` decides which ranks may. This class asks ranks to leave, holds those that have left, and keeps spares.
+`reform.reset_policy` and `reform.policy` decide which ranks may. This class asks ranks to leave, holds those that have
+left, and keeps spares.
 """
 
 from __future__ import annotations
@@ -9,8 +10,11 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
+import msgspec
+
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.group_messages import GroupFormed
+from sglang_kevlar.core.recovery import OFF, Obstacle, Obstacles
 from sglang_kevlar.reform.policy import (
     CRASH_VISIBLE_S,
     HEALTHY_AFTER_S,
@@ -18,12 +22,16 @@ from sglang_kevlar.reform.policy import (
     LEAVE_TIMEOUT_S,
     Reforming,
 )
-from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd, MemberState
+from sglang_kevlar.reform.reset_policy import IDLE_TIMEOUT_S, READY_TIMEOUT_S, RankReport, Resetting
+from sglang_kevlar.runtime.supervisor.controller import STUCK_AFTER_S, EpochController, EpochEnd, MemberState
 
-#: the shortest backoff before a re-formed epoch
+#: the shortest backoff before a reset or a re-formed epoch
 _REFORM_BACKOFF_S = 0.02
 #: the delay before a failed spare is replaced
 _SPARE_RETRY_S = 5.0
+_NO_SURVIVOR = Obstacle("unavailable", "no rank has survived, and there is no spare")
+#: the log does not say that there is no reset for these
+_OBVIOUS_REASONS = ("off", "unsupported", "operator", "failure_type", "failed_start")
 
 
 class LeavingMemberState(MemberState, Protocol):
@@ -33,6 +41,7 @@ class LeavingMemberState(MemberState, Protocol):
     leaving: bool
 
     def ask_to_leave(self) -> None: ...
+    def ask_to_stop_loops(self) -> None: ...
 
 
 L = TypeVar("L", bound=LeavingMemberState)
@@ -47,13 +56,22 @@ class BlamedEnd(EpochEnd):
 
 
 class ReformingGroup(EpochController[L]):
-    """An `EpochController` that re-forms epochs. Such a group has no warm standby."""
+    """An `EpochController` that resets or re-forms epochs. Such a group has no warm standby."""
+
+    #: False if the group only resets
+    _reforms = True
 
     def _prepare(self) -> None:
         longest = self._kevlar.restart_backoff_max
         self._reform_backoff = Backoff(min(_REFORM_BACKOFF_S, longest), longest, HEALTHY_AFTER_S)
         ranks = [slot for slot in self._slots if slot.startswith("rank")]
-        self._reforming = Reforming(ranks[: self._kevlar.spare_ranks], self._kevlar.start_timeout)
+        spares = ranks[: self._kevlar.spare_ranks] if self._reforms else []
+        self._reforming = Reforming(spares, self._kevlar.start_timeout)
+        self._resetting = Resetting(ranks)
+        #: all ranks of the last epoch, from its end until they reset or the reset is given up; otherwise empty
+        self._held: dict[str, L] = {}
+        #: why the last epoch has ended
+        self._last_end = EpochEnd("")
         #: ranks that have left the last epoch and wait for the next one
         self._left: dict[str, L] = {}
         #: processes that wait to replace a crashed rank, by slot
@@ -68,23 +86,34 @@ class ReformingGroup(EpochController[L]):
         self._ask_at = self._leave_deadline = float("inf")
 
     def _all(self) -> list[L]:
-        return [*super()._all(), *self._left.values(), *self._spares.values()]
+        return [*super()._all(), *self._held.values(), *self._left.values(), *self._spares.values()]
 
     # -- deadlines
 
     def _start_at(self) -> float:
-        at = super()._start_at()
-        if at < float("inf") and any(m.process.ending() for m in [*self._left.values(), *self._spares.values()]):
+        at = float("inf") if self._awaits_idle_ranks else super()._start_at()
+        waiting = [*self._held.values(), *self._left.values(), *self._spares.values()]
+        if at < float("inf") and any(member.process.ending() for member in waiting):
             return float("inf")  # an exiting process would get a slot; called again when it has exited
         return at
 
     def _next_deadline(self) -> float:
         spare_at = self._spare_at if self._missing_spare() is not None else float("inf")
-        return min(super()._next_deadline(), self._ask_at, self._leave_deadline, spare_at)
+        return min(super()._next_deadline(), self._ask_at, self._leave_deadline, self._idle_deadline, spare_at)
+
+    @property
+    def _awaits_idle_ranks(self) -> bool:
+        return bool(self._held) and not self._resetting.are_all_idle
+
+    @property
+    def _idle_deadline(self) -> float:
+        return self._ended_at + IDLE_TIMEOUT_S if self._awaits_idle_ranks else float("inf")
 
     def _check_deadlines(self) -> None:
         super()._check_deadlines()
         now = self._clock()
+        if now >= self._idle_deadline:
+            self._give_up_reset(self._resetting.timeout_obstacle())
         self._check_leavers(now)
         if now >= self._spare_at and (slot := self._missing_spare()) is not None:
             try:
@@ -114,6 +143,21 @@ class ReformingGroup(EpochController[L]):
 
     def _start_new_processes(self, now: float) -> None:
         self._epoch = self._begin_epoch()
+        self._resetting.begin(is_reset=bool(self._held))
+        if self._held:
+            self._reset(now)
+        else:
+            self._form(now)
+
+    def _reset(self, now: float) -> None:
+        self._log(f"epoch {self._epoch} resets the ranks of the last one, {now - self._ended_at:.2f} s after it ended")
+        self._fork_server.begin()
+        self._start_deadline = now + READY_TIMEOUT_S
+        for slot in self._slots:
+            self._members[slot] = self._held.pop(slot, None) or self._new_member(slot)
+            self._join(self._members[slot])
+
+    def _form(self, now: float) -> None:
         left, self._left = self._left, {}
         missing = sorted(set(self._slots) - left.keys())
         spares = [slot for slot in missing if slot in self._spares]
@@ -126,6 +170,8 @@ class ReformingGroup(EpochController[L]):
                 f"epoch {self._epoch} is re-formed around {around}, {after:.2f} s after the last one ended; "
                 f"new: {', '.join(missing)}" + (f", of which {', '.join(spares)} from the spares" if spares else "")
             )
+        else:
+            self._rule_out("reform", _NO_SURVIVOR)
         if again := self._reforming.tried_again():
             self._log(f"epoch {self._epoch}: {again}")
         for slot in self._slots:
@@ -137,15 +183,18 @@ class ReformingGroup(EpochController[L]):
         return self._reforming.loads_in_place and slot.startswith("rank")
 
     def _become_ready(self, now: float) -> None:
-        blamed = self._reforming.suspect
-        self._reforming.succeeded(now)
-        if blamed:
-            self._log("; ".join(self._reforming.breaker_notes(now)))
-        if self._reforming.reformed:
+        if not self._resetting.is_reset:
+            blamed = self._reforming.suspect
+            self._reforming.succeeded(now)
+            if blamed:
+                self._log("; ".join(self._reforming.breaker_notes(now)))
+        if self._resetting.is_reset or self._reforming.reformed:
             self._log(f"epoch {self._epoch} is ready, {now - self._started_at:.2f} s after it was begun")
         super()._become_ready(now)
 
     def _how_formed(self) -> GroupFormed:
+        if self._resetting.is_reset:
+            return "reset"
         return "reformed" if self._reforming.reformed else super()._how_formed()
 
     # -- members leave and exit
@@ -153,8 +202,25 @@ class ReformingGroup(EpochController[L]):
     def _on_status(self, member: L, message: dict[str, object]) -> None:
         if message.get("status") == "left" and self._members.get(member.name) is member:
             self._on_left(member, str(message.get("error", "")))
+        elif message.get("status") == "reset":
+            self._on_reset_report(member, msgspec.convert(message, RankReport))
         else:
             super()._on_status(member, message)
+
+    def _on_reset_report(self, member: L, report: RankReport) -> None:
+        self._resetting.reports[member.name] = report
+        if self._held:
+            if (doubt := self._resetting.doubt) is not None:
+                self._give_up_reset(doubt)
+        elif report.doubt is not None:
+            # The rank exits or leaves, which ends the epoch.
+            if self._phase == "starting":
+                self._rule_out("reset", report.doubt)
+        elif self._phase == "ready":
+            why = report.error or "it received a signal from outside"
+            self._end_epoch(BlamedEnd(f"{member.name}'s scheduler failed: {why}", guilty=[member.name]))
+        else:
+            member.process.kill()  # it waits for a reset that is ruled out
 
     def _on_left(self, member: L, error: str) -> None:
         if self._phase == "ready":
@@ -174,6 +240,8 @@ class ReformingGroup(EpochController[L]):
         self._gone_if_empty()
 
     def _remove(self, member: L, how: str) -> None:
+        if self._held.get(member.name) is member:
+            self._give_up_reset(Obstacle("failure_type", how))
         if self._left.get(member.name) is member:
             self._log(f"{how}: it waited for the next epoch")
             del self._left[member.name]
@@ -196,13 +264,16 @@ class ReformingGroup(EpochController[L]):
 
     def _end_epoch(self, end: EpochEnd) -> None:
         failed = self._failed_loops.keys()
+        self._last_end = end
         super()._end_epoch(end)
         for name in failed & self._survivors:
             self._keep_member(self._members[name])
         self._failed_loops = {}
 
     def _record_outcome(self, end: EpochEnd, now: float) -> list[str]:
-        self._reforming.ended(self._served_for(), end.by_itself, now)
+        self._resetting.ended(self._served_for(), end.by_itself, now)
+        if self._reforms and not self._resetting.is_reset:
+            self._reforming.ended(self._served_for(), end.by_itself, now)
         notes = super()._record_outcome(end, now)
         if not end.planned:
             notes += self._reforming.breaker_notes(now)
@@ -212,7 +283,7 @@ class ReformingGroup(EpochController[L]):
         return notes
 
     def _choose_survivors(self, end: EpochEnd, now: float) -> None:
-        guilty = end.guilty if isinstance(end, BlamedEnd) else ()
+        guilty = {*(end.guilty if isinstance(end, BlamedEnd) else ()), *self._resetting.spent_ranks}
         members = self._members.values()
         fit = [m.name for m in members if m.can_leave and m.name not in guilty and not m.process.ending()]
         served = self._served_for() is not None
@@ -223,19 +294,71 @@ class ReformingGroup(EpochController[L]):
             for member in self._terminating:
                 member.process.kill()
 
+    def _find_obstacles(self, end: EpochEnd) -> Obstacles:
+        return {**super()._find_obstacles(end), "reset": self._reset_obstacle(end), "reform": self._reform_obstacle()}
+
+    def _reset_obstacle(self, end: EpochEnd) -> Obstacle | None:
+        exiting = [name for name, member in self._members.items() if member.process.ending()]
+        lost = [*exiting, *self._failed_loops]
+        return self._fixed_reset_obstacle() or self._resetting.obstacle(end.planned, lost, end.site, self._clock())
+
+    def _reform_obstacle(self) -> Obstacle | None:
+        if not self._reforms:
+            return OFF
+        if self._survivors or self._spares:
+            return None
+        notes = self._reforming.breaker_notes(self._clock())
+        return Obstacle("circuit_breaker", notes[0]) if notes else _NO_SURVIVOR
+
+    def _give_up_reset(self, obstacle: Obstacle) -> None:
+        """The ranks were held for a reset. Take the next slower method."""
+        now = self._clock()
+        self._members |= self._held
+        self._held = {}
+        self._rule_out("reset", obstacle)
+        self._choose_survivors(self._last_end, now)
+        self._obstacles["reform"] = self._reform_obstacle()
+        if self._epoch != self._urgent_epoch:
+            self._next_start = self._ended_at + self._delay()
+        self._stuck_report_at = now + STUCK_AFTER_S
+        self._dismiss(now)
+
+    def _on_no_reset(self, end: EpochEnd) -> None:
+        """It is certain now that no reset follows this end of an epoch."""
+
     def _forget_failures(self, now: float) -> bool:
         self._spare_at = now
-        return any([self._reforming.forget(now), super()._forget_failures(now)])
+        return any([self._reforming.forget(now), self._resetting.forget(now), super()._forget_failures(now)])
 
     def _delay(self) -> float:
-        if not self._survivors and not self._spares:
+        if self._recovery.method == "new_processes":
             return super()._delay()
         return self._reform_backoff.failed(self._served_for() or 0.0)
 
     def _has_fallback(self, end: EpochEnd) -> bool:
         return self._reforming.suspect or super()._has_fallback(end)
 
+    def _what_next(self, delay: float) -> str:
+        return "resetting its ranks" if self._held else super()._what_next(delay)
+
     def _dismiss(self, now: float) -> None:
+        obstacle = self._obstacles.get("reset")
+        if self._recovery.method == "reset":
+            self._hold_ranks()
+            return
+        if obstacle is not None and obstacle.reason not in _OBVIOUS_REASONS:
+            self._log(f"no reset after epoch {self._epoch}: {obstacle.text}")
+        self._on_no_reset(self._last_end)
+        self._keep_survivors(now)
+
+    def _hold_ranks(self) -> None:
+        self._held = {slot: self._members.pop(slot) for slot in self._slots if slot.startswith("rank")}
+        for member in self._members.values():
+            member.process.kill()
+        if not self._resetting.reports:
+            self._held["rank0"].ask_to_stop_loops()
+
+    def _keep_survivors(self, now: float) -> None:
         """Ask survivors to leave the epoch, and kill the other members. Those whose loop failed have left already."""
         self._leave_deadline, self._ask_at = now + LEAVE_TIMEOUT_S, now + LEAVE_RETRY_INTERVAL_S
         for member in self._members.values():

@@ -10,7 +10,6 @@ import prometheus_client
 import sglang.srt.managers.scheduler as upstream
 
 from sglang_kevlar.reform import communicators
-from sglang_kevlar.upstream.adapter import scheduler_api
 
 if TYPE_CHECKING:
     from sglang_kevlar.worker.scheduler import KevlarScheduler
@@ -58,16 +57,4 @@ class Names:
 def retire(scheduler: KevlarScheduler) -> None:
     """Close everything that keeps the scheduler alive, so that it can be garbage-collected."""
     communicators.release()
-    scheduler.close_features()
-    scheduler.is_initializing, scheduler.cur_batch_for_debug = False, None
-    if scheduler.load_snapshot_writer is not None:
-        scheduler.load_snapshot_writer.close()
-    channels = scheduler.ipc_channels
-    sockets = [
-        *scheduler_api.input_sockets(scheduler),
-        channels.send_to_tokenizer.socket,
-        channels.send_to_detokenizer.socket,
-        channels.send_metrics_from_scheduler,
-    ]
-    for context in {socket.context for socket in sockets if socket is not None}:
-        context.destroy(linger=0)
+    scheduler.close_epoch()

@@ -44,6 +44,7 @@ OPTIONAL = {
     "stuck-watch": "A scheduler that loops but admits no request is not restarted",
     "self-check": "Optional features run without having been checked on this model and device",
     "warm-standby": "No warm standby is prepared, so a crashed worker group takes longer to restart",
+    "reset": "After an exception, a worker group without a warm standby loads its weights again",
     "kv-transfer": "SGLang's KV transfer is not used between prefill and decode groups",
     "exact-speculation": "With speculative decoding, a seeded request may get other tokens after a failover",
     "sampling-guard": "A request without any possible token crashes its worker group",

@@ -11,12 +11,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeAlias
+
+from sglang_kevlar.core.evidence import Verdict
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
     from sglang.srt.managers.scheduler import Scheduler
     from sglang.srt.server_args import ServerArgs
+
+    from sglang_kevlar.worker.trace import Trace
 
 #: Takes one message. A result other than None is sent to the frontend as the reply.
 Handler: TypeAlias = Callable[[Any], Any]
@@ -27,6 +31,14 @@ Check: TypeAlias = Callable[[], CheckSteps]
 
 class StandbyUnavailableError(Exception):
     """A warm standby cannot be prepared beside the serving epoch now. A later attempt may succeed."""
+
+
+class Crash(NamedTuple):
+    """What a rank has found out about an exception in its scheduler's loop."""
+
+    #: of that exception, and then of those of the bisection (`worker.poison_bisect`)
+    traces: Sequence[Trace]
+    verdict: Verdict = Verdict.OPEN
 
 
 class SchedulerHooks:
@@ -71,14 +83,15 @@ class SchedulerHooks:
     def has_pending_work(self) -> bool:
         """Whether the next iteration needs an intake even without a message. Ranks may differ in this.
 
-        Asked after each intake, of the features that override `after_messages` or `KVConnector.rewrite_messages`.
+        Asked after each intake, of the features that override `after_messages`, `KVConnector.rewrite_messages` or
+        `RankPlugin.own_messages`.
         """
         return True
 
     # --- at the end
 
     def close(self) -> None:
-        """Stop all threads. Called only in a process that outlives its scheduler (``--reform on``)."""
+        """Stop all threads. Called only in a process that outlives its epoch (`reform`)."""
 
 
 class KVConnector(SchedulerHooks):
@@ -158,11 +171,11 @@ class KVConnector(SchedulerHooks):
         return []
 
     def on_crash(self) -> None:
-        """The scheduler's loop has raised an exception, and the process will exit. Other ranks may not call this."""
+        """The scheduler's loop has raised an exception, which ends the epoch. Other ranks may not call this."""
 
 
 class RankPlugin(SchedulerHooks):
-    """A rank's feature that is not about KV: weight transfer, several frontends, re-forming, fault injection.
+    """A rank's feature that is not about KV: weight transfer, several frontends, recoveries, fault injection.
 
     Plugins are started last: after warm-up, promotion and all connectors.
     """
@@ -177,6 +190,10 @@ class RankPlugin(SchedulerHooks):
     def on_promoted(self) -> None:
         """Warm standby only, before `start`: the previous epoch has ended, and its memory belongs to this rank."""
 
+    def readiness_check(self) -> Check | None:
+        """Runs before the self-check. Unlike a feature's check, it ends the epoch if it fails."""
+        return None
+
     def wrap_loop(self, loop: Callable[[], None]) -> Callable[[], None]:
         """Called once. Return the scheduler's event loop, or a wrapper around it."""
         return loop
@@ -188,8 +205,19 @@ class RankPlugin(SchedulerHooks):
     def before_step(self) -> None:
         """An iteration of the scheduler's loop begins."""
 
+    def own_messages(self) -> list[Any]:
+        """First rank only, in an intake: messages that all ranks get in this step. See also `has_pending_work`."""
+        return []
+
     def on_weights_update_failed(self) -> None:
         """A weight update has failed or was refused, so this rank's weights may differ from those of other groups."""
+
+    def may_convict(self, trace: Trace) -> bool:
+        """A request has raised this exception alone in the bisection. Returns whether that is evidence against it."""
+        return True
+
+    def after_crash(self, crash: Crash) -> None:
+        """The loop's exception is about to be raised again. Other ranks may not call this."""
 
 
 class StepHooks:
@@ -204,10 +232,11 @@ class StepHooks:
         self.before_forward = bound(KVConnector.before_forward, connectors)
         self.after_forward = bound(KVConnector.after_forward, connectors)
         self.before_result = bound(KVConnector.before_result, connectors)
+        of_intake = (SchedulerHooks.after_messages, KVConnector.rewrite_messages, RankPlugin.own_messages)
         self.has_pending_work = [
             each.has_pending_work
             for each in (*connectors, *plugins)
-            if _overrides(each, SchedulerHooks.after_messages) or _overrides(each, KVConnector.rewrite_messages)
+            if any(_overrides(each, hook) for hook in of_intake)
         ]
 
 

@@ -1,7 +1,7 @@
 """Identifies the poison request that has crashed the scheduler, so that it cannot crash the next group too.
 
 After an exception the scheduler's state cannot be trusted, so the group restarts and its requests resume on other
-groups. If one of them is the cause, the next group would crash as well. So before the process exits, it replays the
+groups. If one of them is the cause, the next group would crash as well. So before its epoch ends, it replays the
 suspects and bisects them; their outputs are discarded. A request is the poison if it raises an exception again when it
 runs alone, and a harmless request passes afterwards. If memory has run out and every request passes in a smaller batch,
 the cause is the load.
@@ -30,6 +30,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
 from sglang_kevlar.core.causes import is_out_of_memory
+from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE, ResumeState
 from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.upstream import contract
@@ -37,6 +38,7 @@ from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.batch_limiter import batch_rules
 from sglang_kevlar.worker.collectives import min_over_ranks
 from sglang_kevlar.worker.messages import as_resumed
+from sglang_kevlar.worker.trace import Trace
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -123,11 +125,22 @@ class _Finding(NamedTuple):
 class PoisonBisect:
     """One search, after a scheduler's loop has raised an exception."""
 
-    def __init__(self, scheduler: Scheduler, loop: Callable[[], None]) -> None:
-        """``loop``: SGLang's event loop, which calls `KevlarScheduler.ingest_requests` in each iteration."""
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        loop: Callable[[], None],
+        may_convict: Callable[[Trace], bool] = lambda trace: True,
+    ) -> None:
+        """``loop``: SGLang's event loop, which calls `KevlarScheduler.ingest_requests` in each iteration.
+        ``may_convict``: see `RankPlugin.may_convict`.
+        """
         self._scheduler = scheduler
         self._loop = loop
+        self._may_convict = may_convict
         self._deadline = clock.monotonic() + SEARCH_TIMEOUT_S
+        #: what the trials have raised
+        self.traces: list[Trace] = []
+        self.verdict = Verdict.OPEN
 
     def run(self, error: Exception) -> Any:
         """The scheduler has raised ``error``. If a request is the cause, tell its frontend, and return its message."""
@@ -149,6 +162,10 @@ class PoisonBisect:
             return None
         message, raised = found
         cause = " ".join(f"{type(raised).__name__}: {raised}".split())[:300]
+        if not self._may_convict(Trace.of(raised)):
+            logger.error("Request %r crashed the scheduler, but may run in new processes: %s", message.rid, cause)
+            return message
+        self.verdict = Verdict.REQUEST
         took = SEARCH_TIMEOUT_S - self._deadline + clock.monotonic()
         logger.error("Request %r crashed the scheduler (identified in %.2f s): %s", message.rid, took, cause)
         text = f"Request {message.rid} crashes the scheduler that runs it: {cause}"
@@ -195,6 +212,7 @@ class PoisonBisect:
         batches = self._scheduler.batches
         logger.error("Memory ran out with %s, and its requests ran in smaller batches.", batches.record.running)
         batches.on_too_large()
+        self.verdict = Verdict.LOAD
 
     def _try(self, messages: Sequence[Any]) -> tuple[Exception | None, bool]:
         """Run these requests and no other. Returns the exception that the scheduler raises, and whether all passed."""
@@ -208,6 +226,7 @@ class PoisonBisect:
             pass
         except Exception as error:
             raised = error
+            self.traces.append(Trace.of(error))
         finally:
             scheduler.trial = None
         return (raised, trial.passed) if _all_ranks_raised() else (None, False)

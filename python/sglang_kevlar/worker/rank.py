@@ -120,9 +120,23 @@ class Rank:
         upstream.Scheduler = original  # `create` would keep the scheduler and its KV pool alive
         return created.pop() if created else None
 
+    def run_again(self, scheduler: KevlarScheduler, incarnation: Incarnation, make_features: MakeFeatures) -> None:
+        """Run the scheduler of the last epoch in this one, until its loop ends. An exception ends the process."""
+        _create_scheduler(incarnation, make_features(incarnation), self.server_args, incarnation.port_args(), scheduler)
+        _ReadyPipe(incarnation, [scheduler]).send(scheduler.get_init_info())
+        try:
+            scheduler.run_event_loop()
+        except Exception:
+            logger.exception("Scheduler hit an exception:")  # SGLang's words, for which operators search
+            raise SystemExit(1) from None
+
 
 def _create_scheduler(
-    incarnation: Incarnation, features: EpochFeatures, server_args: ServerArgs, port_args: PortArgs
+    incarnation: Incarnation,
+    features: EpochFeatures,
+    server_args: ServerArgs,
+    port_args: PortArgs,
+    reused: KevlarScheduler | None = None,
 ) -> KevlarScheduler:
     """If construction fails, tells the supervisor why."""
     import torch
@@ -138,7 +152,8 @@ def _create_scheduler(
     try:
         incarnation.label_metrics()
         replicas.assign_gate_port(incarnation.paths, incarnation.group)
-        scheduler = KevlarScheduler(
+        construct = KevlarScheduler if reused is None else reused.construct_again
+        scheduler = construct(
             server_args,
             port_args,
             connectors=features.connectors,

@@ -36,6 +36,7 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord, BatchSize
 from sglang_kevlar.core.causes import ErrorKind, kind_of_error
+from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.group_messages import (
     BATCH_RULES,
@@ -67,7 +68,7 @@ from sglang_kevlar.worker.dp_attention import DpAttentionRouter
 from sglang_kevlar.worker.forced_decode import ForcedDecode, ForcedOutputStreamer, tokens_to_keep
 from sglang_kevlar.worker.guarded_requests import place_embeddings
 from sglang_kevlar.worker.intake import GuardedIntake, guard_payloads, guard_profiler
-from sglang_kevlar.worker.interfaces import Check, Handler, KVConnector, RankPlugin, SchedulerHooks, StepHooks
+from sglang_kevlar.worker.interfaces import Check, Crash, Handler, KVConnector, RankPlugin, SchedulerHooks, StepHooks
 from sglang_kevlar.worker.messages import (
     MISSING_ADAPTER,
     REQUESTS,
@@ -92,6 +93,7 @@ from sglang_kevlar.worker.sampling_checks import check_forced_decode, check_samp
 from sglang_kevlar.worker.self_check import NextStepReq, SelfCheck, can_check
 from sglang_kevlar.worker.stuck_watch import StuckWatch, raise_if_stuck
 from sglang_kevlar.worker.switches import RankSwitches
+from sglang_kevlar.worker.trace import Trace
 from sglang_kevlar.worker.warmup import warm_up
 from sglang_kevlar.worker.weights_id import loaded_weights_id
 
@@ -126,6 +128,8 @@ class KevlarScheduler(_Base):
     #: the LoRA adapters that other groups have and this group could not load: the error for their requests, by id
     missing_adapters: Mapping[str, str] = {}
 
+    #: whether the constructor has run before on this object (`construct_again`)
+    _is_reused = False
     #: None if no supervisor restarts this rank, so that all features stay as they are
     _switches: RankSwitches | None = None
     #: not None from the construction until the group is ready
@@ -220,6 +224,14 @@ class KevlarScheduler(_Base):
         if switches is not None:
             self._begin_self_check(switches, was_standby=wait_for_promotion is not None)
 
+    def construct_again(self, *args: Any, **options: Any) -> KevlarScheduler:
+        """Begin another epoch with this object. A plugin's `around_init` has to make SGLang keep the model."""
+        for name in vars(self).keys() & vars(KevlarScheduler).keys():
+            delattr(self, name)  # the class has its default
+        self._is_reused = True
+        KevlarScheduler.__init__(self, *args, **options)
+        return self
+
     def _stand_by(self, wait_for_promotion: Callable[[], None]) -> None:
         self.warm_up()
         wait_for_promotion()
@@ -229,10 +241,17 @@ class KevlarScheduler(_Base):
             plugin.on_promoted()
 
     def _begin_self_check(self, switches: RankSwitches, was_standby: bool) -> None:
-        if not was_standby and contract.holds("self-check") and can_check(self) and self._due_checks():
-            self._self_check = SelfCheck(self, switches, self._due_checks)
+        readiness_checks = [*filter(None, (plugin.readiness_check() for plugin in self._plugins))]
+        may_check = not was_standby and contract.holds("self-check") and can_check(self)
+        if readiness_checks or (may_check and self._due_checks()):
+            self._self_check = SelfCheck(self, switches, self._due_checks, readiness_checks)
         else:
             self.switch_off_unproven()
+
+    def check_again(self, feature: str) -> None:
+        """All ranks call this in `start`: the result of the feature's last self-check is needed, and is gone."""
+        if self._switches is not None and self._switches.has_passed(feature):
+            self._switches.set(feature, Switch("checking"))
 
     def _start_connector(self, connector: KVConnector) -> bool:
         if not all(map(contract.holds, connector.needs)):
@@ -267,7 +286,7 @@ class KevlarScheduler(_Base):
         self._reports_device_waits = self.device == "cuda" and self.server_args.nnodes == 1
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
-        if contract.holds("sampling-guard"):
+        if contract.holds("sampling-guard") and not self._is_reused:  # the model worker is wrapped already
             mark_results(self.model_worker, scheduler_api.when_sampled)
         flags = {name: getattr(get_schedule(), name) for name in QUEUE_FLAG_NAMES}
         self._queue_rules = QueueRules.from_flags(flags, self._dp_size)
@@ -435,55 +454,84 @@ class KevlarScheduler(_Base):
         try:
             loop()
         except Exception as error:
-            kind = kind_of_error(describe(error))
-            self.batches.on_crash(batch_at(error), has_lost_peer=kind is ErrorKind.PEER_LOSS)
-            for connector in self._connectors:
-                connector.on_crash()
-            if self._self_check is not None:
-                # A kernel's error surfaces later, in the code that waits for it.
-                checked = self._self_check.feature
-                self._blame(checked if "kernel" in checked else feature_of(error) or checked, error, is_serving=False)
-            elif kind is ErrorKind.DEVICE:
-                self._blame(None, error, is_serving=True)
-            elif kind is ErrorKind.MEMORY:  # its traceback says nothing, but a request may reproduce it
-                self._find_poison(error, loop)
-            else:
-                self._blame(feature_of(error) or self._find_poison(error, loop), error, is_serving=True)
+            crash = self._examine(error, loop)
+            for plugin in self._plugins:
+                plugin.after_crash(crash)
             raise error
 
-    def _find_poison(self, error: Exception, loop: Callable[[], None]) -> str | None:
-        """Report the request that has caused ``error``. Returns a feature if that may be an audit's probe.
+    def _examine(self, error: Exception, loop: Callable[[], None]) -> Crash:
+        """Find out who is to blame for the loop's exception, and tell the supervisor or the frontend."""
+        kind = kind_of_error(describe(error))
+        crash = Crash([Trace.of(error)])
+        self.batches.on_crash(batch_at(error), has_lost_peer=kind is ErrorKind.PEER_LOSS)
+        for connector in self._connectors:
+            connector.on_crash()
+        if self._self_check is not None:
+            # A kernel's error surfaces later, in the code that waits for it.
+            checked = self._self_check.feature
+            self._blame(checked if "kernel" in checked else feature_of(error) or checked, error, is_serving=False)
+            return crash
+        if kind is ErrorKind.DEVICE:
+            self._blame(None, error, is_serving=True)
+            return crash._replace(verdict=Verdict.DEVICE)
+        if kind is ErrorKind.MEMORY:  # its traceback says nothing, but a request may reproduce it
+            crash, _ = self._find_poison(error, loop)
+            return crash
+        if (feature := feature_of(error)) is None:
+            crash, feature = self._find_poison(error, loop)
+        self._blame(feature, error, is_serving=True)
+        return crash if feature is None else crash._replace(verdict=Verdict.FEATURE)
+
+    def _find_poison(self, error: Exception, loop: Callable[[], None]) -> tuple[Crash, str | None]:
+        """Report the request that has caused ``error``. Also returns a feature if that may be an audit's probe.
 
         Unless the search identifies a client's request, a probe in the batch takes the blame: if that is wrong, an
         audit is off for a while, whereas a client's request would be refused.
         """
         suspects = suspects_of(error)
+        bisect = PoisonBisect(self, loop, lambda trace: all(each.may_convict(trace) for each in self._plugins))
         try:
             with self.without_metrics():
-                poison = PoisonBisect(self, loop).run(error)
+                poison = bisect.run(error)
             suspects = suspects if poison is None else [poison]
-        except Exception:
+        except Exception as failure:
             logger.exception("Could not determine whether a request crashed the scheduler.")
+            bisect.traces.append(Trace.of(failure))
         probe = next(filter(is_audit_probe, suspects), None)
-        return None if probe is None else audit_feature(probe.sampling_params.max_new_tokens)
+        feature = None if probe is None else audit_feature(probe.sampling_params.max_new_tokens)
+        return Crash([Trace.of(error), *bisect.traces], bisect.verdict), feature
 
     def _blame(self, feature: str | None, error: Exception, is_serving: bool) -> None:
         if self._switches is None or (kind := kind_of_error(describe(error))) is ErrorKind.PEER_LOSS:
             return
         if kind is ErrorKind.DEVICE:
             self._switches.blame_device()
-        elif feature is not None:
+        elif feature:
             self._switches.blame(feature, describe(error), is_serving)
 
     def stop_exposing_kv(self) -> None:
         """Keep all KV that is computed from now on out of the persistent cache and the replicas."""
         self.set_features([each for each in self._connectors if not each.exposes_kv], self._plugins)
 
-    def close_features(self) -> None:
+    def close_epoch(self) -> None:
+        """Stop the features, and close the sockets. Only a process that outlives its epoch calls this."""
         if self._self_check is not None:
             self._self_check.close()
         for feature in (*self._all_connectors, *self._all_plugins):
             feature.close()
+        self.is_initializing = False
+        self.cur_batch_for_debug = None  # or SGLang's watchdog would take the wait for a hang
+        if self.load_snapshot_writer is not None:
+            self.load_snapshot_writer.close()
+        channels = self.ipc_channels
+        sockets = [
+            *scheduler_api.input_sockets(self),
+            channels.send_to_tokenizer.socket,
+            channels.send_to_detokenizer.socket,
+            channels.send_metrics_from_scheduler,
+        ]
+        for context in {each.context for each in sockets if each is not None}:
+            context.destroy(linger=0)
 
     # --- receiving messages
     #
@@ -518,7 +566,9 @@ class KevlarScheduler(_Base):
         return max((connector.stored_tokens(request) for connector in self._connectors), default=0)
 
     def own_messages(self) -> list[Any]:
-        return [NextStepReq()] if self._self_check is not None and self.is_fully_idle() else []
+        if self._self_check is not None:
+            return [NextStepReq()] if self.is_fully_idle() else []
+        return [message for plugin in self._plugins for message in plugin.own_messages()]
 
     def rewrite_messages(self, messages: list[Any]) -> list[Any]:
         self.is_quiet = False  # a connector may keep a message for a later step

@@ -11,8 +11,8 @@ import itertools
 import logging
 import math
 from array import array
-from collections.abc import Callable, Generator, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
@@ -110,14 +110,21 @@ def can_check(scheduler: Scheduler) -> bool:
 
 
 class SelfCheck:
-    def __init__(self, scheduler: Scheduler, switches: RankSwitches, checks: Callable[[], Mapping[str, Check]]) -> None:
-        """``checks``: returns those that are still due, by feature."""
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        switches: RankSwitches,
+        checks: Callable[[], Mapping[str, Check]],
+        readiness_checks: Sequence[Check] = (),
+    ) -> None:
+        """``checks``: returns those that are still due, by feature. ``readiness_checks``: see `RankPlugin`."""
+        self._readiness_checks = readiness_checks
         self._scheduler, self._switches, self._checks = scheduler, switches, checks
         self._steps = self._run()
         #: the requests of the current step; the scheduler adds each when it queues it
         self.reqs: list[Req] = []
-        #: what is being checked
-        self.feature = "self-check"
+        #: what is being checked; empty during a readiness check
+        self.feature = ""
 
     def next_step(self) -> list[Any] | None:
         """A collective call. Returns the requests to dispatch, or None when all checks have ended."""
@@ -129,10 +136,30 @@ class SelfCheck:
         self._steps.close()
 
     def _run(self) -> Generator[list[Any], None, None]:
-        began, due = clock.monotonic(), [*self._checks()]
+        for check in self._readiness_checks:
+            with self._unseen(), suppress(StopIteration):
+                steps = check()
+                requests = next(steps)
+                while True:
+                    self.reqs = []
+                    yield requests
+                    requests = steps.send(self.reqs)
+        if self._checks():
+            yield from self._check_features()
+        else:
+            self._scheduler.switch_off_unproven()
+
+    @contextmanager
+    def _unseen(self) -> Iterator[None]:
+        """In this context, requests leave no trace in outputs, metrics or the log."""
         with nothing_sent(self._scheduler), self._scheduler.without_metrics(), ExitStack() as restore:
             restore.callback(logging.disable, logging.root.manager.disable)
             logging.disable(logging.INFO)
+            yield
+
+    def _check_features(self) -> Generator[list[Any], None, None]:
+        began, due = clock.monotonic(), [*self._checks()]
+        with self._unseen():
             # Until the guard is checked, it must not decide the outcome of another check.
             with self._switches.suspended("sampling-guard"):
                 baseline = yield from self._check("self-check", self._baseline)

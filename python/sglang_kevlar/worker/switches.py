@@ -53,6 +53,10 @@ class RankSwitches:
     def is_unchecked(self, feature: str) -> bool:
         return contract.holds(feature) and (feature not in self.switches or self.switches[feature].state == "checking")
 
+    def has_passed(self, feature: str) -> bool:
+        switch = self.switches.get(feature)
+        return switch is not None and switch.state == "on" and not switch.reason
+
     def verdict_without_proof(self, feature: str) -> Switch | None:
         """For a feature that must not run unproven, when no more checks follow. None if its switch can stay."""
         switch = self.switches.get(feature, Switch("checking"))

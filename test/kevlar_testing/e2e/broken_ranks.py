@@ -29,6 +29,7 @@ from kevlar_testing.e2e import (
     ordered_faults,
     planted_faults,
     planted_models,
+    raised_faults,
     step_calls,
 )
 from sglang_cpu import pacing
@@ -232,6 +233,15 @@ def on_simulated_gpu() -> None:
 
 def with_planted_faults() -> None:
     planted_faults.install()
+
+
+def with_raised_faults() -> None:
+    raised_faults.install()
+
+
+def with_raised_faults_on_simulated_gpu() -> None:
+    on_simulated_gpu()
+    raised_faults.install()
 
 
 def recording_step_calls() -> None:

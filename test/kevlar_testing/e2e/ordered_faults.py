@@ -2,6 +2,7 @@
 
 * `KILL`: the rank that runs the test's request kills itself with SIGKILL once the request has `KILL_AT_TOKENS` tokens.
   So a short response is enough, however late the test sees its tokens.
+* `RAISE`: the same, but the rank raises an exception.
 * ``PID.blank`` names a part of the KV. That rank's promotions write zeros in its place.
   Ranks leave a file ``NAME.promoted`` for each part, so that a test can go through all of them.
 """
@@ -16,6 +17,7 @@ from pathlib import Path
 FOLDER = "KEVLAR_TEST_ORDERED_FAULTS"
 #: The rank renames the first file to the second, which then has how many steps had accepted 0, 1, 2, ... drafts.
 KILL, KILLED = "kill", "killed"
+RAISE = "raise"
 KILL_AT_TOKENS = 40
 #: tells the test's request from probes
 NEW_TOKENS = 57
@@ -47,6 +49,9 @@ def install() -> None:
 
 
 def _crash_if_ordered(folder: Path, req) -> None:
+    if (folder / RAISE).exists():
+        (folder / RAISE).unlink()
+        raise RuntimeError("planted")
     try:
         killed = (folder / KILL).rename(folder / KILLED)  # only one rank succeeds
     except FileNotFoundError:

@@ -113,6 +113,12 @@ class Bed:
         assert answer.redirects == 1
         return answer
 
+    def run_through_an_exception(self) -> Answer:
+        (self._folder / ordered_faults.RAISE).touch()
+        answer = self.run()
+        assert answer.redirects == 1
+        return answer
+
     def promoted_parts(self) -> list[str]:
         """The names of the target's parts that the ranks have promoted, at least in their self-check."""
         return sorted(file.stem for file in self._folder.glob("*.promoted"))

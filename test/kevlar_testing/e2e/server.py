@@ -28,6 +28,9 @@ from sglang_kevlar.config.plan import store_name
 START_TIMEOUT = 300.0
 #: Tests kill far more often than the default restart backoff, of up to 30 s, is meant for.
 RESTART = ("--restart-backoff-max", "0.5")
+#: the flags of a server on the simulated GPU
+ON_GPU = ("--device", "cuda", "--attention-backend", "torch_native", "--sampling-backend", "pytorch")
+ON_GPU += ("--disable-cuda-graph", "--mem-fraction-static", "0.5")
 
 
 class Server:

@@ -95,3 +95,7 @@ class PreparationPlugin:
     def why_no_warm_standby(self, plan: LaunchPlan, launch: ResolvedLaunch) -> str | None:
         """Veto the warm standby with a reason for the log. Called only while no other reason is known."""
         return None
+
+    def why_no_reset(self) -> str:
+        """Why the feature rules out a reset; empty if it does not."""
+        return ""

@@ -46,6 +46,7 @@ from sglang_kevlar.config.plan import (
     NodeArgs,
     Paths,
 )
+from sglang_kevlar.config.reset_support import why_no_reset
 from sglang_kevlar.config.start_summary import fates, flag_warnings, summary, untested_warning, why_approximate
 from sglang_kevlar.config.support_table import KINDS, RECOMPUTED, Kind, Served
 from sglang_kevlar.config.warm_standby_support import why_no_warm_standby
@@ -179,6 +180,7 @@ def prepare(
         plan = plugin.extend_plan(plan, launch)
     why_no_standby = _why_no_standby(plan, launch, node, plugins)
     plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
+    plan = msgspec.structs.replace(plan, why_no_reset=_why_no_reset(plan, launch, plugins))
     plan = msgspec.structs.replace(plan, why_approximate=why_approximate(used))
     # The launch of a multi-node server passes that default to its frontend as a flag.
     is_default = not kevlar.worker_groups and kevlar.hold_timeout == SINGLE_GROUP_HOLD_TIMEOUT_S
@@ -339,6 +341,10 @@ def _check_weights(kevlar: KevlarArgs, server_args: ServerArgs, join: JoinArgs |
 def _share_host_memory(kevlar: KevlarArgs, server_args: ServerArgs, host: group_count.HostCapacity) -> None:
     if warning := group_count.share(server_args, _decided(server_args), kevlar.worker_groups, host.memory):
         logger.warning("%s.", warning)
+
+
+def _why_no_reset(plan: LaunchPlan, launch: ResolvedLaunch, plugins: Sequence[PreparationPlugin]) -> str:
+    return next(filter(None, (plugin.why_no_reset() for plugin in plugins)), "") or why_no_reset(plan, launch.view)
 
 
 def _why_no_standby(

@@ -38,6 +38,8 @@ logger = logging.getLogger(__name__)
 MAX_REPORT_BYTES = 1 << 20
 #: How long a running supervisor has to kill a lost epoch. After that, the frontend kills the members itself.
 SUPERVISOR_KILL_TIMEOUT_S = 0.5
+#: The same if only the detokenizer has failed. A supervisor that is late may still keep the ranks.
+HEALTHY_RANKS_KILL_TIMEOUT_S = 5.0
 
 
 class _Watched:
@@ -173,7 +175,9 @@ class GroupMonitor(GroupSource):
         """Watch the processes that the report names, and no others. Returns the names of those that are dead."""
         watched = self._watched[report.group]
         if report.epoch != watched.epoch:
-            # A group has one current epoch. No process of the previous one may survive.
+            # A group has one current epoch. No process of the previous one may survive, unless it has joined this one.
+            for ref in watched.processes.keys() & set(report.members):
+                self._unwatch(watched.processes.pop(ref))
             self._kill_members(report.group, watched.epoch)
             watched.epoch = report.epoch
         watched.report = report
@@ -278,6 +282,8 @@ class GroupMonitor(GroupSource):
         supervisor = watched.supervisor()
         able = supervisor is not None and supervisor.state() not in "TtX"
         delay = SUPERVISOR_KILL_TIMEOUT_S if able else 0.0
+        if able and order.site == "detokenizer":
+            delay = HEALTHY_RANKS_KILL_TIMEOUT_S
         watched.kill_timer = self._loop.call_later(delay, self._kill_members, order.group, order.epoch)
 
     def _kill_members(self, group: int, epoch: int) -> None:

@@ -3,6 +3,7 @@
 An epoch is *starting* until all its members are ready. Then it serves, until it ends for all members at once. If there
 is a warm standby (`runtime.supervisor.warm_standby`), it is promoted as soon as no member of the previous epoch can
 write to memory any more. Otherwise new processes start when all members of the previous epoch have exited.
+`core.recovery` chooses between these methods, and those that a subclass adds.
 
 This class is the supervisor without processes, sockets and clock: `runtime.supervisor.main` adds real ones, and
 `test/kevlar_testing/sim/warm_standby_world.py` simulated ones.
@@ -12,16 +13,26 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import Generic, Protocol, TypeVar
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
-from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.evidence import FailureFacts, Site
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, EpochWatch
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, LossKind
 from sglang_kevlar.core.heartbeat import Observation
+from sglang_kevlar.core.recovery import (
+    OFF,
+    OPERATOR,
+    Method,
+    Obstacle,
+    Obstacles,
+    Recovery,
+    after_failed_start,
+    choose_recovery,
+)
 from sglang_kevlar.runtime.supervisor.warm_standby import WarmStandby
 
 #: the delay between the exit of a process's main thread, which a frontend may see, and the exit of the process
@@ -29,7 +40,7 @@ _EXIT_VISIBLE_S = 0.1
 #: Killed processes are polled until they cannot run: at least this far apart, or this share of the time waited.
 _MIN_POLL_INTERVAL_S, _POLL_INTERVAL_SHARE = 0.0005, 0.01
 #: killed processes that have not exited after this long are reported
-_STUCK_AFTER_S = 15.0
+STUCK_AFTER_S = 15.0
 #: the time between SIGTERM and SIGKILL at shutdown
 _STOP_TIMEOUT_S = 5.0
 #: how long to wait for the exit of a member that sent SIGQUIT; its exit status says more about the cause
@@ -94,6 +105,8 @@ class EpochEnd:
     passing: bool = False
     #: what another node has seen, if the epoch has failed there
     facts: FailureFacts | None = None
+    #: which process hangs or is stopped, if the frontend has found one
+    site: Site = "rank"
 
 
 class EpochController(ABC, Generic[M]):
@@ -136,6 +149,8 @@ class EpochController(ABC, Generic[M]):
         self._started_at = self._ended_at = 0.0
         #: whether the previous epoch ended by a planned restart
         self._was_planned = False
+        #: of the recovery that is under way or was the last; empty until an epoch has served and ended
+        self._obstacles: Obstacles = {}
         self._cause = ""
         self._kind: LossKind | None = None
         self._ready_at: float | None = None
@@ -162,6 +177,15 @@ class EpochController(ABC, Generic[M]):
     def _ending(self) -> bool:
         """Whether the epoch is over. Some members may not have exited yet."""
         return self._phase in ("down", "stopped")
+
+    @property
+    def _recovery(self) -> Recovery:
+        return choose_recovery(self._obstacles)
+
+    def _rule_out(self, method: Method, obstacle: Obstacle) -> None:
+        """A method that was to apply has turned out not to."""
+        if method in self._obstacles and self._obstacles[method] is None:
+            self._obstacles[method] = obstacle
 
     def _all(self) -> list[M]:
         return [*self._members.values(), *self._standby.members.values(), *self._terminating]
@@ -330,7 +354,8 @@ class EpochController(ABC, Generic[M]):
     def _start(self) -> None:
         assert not self._members, f"epoch {self._epoch} is not over"
         if self._standby.members and (why := self._why_not_promotable()):
-            self._log(why)
+            self._log(f"warm standby epoch {self._standby.number} is not promoted: {why}")
+            self._rule_out("standby", Obstacle("unavailable", why))
             self._discard_standby()
             return
         now = self._started_at = self._clock()
@@ -340,6 +365,7 @@ class EpochController(ABC, Generic[M]):
         if self._standby.members:
             self._promote_standby(now)
         else:
+            self._rule_out("standby", Obstacle("unavailable", "it has failed before its promotion"))
             self._start_new_processes(now)
         self._report()
 
@@ -482,15 +508,16 @@ class EpochController(ABC, Generic[M]):
         self._phase, self._cause, self._kind = "down", end.cause, end.kind
         self._pending_failures.clear()
         notes = self._record_outcome(end, now)
-        promotes = served and not end.planned and bool(self._standby.members)
-        if promotes and (why := self._why_not_promotable()):
-            promotes = False
-            notes.append(why)
+        self._obstacles = self._find_obstacles(end) if served else after_failed_start(self._obstacles, end.cause)
+        promotes = self._recovery.method == "standby"
+        obstacle = self._obstacles.get("standby")
+        if served and not end.planned and self._standby.members and obstacle is not None:
+            notes.append(f"warm standby epoch {self._standby.number} is not promoted: {obstacle.text}")
         if not promotes:
             self._discard_standby()
         at_once = end.planned or self._epoch == self._urgent_epoch or (promotes and not self._was_refused_early())
         delay = 0.0 if at_once else self._delay()
-        self._next_start, self._stuck_report_at = now + delay, now + _STUCK_AFTER_S
+        self._next_start, self._stuck_report_at = now + delay, now + STUCK_AFTER_S
         if end.kind is not None:
             # Report this before others see processes exit, or they would take those exits for the cause.
             self._report_first()
@@ -505,6 +532,22 @@ class EpochController(ABC, Generic[M]):
             self._terminating += self._members.values()
             self._members = {}
         self._report()
+
+    def _find_obstacles(self, end: EpochEnd) -> Obstacles:
+        """After an epoch that has served. A method that is left out is off."""
+        return {"standby": self._standby_obstacle(end), "reset": self._fixed_reset_obstacle() or OFF}
+
+    def _standby_obstacle(self, end: EpochEnd) -> Obstacle | None:
+        if end.planned and self._standby.is_wanted:
+            return OPERATOR
+        if not self._standby.members:
+            return self._standby.why_absent(self._ended_at)
+        why = self._why_not_promotable()
+        return Obstacle("unavailable", why) if why else None
+
+    def _fixed_reset_obstacle(self) -> Obstacle | None:
+        """Why this group never resets; None if its flags allow that."""
+        return OFF
 
     def _dismiss(self, now: float) -> None:
         """Kill the members of the epoch."""
@@ -529,8 +572,7 @@ class EpochController(ABC, Generic[M]):
         """Why the warm standby cannot be promoted; empty if it can."""
         waiting = [member.process for member in self._standby.members.values()]
         held_up = any(process.stopped() or process.ending() for process in waiting)
-        why = "one of its processes is stopped or exiting" if held_up else self._why_state_is_unusable()
-        return f"warm standby epoch {self._standby.number} is not promoted: {why}" if why else ""
+        return "one of its processes is stopped or exiting" if held_up else self._why_state_is_unusable()
 
     def _served_for(self) -> float | None:
         """For how many seconds the last epoch served; None if it never became ready."""
@@ -564,7 +606,7 @@ class EpochController(ABC, Generic[M]):
 
     # -- external events
 
-    def _on_kill_order(self, epoch: int, cause: str, planned: bool) -> None:
+    def _on_kill_order(self, epoch: int, cause: str, planned: bool, site: Site = "rank") -> None:
         """The frontend has declared an epoch lost, or an operator has asked for a restart."""
         if epoch != self._epoch or not self._members or self._ending:
             return
@@ -572,7 +614,7 @@ class EpochController(ABC, Generic[M]):
             self._end_epoch(EpochEnd(cause, planned=True, by_itself=False))
         else:
             # The frontend often reacts to a crash that the supervisor sees a little later, with a more precise cause.
-            self._end_soon("order", _EXIT_VISIBLE_S, lambda: self._given_up(cause))
+            self._end_soon("order", _EXIT_VISIBLE_S, lambda: replace(self._given_up(cause), site=site))
 
     def _on_refused(self, epoch: int) -> None:
         """The frontend cannot use ``epoch``, although its processes are ready. A kill order follows."""

@@ -30,9 +30,10 @@ import zmq
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, EXIT_WEIGHTS_GONE, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import ErrorKind, decode_diagnosis, kind_of_error
-from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.evidence import FailureFacts, Site
 from sglang_kevlar.core.group_messages import (
     HAD_CRASHED,
+    RECOVERY,
     REPORT_INTERVAL_S,
     SHADOW_ENDPOINT,
     START_S,
@@ -43,6 +44,7 @@ from sglang_kevlar.core.group_messages import (
     KillGroupMessage,
     ProcessRef,
 )
+from sglang_kevlar.core.recovery import OFF, Obstacle
 from sglang_kevlar.runtime.processes.exit_watch import ExitWatch
 from sglang_kevlar.runtime.processes.linux import adopt_orphans, identify
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS, forget, reap_adopted, record
@@ -279,8 +281,20 @@ class Supervisor(EpochController[Member]):
             self._early.begin(self._members.values())
         if self._status is not None:
             self._status.send({"status": "ready"})
+        self._tell_plugins_of_start()
+
+    def _tell_plugins_of_start(self) -> None:
         for plugin in self._plugins:
             plugin.on_ready(clock.monotonic() - self._started_at)
+
+    def _tell_plugins_of(self, end: EpochEnd) -> None:
+        for plugin in self._plugins:
+            plugin.on_epoch_end(end)
+
+    def _fixed_reset_obstacle(self) -> Obstacle | None:
+        if self._plan.makes_next:
+            return OFF
+        return Obstacle("unsupported", self._plan.why_no_reset) if self._plan.why_no_reset else None
 
     def _is_start_progressing(self) -> bool:
         return self._progress.has_progressed()
@@ -303,8 +317,7 @@ class Supervisor(EpochController[Member]):
             end = dataclasses.replace(end, cause=diagnosis.encode(end.cause))
             if diagnosis.feature:  # the next epoch lacks that feature, and the restart method is not to blame
                 end = dataclasses.replace(end, by_itself=False, passing=True)
-        for plugin in self._plugins:
-            plugin.on_epoch_end(end)
+        self._tell_plugins_of(end)
         super()._end_epoch(end)
         self._tell_launcher_of(end)
 
@@ -441,14 +454,14 @@ class Supervisor(EpochController[Member]):
         if message.group != self._group or self._plan.why_idle:
             return
         if message.kind == "hang" and message.epoch == self._epoch:
-            self._dump_stacks(message.cause)
+            self._dump_stacks(message.cause, message.site)
         if message.kind == "unfit":
             self._on_refused(message.epoch)
         if message.urgent:
             self._skip_backoff(message.epoch)
-        self._on_kill_order(message.epoch, message.cause, message.planned)
+        self._on_kill_order(message.epoch, message.cause, message.planned, message.site)
 
-    def _dump_stacks(self, cause: str) -> None:
+    def _dump_stacks(self, cause: str, site: Site) -> None:
         """Make the members of a hanging epoch log their Python stacks, and end the epoch shortly afterwards."""
         if self._phase != "ready" or "order" in self._pending_failures:
             return
@@ -456,7 +469,7 @@ class Supervisor(EpochController[Member]):
         self._log(f"epoch {self._epoch} hangs; the Python stacks of {pids} follow")
         for member in self._members.values():
             member.process.signal(DUMP_STACKS)
-        self._end_soon("order", _STACKS_WITHIN_S, lambda: self._given_up(cause))
+        self._end_soon("order", _STACKS_WITHIN_S, lambda: dataclasses.replace(self._given_up(cause), site=site))
 
     def _report(self) -> None:
         now = clock.monotonic()
@@ -504,6 +517,8 @@ class Supervisor(EpochController[Member]):
         if SWITCHES in info:  # they may have changed since, and a new frontend has to know
             info |= {SWITCHES: self._switches.read() or info[SWITCHES], HAD_CRASHED: self._had_crashed}
             info[START_S] = self._slowest_start_s
+        if self._obstacles:
+            info[RECOVERY] = msgspec.to_builtins(self._recovery)
         return info
 
     def _rank_infos(self) -> list[dict[str, object]]:

@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.group_messages import NextState
+from sglang_kevlar.core.recovery import OFF, Obstacle
 
 #: How long a group serves before its warm standby is started. No delay after a start, because the group may crash again
 #: at once; a short one after a promotion, during which its requests resume.
@@ -35,7 +36,7 @@ class WarmStandby(Generic[M]):
 
     def __init__(self, wanted: bool, start_timeout: float) -> None:
         """``wanted``: whether the group has a warm standby at all. ``start_timeout``: seconds that a start may take."""
-        self._wanted = wanted
+        self.is_wanted = wanted
         self._start_timeout = start_timeout
         self.number = 0
         #: the standby's processes, by slot; empty while there is no standby
@@ -57,7 +58,7 @@ class WarmStandby(Generic[M]):
     @property
     def due(self) -> float:
         """When a standby may be started, if the group serves then."""
-        return max(self._due, self._breaker.open_until) if self._wanted and not self.members else float("inf")
+        return max(self._due, self._breaker.open_until) if self.is_wanted and not self.members else float("inf")
 
     @property
     def late(self) -> float:
@@ -78,6 +79,14 @@ class WarmStandby(Generic[M]):
     @property
     def state(self) -> NextState:
         return "ready" if self.is_complete else "starting" if self.members else "none"
+
+    def why_absent(self, now: float) -> Obstacle:
+        """Call this only while there is no standby."""
+        if not self.is_wanted:
+            return OFF
+        if self._breaker.is_open(now):
+            return Obstacle("circuit_breaker", f"{self._breaker.failures} promoted epochs in a row failed")
+        return Obstacle("unavailable", "none had been started")
 
     def begin(self, number: int, members: dict[str, M], now: float) -> None:
         self.number, self.members, self._arrived, self._began = number, members, set(), now

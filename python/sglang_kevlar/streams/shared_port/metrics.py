@@ -28,6 +28,10 @@ class SharedMetrics(PrometheusMetrics):
         if self._is_first_to_count("formed", group):
             super().formed(group, how, seconds)
 
+    def recovered(self, group: int, method: str, reason: str) -> None:
+        if self._is_first_to_count("recovered", group):
+            super().recovered(group, method, reason)
+
     def _is_first_to_count(self, event: str, group: int) -> bool:
         try:
             os.close(

@@ -1,0 +1,121 @@
+"""Runs the constructor of SGLang's scheduler again, around its model, communicators, pools and CUDA graphs.
+
+Only the steps that are listed here are skipped. So whatever state a later release adds is rebuilt by default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from sglang.srt.distributed import bootstrap
+from sglang.srt.layers.logits_processor import LogitsProcessor
+from sglang.srt.layers.sampler import Sampler
+from sglang.srt.managers import io_struct
+from sglang.srt.mem_cache import kv_cache_builder
+from sglang.srt.utils.common import DynamicGradMode, set_random_seed
+
+#: They load something, start a thread, bind a port or register metrics, and hold no state of any request.
+KEPT_STEPS = (
+    "init_soft_watchdog",
+    "init_model_config",
+    "init_metrics_collector",
+    "init_tokenizer",
+    "init_moe_gemm_config",
+    "init_mamba_backend",
+    "init_model_execution_configs",
+    "init_model_worker",
+    "init_kv_event_lora_names",
+    "init_metrics_reporter",
+    "init_kv_events_publisher",
+    "init_load_publisher",
+    "init_watch_dog_memory_saver_input_blocker",
+    "init_gc_controller",
+    "init_rank_consensus_checker",
+    "maybe_init_hbm_lender",
+)
+#: What SGLang's other messages change, such as weights or a running profile, would outlast a reset unnoticed.
+_LEAVE_NO_STATE = (
+    io_struct.TokenizedGenerateReqInput,
+    io_struct.TokenizedEmbeddingReqInput,
+    io_struct.AbortReq,
+    io_struct.FlushCacheReqInput,
+    io_struct.OpenSessionReqInput,
+    io_struct.CloseSessionReqInput,
+    io_struct.PauseGenerationReqInput,
+    io_struct.ContinueGenerationReqInput,
+    io_struct.GetInternalStateReq,
+    io_struct.GetWeightsByNameReqInput,
+    io_struct.FreezeGCReq,
+    io_struct.ConfigureLoggingReq,
+)
+
+
+def leaves_unknown_state(message: Any) -> bool:
+    return not isinstance(message, _LEAVE_NO_STATE) and type(message).__module__ == io_struct.__name__
+
+
+def is_in_layers(owners: list[type]) -> bool:
+    """``owners``: the classes of the methods in a traceback. The logits and the sampler follow the last layer."""
+    is_in_model = any(issubclass(owner, torch.nn.Module) for owner in owners)
+    return is_in_model and not any(issubclass(owner, LogitsProcessor | Sampler) for owner in owners)
+
+
+class KeptParts:
+    """What one construction of a scheduler leaves for the next."""
+
+    def __init__(self) -> None:
+        #: the radix tree and its pools
+        self._cache: Any = None
+
+    @contextmanager
+    def first_construction(self) -> Iterator[None]:
+        build = kv_cache_builder.build_kv_cache
+
+        def build_and_keep(**options: Any) -> Any:
+            self._cache = build(**options)
+            return self._cache
+
+        with _replaced(kv_cache_builder, "build_kv_cache", build_and_keep):
+            yield
+
+    @contextmanager
+    def next_construction(self, scheduler: Any) -> Iterator[None]:
+        """The scheduler must have forgotten its requests."""
+        _clear_pools(scheduler)
+        with ExitStack() as stack:
+            for step in KEPT_STEPS:
+                stack.enter_context(_replaced(scheduler, step, _skip))
+            for step in ("init_parallel_runtime", "init_layer_runtime"):
+                stack.enter_context(_replaced(bootstrap, step, _skip))
+            stack.enter_context(_replaced(kv_cache_builder, "build_kv_cache", lambda **_: self._cache))
+            yield
+        scheduler.kv_events_publisher.send_metrics_from_scheduler = scheduler.ipc_channels.send_metrics_from_scheduler
+        set_random_seed(scheduler.random_seed)  # the ranks sample alike only while their generators are in step
+        scheduler.device_module.synchronize()  # the loop's streams do not wait for this one
+
+
+def _clear_pools(scheduler: Any) -> None:
+    # SGLang's loop has created these tensors in this mode, and only there may they be changed.
+    with DynamicGradMode():
+        penalties = scheduler.sampling_params_pool.penalty_state_pool  # a flush leaves it as it is
+        type(penalties).__init__(penalties, penalties.vocab_size, penalties.device)
+        scheduler.flush_cache(pp_all_idle=True)
+
+
+@contextmanager
+def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+    attributes = vars(owner)
+    before = {name: attributes[name]} if name in attributes else {}
+    attributes[name] = value
+    try:
+        yield
+    finally:
+        del attributes[name]
+        attributes.update(before)
+
+
+def _skip(*_: Any, **__: Any) -> None:
+    pass

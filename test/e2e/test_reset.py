@@ -1,0 +1,448 @@
+"""After an exception the ranks begin the next epoch in the same processes, and any doubt means new processes."""
+
+from __future__ import annotations
+
+import json
+import random
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psutil
+import pytest
+
+from kevlar_testing import warm
+from kevlar_testing.e2e.batch_faults import ILLEGAL_ACCESS, OUT_OF_MEMORY, BatchFaults
+from kevlar_testing.e2e.cases import Answer, Case
+from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.raised_faults import (
+    IN_LAYER,
+    IN_LOGITS,
+    IN_RESULT,
+    IN_SAMPLER,
+    NEW_TOKENS,
+    WORN_PROMPT_TOKENS,
+    RaisedFaults,
+)
+from kevlar_testing.e2e.server import ON_GPU, Server
+from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.e2e.token_requests import RECOMPUTED, assert_same, request, run_all, tokens, update, wait_linked
+from kevlar_testing.gpu_simulated import compiled
+from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
+from sglang_kevlar.ctl.tables import format_failovers
+
+pytestmark = [
+    pytest.mark.gate,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}a reset needs SGLang 1.0"),
+]
+slow = pytest.mark.slow
+LONG = [slow, pytest.mark.timeout(3600)]
+
+FLAGS = ("--next-epoch", "off", "--sleep-on-idle", "--enable-metrics", "--max-total-tokens", "4000")
+TP_2 = ("--tp-size", "2")
+#: An audit's probe in a failed batch would take the blame, and switch the audits off.
+NO_AUDITS = ("--audit-share", "0")
+MARKED = request(tokens(200, 1), NEW_TOKENS, return_logprob=True)
+
+
+@pytest.fixture
+def faults(tmp_path: Path) -> RaisedFaults:
+    return RaisedFaults(tmp_path / "faults")
+
+
+@pytest.fixture
+def serve(models: Path, tmp_path: Path) -> Iterator[Callable[..., Server]]:
+    with ExitStack() as stack:
+
+        def start(faults: Any, *flags: str, groups: int = 1, **env: str) -> Server:
+            model, log, env = models / "llama-f32", tmp_path / "log", faults.environment | env
+            server = stack.enter_context(Server(model, log, *FLAGS, *NO_AUDITS, *flags, groups=groups, env=env))
+            wait_linked(server)
+            return server
+
+        yield start
+
+
+def ranks(server: Server, group: int = 0) -> list[int]:
+    return server.group(group)["pids"]["ranks"]
+
+
+def last_recovery(server: Server) -> tuple[str, str]:
+    status = server.wait(lambda status: status["failovers"] and status["failovers"][-1]["recovery"], "a recovery")
+    recovery = status["failovers"][-1]["recovery"]
+    return recovery["method"], recovery["reason"]
+
+
+def through(server: Server, expected: Answer, method: str, reason: str) -> Answer:
+    """Run the request at which the planted fault strikes. The reason is why no faster method was used."""
+    before, failovers = ranks(server), len(server.status()["failovers"])
+    answer = MARKED.run(server.url)
+    assert_same([expected], [answer])
+    assert len(server.status()["failovers"]) == failovers + 1
+    assert last_recovery(server) == (method, reason), server.log_end()
+    assert (ranks(server) == before) == (method == "reset")
+    return answer
+
+
+def mixed_cases() -> list[Case]:
+    """Greedy and seeded, with grammars and penalties. The marked request runs longest."""
+    seeded = {"temperature": 0.9, "top_p": 0.95, "sampling_seed": 5}
+    penalties = {"frequency_penalty": 0.5, "repetition_penalty": 1.3, "min_new_tokens": 8, "logit_bias": {"70": 2.0}}
+    return [
+        MARKED,
+        request(tokens(90, 2), 40, sampling=seeded | penalties),
+        request(tokens(50, 3), 40, sampling={"regex": "([a-z]{2,5} ){40}", "ignore_eos": False}),
+        request(tokens(30, 4), 30, sampling=seeded | {"regex": "([0-9]{3},){40}", "ignore_eos": False}),
+    ]
+
+
+def usage(pid: int) -> tuple[int, int, int]:
+    """MiB, threads and descriptors, once the threads of the last epoch have ended."""
+    process, samples = psutil.Process(pid), []
+    for _ in range(10):
+        samples.append((process.memory_info().rss >> 20, process.num_threads(), process.num_fds()))
+        time.sleep(0.2)
+    return tuple(map(min, zip(*samples, strict=True)))
+
+
+@pytest.mark.parametrize(
+    ("tp_size", "exceptions"),
+    [
+        (2, 3),
+        pytest.param(1, 100, marks=LONG),
+        pytest.param(2, 100, marks=LONG),
+    ],
+)
+def test_exceptions_in_random_functions_of_sglang_change_no_response(serve, tmp_path, tp_size, exceptions) -> None:
+    faults = RaisedFaults(tmp_path / "faults", has_probation=False)
+    flags = ("--tp-size", str(tp_size), "--enable-deterministic-inference", "--chunked-prefill-size", "256")
+    server, cases = serve(faults, *flags, "--disable-features", "batch-limit"), mixed_cases()
+    faults.record_calls()
+    expected = run_all(server, cases)
+    functions = sorted(set.intersection(*(faults.called(rank) for rank in range(tp_size))))
+    assert len(functions) > 300
+    chance, outcomes = random.Random(tp_size), Counter()
+    while outcomes.total() < exceptions:
+        failovers, loads, function = len(server.status()["failovers"]), faults.loads, chance.choice(functions)
+        faults.plant(function, tokens=chance.choice([0, 0, 1, 10, 25]))
+        answers = run_all(server, cases)
+        faults.clear()
+        assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(cases), (
+            function
+        )
+        if (newest := server.status()["failovers"][failovers:]) == []:
+            continue  # the function was not called any more, or SGLang has caught the exception
+        outcome = last_recovery(server)
+        print(outcome, function, newest[0]["stall_ms"], flush=True)
+        outcomes[outcome] += 1
+        assert (faults.loads == loads) == (outcome[0] == "reset"), function
+        if outcome == ("new_processes", "feature"):
+            httpx.post(f"{server.url}/kevlar/features/all/enable").raise_for_status()
+    print(outcomes)
+    alike = outcomes.total() - outcomes["new_processes", "in_layers"] - outcomes["new_processes", "ranks_differ"]
+    assert outcomes["reset", "off"] >= max(1, 0.95 * alike), outcomes
+
+
+@slow
+@pytest.mark.parametrize("flags", [(), TP_2], ids=["TP 1", "TP 2"])
+def test_memory_threads_and_descriptors_stay_flat_over_many_resets(serve, tmp_path, flags) -> None:
+    """A detokenizer's crash needs no explanation, so the probation can stay on."""
+    server, cases = serve(RaisedFaults(tmp_path / "faults"), *flags), mixed_cases()
+    pids, levels = ranks(server), []
+    for number in range(30):
+        streams = Streams(server, cases)
+        streams.wait(3)
+        server.kill(0, "detokenizer")
+        assert not any(answer.error for answer in streams.answers())
+        server.wait_ready()
+        if number in (4, 29):
+            levels.append([usage(pid) for pid in pids])
+    print(levels)
+    assert ranks(server) == pids
+    for (mib, threads, descriptors), later in zip(*levels, strict=True):
+        assert later[0] < mib + 25 and later[1] <= threads + 1 and later[2] <= descriptors + 1, levels
+
+
+@slow
+def test_a_reset_keeps_the_kv_and_is_reported_and_a_second_exception_needs_new_processes(serve, faults) -> None:
+    server = serve(faults)
+    expected = MARKED.run(server.url)
+    faults.plant(IN_SAMPLER, error=OUT_OF_MEMORY, tokens=40)
+    assert through(server, expected, "reset", "off").recomputed <= RECOMPUTED and faults.loads == 1
+    faults.plant(IN_RESULT)
+    through(server, expected, "new_processes", "probation")
+    table, metrics = format_failovers(server.status()["failovers"]), server.get("/metrics").text
+    assert "new processes (no reset: the exception came within 10 minutes of a reset" in table
+    assert 'sglang_kevlar_recoveries_total{group="0",method="reset",reason="off"} 1.0' in metrics
+    assert 'sglang_kevlar_recoveries_total{group="0",method="new_processes",reason="probation"} 1.0' in metrics
+
+    assert httpx.post(f"{server.url}/kevlar/groups/0/restart", timeout=120).is_success
+    server.wait(lambda status: len(status["failovers"]) == 3, "the restart")
+    assert last_recovery(server) == ("new_processes", "operator")
+    server.wait_ready()
+    faults.plant(IN_LOGITS)
+    through(server, expected, "reset", "off")
+
+
+@slow
+@pytest.mark.parametrize("sig", [signal.SIGKILL, signal.SIGSTOP], ids=["crash", "hang"])
+def test_only_the_detokenizer_is_replaced_when_it_fails(serve, faults, sig) -> None:
+    server = serve(faults, *TP_2)
+    case, before = request(tokens(100, 1), 400), ranks(server)
+    expected, streams = case.run(server.url), Streams(server, [case])
+    streams.wait()
+    server.kill(0, "detokenizer", sig)
+    assert_same([expected], streams.answers())
+    assert last_recovery(server) == ("reset", "off") and ranks(server) == before and faults.loads == 2
+
+
+@slow
+def test_a_doubt_of_a_rank_means_new_processes(serve, faults, models) -> None:
+    server = serve(faults)
+    expected = MARKED.run(server.url)
+    faults.plant(IN_LAYER)
+    through(server, expected, "new_processes", "in_layers")
+    faults.plant(IN_SAMPLER, error=ILLEGAL_ACCESS)
+    through(server, expected, "new_processes", "device")
+    server.kill(0)  # a crash from outside ends the series of crashes, which would lead to safe mode
+    server.wait_ready()
+    assert last_recovery(server) == ("new_processes", "failure_type")
+    faults.plant(IN_RESULT, damage="sticky error")
+    through(server, expected, "new_processes", "device")
+    faults.plant(IN_RESULT, damage="busy device")
+    through(server, expected, "new_processes", "device")
+    server.kill(0)
+    server.wait_ready()
+    httpx.post(f"{server.url}/kevlar/features/reset/disable").raise_for_status()
+    faults.plant(IN_RESULT)
+    through(server, expected, "new_processes", "feature")
+
+
+@slow
+def test_updated_weights_rule_a_reset_out(serve, faults, models) -> None:
+    server = serve(faults)
+    update(server, models / "llama-f32")
+    expected = MARKED.run(server.url)
+    faults.plant(IN_RESULT)
+    through(server, expected, "new_processes", "changed_state")
+    before = ranks(server)
+    server.kill(0, "detokenizer")
+    server.wait_ready()
+    assert last_recovery(server) == ("new_processes", "changed_state") and ranks(server) != before
+
+
+@slow
+def test_adapters_rule_a_reset_out(serve, faults, models) -> None:
+    server = serve(faults, "--enable-lora", "--lora-paths", f"one={models / 'lora'}")
+    expected = MARKED.run(server.url)
+    faults.plant(IN_RESULT)
+    through(server, expected, "new_processes", "unsupported")
+    assert "--enable-lora" in server.status()["failovers"][-1]["recovery"]["explanation"]
+
+
+@slow
+def test_a_canary_that_differs_means_new_processes(serve, faults) -> None:
+    server = serve(faults)
+    expected = MARKED.run(server.url)
+    server.kill(0)  # the next process has the reference from the first one
+    server.wait_ready()
+    faults.plant(IN_RESULT, damage="weights")
+    through(server, expected, "new_processes", "canary")
+    assert server.log.read_text().count("reset passed") == 2, "the reference is recorded again only after a mismatch"
+
+
+@slow
+def test_a_finding_of_corruption_means_new_processes(models, tmp_path, faults) -> None:
+    with Server(models / "llama-f32", tmp_path / "log", *FLAGS, groups=1, env=faults.environment) as server:
+        expected, before = MARKED.run(server.url), ranks(server)
+        httpx.post(f"{server.url}/kevlar/audit", timeout=120).raise_for_status()
+        faults.plant(damage="weights")
+        MARKED.run(server.url)
+        httpx.post(f"{server.url}/kevlar/audit", timeout=120).raise_for_status()
+        assert last_recovery(server)[0] == "new_processes" and ranks(server) != before
+        assert_same([expected], [MARKED.run(server.url)])
+
+
+@slow
+@pytest.mark.parametrize(
+    "at", [("", IN_RESULT), (IN_RESULT, ""), (IN_SAMPLER, IN_RESULT)], ids=["rank 1", "rank 0", "different places"]
+)
+def test_an_exception_that_the_ranks_do_not_share_ends_the_epoch_at_once_and_means_new_processes(serve, faults, at):
+    server = serve(faults, *TP_2)
+    expected = MARKED.run(server.url)
+    faults.plant(*at, error="a bug of one rank")
+    through(server, expected, "new_processes", "ranks_differ")
+    (failover,) = server.status()["failovers"]
+    assert failover["kind"] == "report" and "RuntimeError: a bug of one rank" in failover["cause"]
+    assert "in process_batch_result_decode" in server.log.read_text()
+
+
+@slow
+def test_an_exception_on_the_second_rank_is_logged_also_without_resets(serve, faults) -> None:
+    server = serve(faults, *TP_2, "--disable-features", "reset")
+    expected = MARKED.run(server.url)
+    faults.plant("", IN_RESULT, error="a bug of one rank")
+    through(server, expected, "new_processes", "feature")
+    assert server.status()["failovers"][0]["kind"] != "hang"
+    assert "RuntimeError: a bug of one rank" in server.log.read_text()
+
+
+@slow
+def test_no_request_is_refused_for_what_only_a_worn_process_did(serve, faults) -> None:
+    server = serve(faults)
+    long = [request(tokens(WORN_PROMPT_TOKENS + 20, seed), 8) for seed in range(10, 16)]
+    expected, marked = run_all(server, long), MARKED.run(server.url)
+    faults.plant(IN_RESULT, damage="worn")
+    through(server, marked, "reset", "off")
+    assert_same(expected, [case.run(server.url) for case in long])
+    assert last_recovery(server) == ("new_processes", "probation") and len(server.status()["failovers"]) == 2
+
+
+@slow
+def test_poison_requests_that_hit_the_same_bug_cost_a_reset_each(serve, faults) -> None:
+    server = serve(faults)
+    innocent, before = request(tokens(50, 9), 300), ranks(server)
+    expected = innocent.run(server.url)
+    faults.plant(IN_RESULT, tokens=5, always=True)
+    for seed in range(3):
+        streams = Streams(server, [innocent])
+        streams.wait(1)
+        assert "crashes the scheduler" in request(tokens(20, seed), NEW_TOKENS).run(server.url).error
+        assert_same([expected], streams.answers())
+        assert last_recovery(server) == ("reset", "off")
+    assert ranks(server) == before and len(server.status()["failovers"]) == 3
+
+
+@slow
+def test_an_exception_that_the_load_explains_resets_also_soon_after_a_reset(serve, tmp_path) -> None:
+    faults = BatchFaults(tmp_path / "faults")
+    server = serve(faults, "--chunked-prefill-size", "1024")
+    before = ranks(server)
+    server.kill(0, "detokenizer")
+    server.wait_ready()
+    faults.plant(OUT_OF_MEMORY, prefill_tokens=768)
+    assert request(tokens(1000, 1), 8).run(server.url).done
+    assert last_recovery(server) == ("reset", "off") and ranks(server) == before and server.status()["batch_limits"]
+
+
+@slow
+def test_requests_fail_over_at_once_while_their_replica_resets(serve, faults) -> None:
+    server = serve(faults, "--tokenizer-worker-num", "2", groups=2)
+    expected, before = MARKED.run(server.url), [ranks(server, group) for group in (0, 1)]
+    faults.plant(IN_RESULT)
+    events: list[dict[str, Any]] = []
+    assert_same([expected], [MARKED.run(server.url, events=events)])
+    server.wait(lambda status: sum(group["epoch"] for group in status["groups"]) == 3, "the next epoch")
+    server.wait_ready()
+    assert [ranks(server, group) for group in (0, 1)] == before
+    (redirect,) = (
+        json.loads(line[line.index("{") :])
+        for line in server.log.read_text().splitlines()
+        if '"event":"redirect"' in line
+    )
+    assert redirect["group"] != redirect["from_group"]
+    assert_same([expected] * 8, run_all(server, [MARKED] * 8))
+
+
+@slow
+def test_a_remote_replica_resets(models, tmp_path, faults) -> None:
+    cluster = Cluster(tmp_path)
+    server = Server(models / "llama-f32", tmp_path / "log", *FLAGS[2:], *NO_AUDITS, *cluster.listen, groups=0)
+    remote = cluster.join("remote", "--next-epoch", "off", env=faults.environment)
+    try:
+        remote.wait_ready(server)
+        expected = MARKED.run(server.url)
+        faults.plant(IN_RESULT)
+        assert_same([expected], [MARKED.run(server.url)])
+        assert last_recovery(server) == ("reset", "off") and faults.loads == 1
+    finally:
+        remote.stop()
+        server.stop()
+
+
+@slow
+@pytest.mark.parametrize("reform", ["off", "on"])
+def test_a_simulated_gpu_resets_unless_its_memory_has_leaked(serve, tmp_path, reform) -> None:
+    pytest.importorskip("cuda.bindings")
+    if reason := compiled.why_not():
+        pytest.skip(reason)
+    compiled.library()
+    faults = RaisedFaults(tmp_path / "faults")
+    env = {warm.BROKEN: "with_raised_faults_on_simulated_gpu", "KEVLAR_TEST_FULL_GPU": str(tmp_path / "full")}
+    server = serve(faults, *ON_GPU, "--reform", reform, **env)
+    expected = MARKED.run(server.url)
+    faults.plant(IN_SAMPLER)
+    through(server, expected, "reset", "off")
+    assert faults.races == ""
+    faults.plant(damage="device memory")
+    MARKED.run(server.url)
+    server.kill(0, "detokenizer")
+    server.wait_ready()
+    assert last_recovery(server) == ("new_processes", "device_memory")
+    assert_same([expected], [MARKED.run(server.url)])
+
+
+# ---- a stuck scheduler
+
+
+@pytest.mark.parametrize(
+    ("damage", "evidence", "flags"),
+    [
+        ("KV slots", "nothing accounts for some KV slots", ()),
+        ("rows", "is not admitted either", TP_2),
+    ],
+)
+@slow
+def test_a_scheduler_that_admits_nothing_is_reset(serve, faults, damage, evidence, flags) -> None:
+    server = serve(faults, *flags, "--hang-timeout", "3")
+    expected = MARKED.run(server.url)
+    httpx.post(f"{server.url}/flush_cache", params={"timeout": 30}).raise_for_status()
+    faults.plant(damage=damage, tokens=0)
+    through(server, expected, "reset", "off")
+    assert evidence in server.status()["failovers"][0]["cause"]
+
+
+@slow
+def test_no_client_and_no_admin_call_makes_a_scheduler_count_as_stuck(serve, faults, models) -> None:
+    hang_timeout_s = 2
+    flags = (
+        "--hang-timeout",
+        str(hang_timeout_s),
+        "--enable-streaming-session",
+        "--enable-lora",
+        "--max-lora-rank",
+        "16",
+    )
+    server = serve(faults, *flags, "--lora-target-modules", "all")
+    expected = MARKED.run(server.url)
+
+    def call(path: str, **body: Any) -> Any:
+        return httpx.post(f"{server.url}/{path}", json=body, timeout=120).raise_for_status().json()
+
+    def wait_for_a_verdict() -> None:
+        time.sleep(hang_timeout_s + 6)
+
+    streams = Streams(server, [MARKED])
+    streams.wait(1)
+    call("pause_generation", mode="retract")
+    call("release_memory_occupation")
+    wait_for_a_verdict()
+    call("resume_memory_occupation")
+    call("continue_generation")
+    assert_same([expected], streams.answers())
+
+    sessions = [call("open_session", capacity_of_str_len=10_000, streaming=True) for _ in range(3)]
+    for seed, session in enumerate(sessions):
+        assert request(tokens(1200, seed), 2, session_params={"id": session}).run(server.url).done
+    streams = Streams(server, [request(tokens(1500, 9), 4)])
+    wait_for_a_verdict()
+    for session in sessions:
+        httpx.post(f"{server.url}/close_session", json={"session_id": session}).raise_for_status()
+    streams.answers()
+    assert server.status()["failovers"] == []

@@ -1,0 +1,190 @@
+"""Exceptions that a test plants in any function of SGLang, and damage that they leave behind.
+
+A fault strikes once the request with `NEW_TOKENS` new tokens has enough output, so all ranks arm it in the same step.
+It does not strike in the intake, where an exception only rejects the message that has caused it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+import sys
+import time
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from kevlar_testing.e2e.batch_faults import ILLEGAL_ACCESS, OUT_OF_MEMORY
+
+#: names the folder through which the test and the ranks talk
+VARIABLE = "KEVLAR_TEST_RAISED_FAULTS"
+NEW_TOKENS = 57
+#: functions that every decode step calls, on all ranks
+IN_RESULT = "SchedulerBatchResultProcessor.process_batch_result_decode"
+IN_SAMPLER, IN_LOGITS, IN_LAYER = "Sampler.forward", "LogitsProcessor.forward", "LlamaMLP.forward"
+#: a prompt with more tokens fails in a process with the damage "worn"
+WORN_PROMPT_TOKENS = 300
+
+
+class RaisedFaults:
+    """The test's side."""
+
+    def __init__(self, folder: Path, has_probation: bool = True) -> None:
+        self._folder, self._count = folder, 0
+        folder.mkdir()
+        self.environment = {VARIABLE: str(folder), "KEVLAR_TEST_BROKEN": "with_raised_faults"}
+        if not has_probation:
+            (folder / "no probation").touch()
+
+    def plant(self, *at: str, tokens: int = 20, error: str = "planted", damage: str = "", always: bool = False) -> None:
+        """``at``: the end of a function's name, for all ranks or for each; "" spares a rank. ``damage``: see `_harm`.
+        ``always``: the fault strikes each time, and not only once.
+        """
+        self._count += 1
+        fault = {"id": self._count, "at": at, "tokens": tokens, "error": error, "damage": damage, "always": always}
+        (self._folder / "draft").write_text(json.dumps(fault))
+        (self._folder / "draft").replace(self._folder / "fault")
+
+    def clear(self) -> None:
+        (self._folder / "fault").unlink()
+
+    def has_struck(self, rank: int = 0) -> bool:
+        return (self._folder / f"struck {self._count} {rank}").exists()
+
+    def record_calls(self) -> None:
+        self.plant("record", tokens=0)
+
+    def called(self, rank: int) -> set[str]:
+        """The functions of SGLang that a rank has called since `record_calls`."""
+        return {*(self._folder / f"called {rank}").read_text().split()}
+
+    @property
+    def races(self) -> str:
+        """What the simulated GPU had found when the marked request last ran."""
+        return (self._folder / "races").read_text()
+
+    @property
+    def loads(self) -> int:
+        """How often a rank has loaded a model."""
+        return len((self._folder / "loads").read_text())
+
+
+class _Rank:
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._called: set[str] = set()
+        self.damage = ""
+        self._leaked: Any = None
+
+    def arm(self, scheduler: Any) -> None:
+        from sglang.srt.runtime_context import get_parallel
+
+        reqs = (req for queue in scheduler.request_lists().values() for req in queue)
+        outputs = [len(req.output_ids) for req in reqs if req.sampling_params.max_new_tokens == NEW_TOKENS]
+        if outputs and scheduler.device == "cuda":
+            from kevlar_testing.gpu_simulated import simulated_gpu
+
+            assert simulated_gpu.operations_checked()
+            (self._folder / "races").write_text(simulated_gpu.unordered())
+        if not outputs or not (self._folder / "fault").exists():
+            return
+        fault, rank = json.loads((self._folder / "fault").read_text()), get_parallel().tp_rank
+        struck = self._folder / f"struck {fault['id']} {rank}"
+        if max(outputs) < fault["tokens"] or (struck.exists() and not fault["always"]):
+            return
+        if not fault["at"]:
+            struck.touch()
+            self._harm(scheduler, fault["damage"])
+            return
+        at = fault["at"][rank % len(fault["at"])]
+
+        def on_call(frame: FrameType, *_: Any) -> None:
+            name = f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}"
+            if at == "record":
+                self._record(name, frame, rank)
+            elif at and name.endswith(at):
+                struck.touch()
+                self._harm(scheduler, fault["damage"])
+                raise _error(fault["error"])
+
+        sys.settrace(on_call)
+
+    def _record(self, name: str, frame: FrameType, rank: int) -> None:
+        is_named_function = "<" not in name and not frame.f_code.co_flags & inspect.CO_GENERATOR
+        if is_named_function and name.startswith("sglang.srt") and name not in self._called:
+            self._called.add(name)
+            with (self._folder / f"called {rank}").open("a") as file:
+                print(name, file=file)
+
+    def _harm(self, scheduler: Any, damage: str) -> None:
+        import torch
+
+        self.damage = damage or self.damage
+        if damage == "weights":
+            weights = scheduler.tp_worker.model_runner.model.named_parameters()
+            next(tensor for name, tensor in weights if "down_proj" in name).data.zero_()
+        elif damage == "device memory":
+            self._leaked = torch.empty(600 << 20, dtype=torch.uint8, device=scheduler.device)
+        elif damage == "busy device":
+            scheduler.device_module.synchronize = lambda *_: time.sleep(3600)
+        elif damage == "sticky error":
+            scheduler.device_module.synchronize = _raise_illegal_access
+        elif damage == "KV slots":
+            allocator = scheduler.token_to_kv_pool_allocator
+            scheduler.tree_cache.reset()
+            allocator.alloc(allocator.available_size() - 100)
+        elif damage == "rows":
+            scheduler.get_num_allocatable_reqs = lambda *_, **__: 0 if self.damage == "rows" else 8
+
+
+def _error(text: str) -> Exception:
+    import torch
+
+    return torch.OutOfMemoryError(text) if text == OUT_OF_MEMORY else RuntimeError(text)
+
+
+def _raise_illegal_access(*_: Any) -> None:
+    raise RuntimeError(ILLEGAL_ACCESS)
+
+
+def install() -> None:
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.model_executor.model_runner import ModelRunner
+
+    from sglang_kevlar.core import recovery
+    from sglang_kevlar.worker.scheduler import KevlarScheduler
+
+    folder = Path(os.environ[VARIABLE])
+    if (folder / "no probation").exists():
+        recovery.PROBATION_S = 0.0
+    rank = _Rank(folder)
+    ingest, run_batch, load_model = KevlarScheduler.ingest_requests, Scheduler.run_batch, ModelRunner.load_model
+    examine, flush = KevlarScheduler._examine, Scheduler.flush_cache
+
+    def ingest_and_arm(scheduler: Any, *args: Any, **kwargs: Any) -> Any:
+        sys.settrace(None)
+        received = ingest(scheduler, *args, **kwargs)
+        rank.arm(scheduler)
+        return received
+
+    def run_unless_worn(scheduler: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        if rank.damage == "worn" and any(len(req.origin_input_ids) > WORN_PROMPT_TOKENS for req in batch.reqs):
+            raise _error(OUT_OF_MEMORY)
+        return run_batch(scheduler, batch, *args, **kwargs)
+
+    def load_and_count(runner: Any, *args: Any, **kwargs: Any) -> Any:
+        with (folder / "loads").open("a") as file:
+            file.write(".")
+        return load_model(runner, *args, **kwargs)
+
+    def disarm_and_examine(*args: Any) -> Any:
+        sys.settrace(None)
+        return examine(*args)
+
+    def flush_and_heal(scheduler: Any, empty_cache: bool = True, *, pp_all_idle: bool = False) -> Any:
+        rank.damage = "" if rank.damage == "rows" else rank.damage  # as a flush frees leaked rows
+        return flush(scheduler, empty_cache, pp_all_idle=pp_all_idle)
+
+    KevlarScheduler.ingest_requests, KevlarScheduler._examine = ingest_and_arm, disarm_and_examine
+    Scheduler.run_batch, Scheduler.flush_cache, ModelRunner.load_model = run_unless_worn, flush_and_heal, load_and_count
