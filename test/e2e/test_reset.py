@@ -42,7 +42,6 @@ pytestmark = [
     pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}a reset needs SGLang 1.0"),
 ]
 slow = pytest.mark.slow
-LONG = [slow, pytest.mark.timeout(3600)]
 
 FLAGS = ("--next-epoch", "off", "--sleep-on-idle", "--enable-metrics", "--max-total-tokens", "4000")
 TP_2 = ("--tp-size", "2")
@@ -111,42 +110,51 @@ def usage(pid: int) -> tuple[int, int, int]:
     return tuple(map(min, zip(*samples, strict=True)))
 
 
-@pytest.mark.parametrize(
-    ("tp_size", "exceptions"),
-    [
-        (2, 3),
-        pytest.param(1, 100, marks=LONG),
-        pytest.param(2, 100, marks=LONG),
-    ],
-)
-def test_exceptions_in_random_functions_of_sglang_change_no_response(serve, tmp_path, tp_size, exceptions) -> None:
-    faults = RaisedFaults(tmp_path / "faults", has_probation=False)
-    flags = ("--tp-size", str(tp_size), "--enable-deterministic-inference", "--chunked-prefill-size", "256")
-    server, cases = serve(faults, *flags, "--disable-features", "batch-limit"), mixed_cases()
-    faults.record_calls()
-    expected = run_all(server, cases)
-    functions = sorted(set.intersection(*(faults.called(rank) for rank in range(tp_size))))
-    assert len(functions) > 300
-    chance, outcomes = random.Random(tp_size), Counter()
-    while outcomes.total() < exceptions:
-        failovers, loads, function = len(server.status()["failovers"]), faults.loads, chance.choice(functions)
-        faults.plant(function, tokens=chance.choice([0, 0, 1, 10, 25]))
-        answers = run_all(server, cases)
+class Fuzzer:
+    """Plants one exception after the other in a lone replica. It alone has no probation."""
+
+    def __init__(self, serve: Callable[..., Server], folder: Path, tp_size: int) -> None:
+        self.faults = RaisedFaults(folder / "faults", has_probation=False)
+        flags = ("--tp-size", str(tp_size), "--enable-deterministic-inference", "--chunked-prefill-size", "256")
+        self._server = serve(self.faults, *flags, "--disable-features", "batch-limit")
+        self.faults.record_calls()
+        self._expected = run_all(self._server, mixed_cases())
+
+    def raise_in(self, function: str, tokens: int) -> tuple[str, str] | None:
+        """Returns the recovery; None if the function was not called any more, or SGLang has caught the exception."""
+        server, faults = self._server, self.faults
+        failovers, loads = len(server.status()["failovers"]), faults.loads
+        faults.plant(function, tokens=tokens)
+        answers = run_all(server, mixed_cases())
         faults.clear()
-        assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None] * len(cases), (
-            function
-        )
-        if (newest := server.status()["failovers"][failovers:]) == []:
-            continue  # the function was not called any more, or SGLang has caught the exception
-        outcome = last_recovery(server)
-        print(outcome, function, newest[0]["stall_ms"], flush=True)
-        outcomes[outcome] += 1
-        assert (faults.loads == loads) == (outcome[0] == "reset"), function
-        if outcome == ("new_processes", "feature"):
-            httpx.post(f"{server.url}/kevlar/features/all/enable").raise_for_status()
-    print(outcomes)
-    alike = outcomes.total() - outcomes["new_processes", "in_layers"] - outcomes["new_processes", "ranks_differ"]
-    assert outcomes["reset", "off"] >= max(1, 0.95 * alike), outcomes
+        differences = [*map(Answer.difference, self._expected, answers)]
+        assert not any(differences), (function, differences)
+        if len(server.status()["failovers"]) == failovers:
+            return None
+        method, reason = last_recovery(server)
+        print(method, reason, function, server.status()["failovers"][-1]["stall_ms"], flush=True)
+        assert (faults.loads == loads) == (method == "reset"), function
+        return method, reason
+
+
+def test_exceptions_on_all_ranks_change_no_response_and_load_no_weights(serve, tmp_path) -> None:
+    fuzzer = Fuzzer(serve, tmp_path, tp_size=2)
+    assert fuzzer.raise_in(IN_SAMPLER, tokens=0) == fuzzer.raise_in(IN_RESULT, tokens=10) == ("reset", "off")
+
+
+@slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("tp_size", [1, 2], ids=["TP 1", "TP 2"])
+def test_100_exceptions_in_random_functions_of_sglang_change_no_response(serve, tmp_path, tp_size) -> None:
+    fuzzer, chance, outcomes = Fuzzer(serve, tmp_path, tp_size), random.Random(tp_size), Counter()
+    functions = sorted(set.intersection(*(fuzzer.faults.called(rank) for rank in range(tp_size))))
+    assert len(functions) > 300
+    while outcomes.total() < 100:
+        if outcome := fuzzer.raise_in(chance.choice(functions), tokens=chance.choice([0, 0, 1, 10, 25])):
+            outcomes[outcome] += 1
+    print(len(functions), "functions:", outcomes)
+    outside_layers = outcomes.total() - outcomes["new_processes", "in_layers"]
+    assert outcomes["reset", "off"] >= 0.95 * outside_layers > 0, outcomes
 
 
 @slow
@@ -336,16 +344,12 @@ def test_requests_fail_over_at_once_while_their_replica_resets(serve, faults) ->
     server = serve(faults, "--tokenizer-worker-num", "2", groups=2)
     expected, before = MARKED.run(server.url), [ranks(server, group) for group in (0, 1)]
     faults.plant(IN_RESULT)
-    events: list[dict[str, Any]] = []
-    assert_same([expected], [MARKED.run(server.url, events=events)])
+    assert_same([expected], [MARKED.run(server.url)])
     server.wait(lambda status: sum(group["epoch"] for group in status["groups"]) == 3, "the next epoch")
     server.wait_ready()
     assert [ranks(server, group) for group in (0, 1)] == before
-    (redirect,) = (
-        json.loads(line[line.index("{") :])
-        for line in server.log.read_text().splitlines()
-        if '"event":"redirect"' in line
-    )
+    (line,) = (line for line in server.log.read_text().splitlines() if '"event":"redirect"' in line)
+    redirect = json.loads(line[line.index("{") :])
     assert redirect["group"] != redirect["from_group"]
     assert_same([expected] * 8, run_all(server, [MARKED] * 8))
 
@@ -411,15 +415,7 @@ def test_a_scheduler_that_admits_nothing_is_reset(serve, faults, damage, evidenc
 @slow
 def test_no_client_and_no_admin_call_makes_a_scheduler_count_as_stuck(serve, faults, models) -> None:
     hang_timeout_s = 2
-    flags = (
-        "--hang-timeout",
-        str(hang_timeout_s),
-        "--enable-streaming-session",
-        "--enable-lora",
-        "--max-lora-rank",
-        "16",
-    )
-    server = serve(faults, *flags, "--lora-target-modules", "all")
+    server = serve(faults, "--hang-timeout", str(hang_timeout_s), "--enable-streaming-session")
     expected = MARKED.run(server.url)
 
     def call(path: str, **body: Any) -> Any:

@@ -218,7 +218,7 @@ class ReformingGroup(EpochController[L]):
                 self._rule_out("reset", report.doubt)
         elif self._phase == "ready":
             why = report.error or "it received a signal from outside"
-            self._end_epoch(BlamedEnd(f"{member.name}'s scheduler failed: {why}", guilty=[member.name]))
+            self._end_epoch(BlamedEnd(f"{member.name}'s scheduler failed: {why}", kind="report", guilty=[member.name]))
         else:
             member.process.kill()  # it waits for a reset that is ruled out
 

@@ -74,6 +74,12 @@ class _Membership(GroupMembership):
             self._failure_watches[report.group] = FailureWatch(self._paths, report)
         return events
 
+    def on_process_exit(self, group: int, epoch: int, name: str, now: float) -> list[Event]:
+        facts = SwitchFiles(self._paths, group).read_facts(epoch) if name == "detokenizer" else None
+        if facts is not None and facts.site == "rank":
+            return []  # the supervisor has killed it because of a rank, and its report names the cause
+        return super().on_process_exit(group, epoch, name, now)
+
     def diagnose(self, group: int, epoch: int) -> Diagnosis | None:
         return SwitchFiles(self._paths, group).diagnose(epoch)
 
