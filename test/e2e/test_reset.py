@@ -21,6 +21,7 @@ from kevlar_testing.e2e.batch_faults import ILLEGAL_ACCESS, OUT_OF_MEMORY, Batch
 from kevlar_testing.e2e.cases import Answer, Case
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.raised_faults import (
+    DELAY_S,
     IN_LAYER,
     IN_LOGITS,
     IN_RESULT,
@@ -30,10 +31,21 @@ from kevlar_testing.e2e.raised_faults import (
     RaisedFaults,
 )
 from kevlar_testing.e2e.server import ON_GPU, Server
+from kevlar_testing.e2e.single_group import HOST_TIER
 from kevlar_testing.e2e.streams import Streams
-from kevlar_testing.e2e.token_requests import RECOMPUTED, assert_same, request, run_all, tokens, update, wait_linked
+from kevlar_testing.e2e.token_requests import (
+    RECOMPUTED,
+    assert_same,
+    flush,
+    request,
+    run_all,
+    tokens,
+    update,
+    wait_linked,
+)
 from kevlar_testing.gpu_simulated import compiled
 from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.ctl.tables import format_failovers
 
 pytestmark = [
@@ -62,7 +74,8 @@ def serve(models: Path, tmp_path: Path) -> Iterator[Callable[..., Server]]:
         def start(faults: Any, *flags: str, groups: int = 1, **env: str) -> Server:
             model, log, env = models / "llama-f32", tmp_path / "log", faults.environment | env
             server = stack.enter_context(Server(model, log, *FLAGS, *NO_AUDITS, *flags, groups=groups, env=env))
-            wait_linked(server)
+            if "--shadow-memory" not in flags:
+                wait_linked(server)
             return server
 
         yield start
@@ -124,7 +137,7 @@ class Fuzzer:
         """Returns the recovery; None if the function was not called any more, or SGLang has caught the exception."""
         server, faults = self._server, self.faults
         failovers, loads = len(server.status()["failovers"]), faults.loads
-        faults.plant(function, tokens=tokens)
+        faults.plant(function, tokens=tokens, error="planted, as with --allow-chaos")  # which prevents safe mode
         answers = run_all(server, mixed_cases())
         faults.clear()
         differences = [*map(Answer.difference, self._expected, answers)]
@@ -406,7 +419,7 @@ def test_a_simulated_gpu_resets_unless_its_memory_has_leaked(serve, tmp_path, re
 def test_a_scheduler_that_admits_nothing_is_reset(serve, faults, damage, evidence, flags) -> None:
     server = serve(faults, *flags, "--hang-timeout", "3")
     expected = MARKED.run(server.url)
-    httpx.post(f"{server.url}/flush_cache", params={"timeout": 30}).raise_for_status()
+    flush(server)
     faults.plant(damage=damage, tokens=0)
     through(server, expected, "reset", "off")
     assert evidence in server.status()["failovers"][0]["cause"]
@@ -430,6 +443,7 @@ def test_no_client_and_no_admin_call_makes_a_scheduler_count_as_stuck(serve, fau
     call("release_memory_occupation")
     wait_for_a_verdict()
     call("resume_memory_occupation")
+    call("update_weights_from_disk", model_path=str(models / "llama-f32"))
     call("continue_generation")
     assert_same([expected], streams.answers())
 
@@ -441,4 +455,23 @@ def test_no_client_and_no_admin_call_makes_a_scheduler_count_as_stuck(serve, fau
     for session in sessions:
         httpx.post(f"{server.url}/close_session", json={"session_id": session}).raise_for_status()
     streams.answers()
+    assert server.status()["failovers"] == []
+
+
+@slow
+def test_requests_that_wait_for_a_prefetch_a_grammar_or_an_adapter_are_not_stuck(serve, faults, models, tmp_path):
+    storage = ("--hicache-storage-backend", "file", "--hicache-storage-prefetch-policy", "wait_complete")
+    adapters = ("--enable-lora", "--lora-paths", f"one={models / 'lora'}", "--max-device-loras", "1")
+    flags = (*HOST_TIER, *storage, *adapters, "--hang-timeout", "2", "--shadow-memory", "0", "--page-size", "16")
+    server = serve(faults, *flags, SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR=str(tmp_path / "kv"))
+    stored = request(tokens(640, 5), 4, lora_path="one")
+    stored.run(server.url)
+    eventually(lambda: len([*(tmp_path / "kv").rglob("*.bin")]) >= 640 // 16, 60)
+    slow_cases = {"slow storage": stored, "slow grammar": request(tokens(9, 6), 4, sampling={"regex": "a+"})}
+    for damage, case in slow_cases.items():
+        faults.plant(damage=damage)
+        MARKED.run(server.url)
+        flush(server)
+        began = time.monotonic()
+        assert case.run(server.url).done and time.monotonic() - began > DELAY_S, damage
     assert server.status()["failovers"] == []

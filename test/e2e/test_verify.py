@@ -48,6 +48,8 @@ def test_a_healthy_server_passes_on_engines_that_do_not_repeat_themselves(models
     assert report["recovery_problems"] == {"--keep-kv on --next-epoch on": ""}
     for fault in ("kill", "hang"):
         assert report["baseline"]["trials"][fault]["lost"] and not report["kevlar"]["trials"][fault]["lost"]
+    exception = report["kevlar"]["trials"]["exception"]
+    assert not exception["lost"] and exception["failover"]["recovery"] == "reset" and "An exception" in printed
     for private in (KEY, str(models), f'"{socket.gethostname()}"', "input_ids"):
         assert private not in text + (tmp_path / "report.html").read_text()
 

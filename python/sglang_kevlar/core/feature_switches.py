@@ -23,10 +23,10 @@ KV_REUSE = frozenset({"kv-replication", "kv-promotion", "persistent-kv"})
 SELF_CHECKED = (
     *sorted(KV_REUSE),
     *("kv-copy-kernel", "forced-decode", "sampling-guard", "sampling-kernel", "known-answer-audit", "kv-audit"),
-    RESET,
 )
-#: those of `upstream.contract.OPTIONAL` that can be switched while the server runs
-SWITCHABLE = (*SELF_CHECKED, BATCH_LIMIT)
+#: Those of `upstream.contract.OPTIONAL` that can be switched while the server runs. Safe mode leaves the reset on,
+#: because a second unexplained crash is followed by new processes anyway.
+SWITCHABLE = (*SELF_CHECKED, BATCH_LIMIT, RESET)
 #: after so many unexplained crashes in a row, a group is in safe mode
 SAFE_MODE_CRASHES = 3
 #: The failure of an epoch that has served for this long is unrelated to earlier failures.

@@ -35,7 +35,7 @@ def outlook(flags: Sequence[str]) -> list[str]:
     try:
         plan, launch = prepared(argv)
         replication = f"KV cache replication is {_replication(plan, launch)}"
-        return [_replicas(plan, launch), replication, _exception(plan), *_restart(plan, launch), *_losses(plan)]
+        return [_replicas(plan, launch), replication, *_restart(plan, launch), *_losses(plan), _exception(plan)]
     except LaunchRefusedError as refusal:
         return [f"Failover cannot be predicted, because this host cannot run the command: {refusal}"]
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from sglang_cpu.threads import SERVERS_ENV
 from sglang_kevlar.chaos.processes import Processes, send_command
-from sglang_kevlar.chaos.protocol import HangCommand
+from sglang_kevlar.chaos.protocol import Command, HangCommand, RaiseCommand
 from sglang_kevlar.config import given_flags
 from sglang_kevlar.runtime.launcher import standby_frontend
 from sglang_kevlar.verify.launch import ROLES, START_TIMEOUT, Restarted, Server
@@ -137,9 +137,16 @@ class Kevlar(System):
 
     def hang(self) -> None:
         """Block a scheduler's loop, which needs --allow-chaos. SIGSTOP would be detected sooner than a real hang."""
+        self._order(HangCommand(seconds=_ENDLESS_HANG_S))
+
+    def raise_exception(self) -> None:
+        """On all ranks of a replica, which needs --allow-chaos."""
+        self._order(RaiseCommand(on_all_ranks=True))
+
+    def _order(self, command: Command) -> None:
         group = self._take_busiest()
         endpoint = Processes(group["pids"]["supervisor"]).paths.channel(group["id"], group["epoch"], "chaos0")
-        send_command(endpoint, HangCommand(seconds=_ENDLESS_HANG_S))
+        send_command(endpoint, command)
 
     def _take_busiest(self) -> dict[str, Any]:
         self._killed = max(self._groups(), key=lambda group: group["running"])

@@ -11,6 +11,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -25,6 +26,8 @@ IN_RESULT = "SchedulerBatchResultProcessor.process_batch_result_decode"
 IN_SAMPLER, IN_LOGITS, IN_LAYER = "Sampler.forward", "LogitsProcessor.forward", "LlamaMLP.forward"
 #: a prompt with more tokens fails in a process with the damage "worn"
 WORN_PROMPT_TOKENS = 300
+#: of the damages "slow storage" and "slow grammar"
+DELAY_S = 10.0
 
 
 class RaisedFaults:
@@ -134,8 +137,24 @@ class _Rank:
             allocator = scheduler.token_to_kv_pool_allocator
             scheduler.tree_cache.reset()
             allocator.alloc(allocator.available_size() - 100)
+        elif damage == "slow storage":
+            backend = scheduler.tree_cache.cache_controller.storage_backend.backend
+            backend._get_page = _delayed_once(backend._get_page)
+        elif damage == "slow grammar":
+            backend = scheduler.grammar_manager.grammar_backend
+            backend.dispatch_regex = _delayed_once(backend.dispatch_regex)
         elif damage == "rows":
             scheduler.get_num_allocatable_reqs = lambda *_, **__: 0 if self.damage == "rows" else 8
+
+
+def _delayed_once(function: Callable[..., Any]) -> Callable[..., Any]:
+    delays = [DELAY_S]
+
+    def delayed(*args: Any, **kwargs: Any) -> Any:
+        time.sleep(delays.pop() if delays else 0)
+        return function(*args, **kwargs)
+
+    return delayed
 
 
 def _error(text: str) -> Exception:

@@ -13,6 +13,7 @@ from kevlar_testing.fakes.suspects import advance, crash, entry_of, running, two
 from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_CONVICTIONS, OVERLAP_S
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.membership import GroupLost
+from sglang_kevlar.core.recovery import PROBATION_S
 from sglang_kevlar.core.trials import MAX_PACED_WAIT_S, MAX_SILENT_TRIAL_S
 from sglang_kevlar.integrity.sglang_probes import MAX_CRASHES, SglangProbes
 
@@ -239,5 +240,27 @@ def test_poison_requests_explain_crashes_unless_every_request_fails_its_trial(
                 crashes = [judge.incident(0, epoch) for epoch in range(1, w.known[0].epoch)][-3:]
                 is_last = number == DOUBTFUL_CONVICTIONS - 1 and rid not in requests
                 assert judge.is_unexplained(crashes, requests.values()) == (is_doubted and is_last)
+
+    play(script)
+
+
+@pytest.mark.parametrize(("served_s", "crashes"), [(1.0, 3), (PROBATION_S + 1, 2)])
+def test_a_crash_soon_after_a_reset_convicts_no_request_and_costs_no_failover(served_s: float, crashes: int) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit()
+        await advance(w, 0, "a")
+        await crash(w, restarts=False)
+        await w.ready(0, epoch=2, recovery={"method": "reset"})
+        left = w.actor.journal.attempts_left(entry_of(w, "a"))
+        await advance(w, 0, "a")
+        await crash(w, after_s=served_s)
+        if crashes == 3:
+            await asyncio.sleep(2 * OVERLAP_S)
+            assert not w.aborted and w.actor.journal.attempts_left(entry_of(w, "a")) == left
+            await advance(w, 0, "a")
+            await crash(w)
+        await asyncio.sleep(2 * OVERLAP_S)
+        assert w.refusals() == {"a": "poison"}
 
     play(script)

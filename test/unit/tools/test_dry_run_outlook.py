@@ -50,11 +50,13 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
     done = warm.program(UNIT_PROGRAMS / "print_outlooks.py", *(f"--model-path {models}/{case}" for case in cases))
     assert done.returncode == 0, done.stderr[-3000:]
     outlooks = [json.loads(line) for line in done.stdout.splitlines()]
-    for expected, (_, replication, _, loss) in zip(cases.values(), outlooks, strict=True):
+    for expected, (_, replication, _, loss, _) in zip(cases.values(), outlooks, strict=True):
         assert replication.startswith(f"KV cache replication {expected}") and "no GPU" in loss
     assert outlooks[-3][2] == "A restart maps the weights from shared memory"
     assert outlooks[-2][2] == "A restart loads the presharded weights"
     assert "--load-format presharded loads faster" in outlooks[-1][2] and outlooks[-1][2].endswith("support a CPU")
+    assert outlooks[0][4] == "After an exception or a crash, the warm standby takes over"
+    assert "the ranks reset without a restart" in outlooks[-1][4]
     assert outlooks[-1][0].startswith("This command starts 1 worker group on the CPU")
     assert outlooks[-1][0].endswith("A host with 8 GPUs has capacity for 4 of these groups")
 

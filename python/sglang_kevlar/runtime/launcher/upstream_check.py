@@ -18,6 +18,7 @@ _GUARDS = (
     "logit-processor-guard",
     "slow-grammar-guard",
     "profiler-guard",
+    "stuck-watch",
     "adapter-check",
     "adapter-copies",
     "hub-pins",

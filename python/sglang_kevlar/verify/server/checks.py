@@ -68,7 +68,9 @@ def _check_trial(report: Report, fault: str, trial: Trial) -> list[Finding]:
         tolerance = max(MIN_TOLERANCE, HEALTHY_MULTIPLE * report.healthy_deviation)
         demanded = f"within {tolerance:.2g} nats"
     found = f"{failover.migrated} resumed, logprobs off by {failover.deviation:.2g} nats"
-    held = failover.deviation <= tolerance and (True if failover.migrated else None)
+    # An exception is not repeated if it hits no request. The responses after the recovery are scored all the same.
+    is_shown = failover.migrated > 0 or fault == "exception"
+    held = failover.deviation <= tolerance and (True if is_shown else None)
     if held and failover.deviation > MAX_TOLERANCE:
         held, found = None, f"{found}, which this model's rounding may explain"
     return [

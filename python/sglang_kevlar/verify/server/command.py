@@ -1,5 +1,6 @@
 """Start unmodified SGLang and then SGLang-Kevlar on this host's devices, send both the same load, and inject a kill and
-a hang. Takes about ten minutes, plus the time for up to 13 server starts and restarts. Refuses GPUs that are in use.
+a hang. SGLang-Kevlar also gets an exception. Takes about ten minutes, plus the time for up to 14 server starts and
+restarts. Refuses GPUs that are in use.
 
 MODEL and all other flags are those of `sglang-kevlar serve`. To test a router against running workers instead, see
 `sglang-kevlar verify --worker-urls URL --help`.

@@ -23,8 +23,11 @@ class Schedule:
 
     @property
     def starts(self) -> int:
-        """One start fills the caches. Each system starts and restarts twice, and each recovery restarts once."""
-        return 1 + 2 * 3 + 2 * len(self.recoveries)
+        """One start fills the caches. Each system starts and restarts twice, and each recovery restarts once.
+
+        The exception counts too, because it may need a restart.
+        """
+        return 1 + 2 * 3 + 1 + 2 * len(self.recoveries)
 
     def remaining_s(self, start_s: float) -> float:
         """From the moment at which the baseline is ready, if every start and restart takes ``start_s``."""
@@ -34,6 +37,7 @@ class Schedule:
 
         faults_s = trial_s(self.duration_s, start_s) + trial_s(self.duration_s, LIVENESS_TIMEOUT_S + start_s)
         total_s = 2 * (ROUNDS_SHARE * self.duration_s + faults_s) + start_s + START_DELAY_S
+        total_s += self.duration_s  # the exception, if a reset follows it
         for flags in self.recoveries:
             starts = 2 if "--next-epoch" in flags or "--spare-ranks" in flags else 1
             total_s += starts * start_s + trial_s(RECOVERY_SHARE * self.duration_s, start_s)

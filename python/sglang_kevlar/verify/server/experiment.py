@@ -91,7 +91,7 @@ class Experiment:
             self._progress.begin("waiting for the first audits and the standby frontend")
             system.settle()
             self._time_rounds(system, run)
-            for fault in ("kill", "hang"):
+            for fault in ("kill", "hang", "exception"):
                 if not self._fail_over(system, run, fault, self._load.duration_s):
                     return
             self._audit(system, run)
@@ -201,6 +201,8 @@ class Experiment:
         self._progress.begin(f"serving {len(load.specs)} requests through a {fault}, and waiting for the replica")
         fault_at = load.arrivals[int(duration.BEFORE_FAULT_SHARE * len(load.arrivals))]
         inject = system.kill if fault == "kill" else system.hang
+        if fault == "exception" and isinstance(system, Kevlar):
+            inject = system.raise_exception
         timeouts = self._timeout_s, self._timeout_s
         seen = asyncio.run(run_load(system, load.specs, load.arrivals, fault_at, *timeouts, CheckedStream, inject))
         result = timeline.summarize(run.name, seen)
@@ -230,14 +232,18 @@ class Experiment:
             trial, after = run.trials[fault], system.server.status()
             if trial.restart_s is None:
                 return False
-            if migrated or trial.lost:
+            # A second exception would come within the probation of the first one's reset.
+            if migrated or trial.lost or fault == "exception":
                 break
         # The same prompts again, because the new epoch may have kept their KV.
         specs = [record.spec for record in migrated] + self._workload(f"after {fault}", self._load.batch).specs
         scored = migrated, self._batch(system, specs[: self._load.batch])
         failovers = after["failovers"][len(before["failovers"]) :]
         launch_id = Processes(after["groups"][0]["pids"]["supervisor"]).plan.launch_id
+        recovery = (failovers and failovers[-1]["recovery"]) or {}
         trial.failover = Failover(
+            recovery=recovery.get("method", ""),
+            why_no_faster=recovery.get("reason", ""),
             migrated=len(migrated),
             reused_tokens=sum(each["restored_tokens"] for each in failovers),
             recomputed_tokens=sum(each["recomputed_tokens"] for each in failovers),

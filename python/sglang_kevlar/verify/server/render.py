@@ -32,7 +32,7 @@ def can_plot() -> bool:
 
 
 def text(report: Report) -> str:
-    faults = tables.fault(report, "kill"), tables.fault(report, "hang")
+    faults = [tables.fault(report, fault) for fault in tables.FAULTS]
     parts = []
     for title, note, rows in (tables.overhead(report), *faults, tables.recoveries(report), tables.checks(report)):
         if rows[1:]:
@@ -46,7 +46,7 @@ def page(report: Report) -> str:
         f"<title>SGLang-Kevlar failover report</title><style>{_STYLE}</style><h1>SGLang-Kevlar failover report</h1>",
         f'<div class="verdict {report.verdict}">{escape(_headline(report))}</div>',
         *(_html(table(report)) for table in (tables.checks, tables.setup, tables.overhead, tables.recoveries)),
-        *(_html(tables.fault(report, fault)) + _plot(report, fault) for fault in ("kill", "hang")),
+        *(_html(tables.fault(report, fault)) + _plot(report, fault) for fault in tables.FAULTS),
         *(_html(table(report)) for table in (tables.self_check, tables.audits)),
     ]
     return "\n".join([*parts, "</html>\n"])

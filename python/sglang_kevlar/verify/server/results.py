@@ -64,6 +64,9 @@ class Failover(msgspec.Struct, kw_only=True):
     deviation: float
     #: files of the failed epoch that are still in /dev/shm
     stale_shm: int
+    #: the method and the reason of `core.recovery.Recovery`; empty if the server has not said
+    recovery: str = ""
+    why_no_faster: str = ""
 
 
 class Trial(msgspec.Struct, kw_only=True):
@@ -111,7 +114,7 @@ class Run(msgspec.Struct):
     name: str
     start_s: float | None = None
     rounds: list[Round] = []
-    #: by fault: "kill" or "hang"
+    #: by fault: "kill", "hang", and for SGLang-Kevlar also "exception"
     trials: dict[str, Trial] = {}
     features: list[Feature] = []
     audits: list[Audit] = []

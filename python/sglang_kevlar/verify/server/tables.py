@@ -7,13 +7,15 @@ from typing import NamedTuple
 
 from sglang_kevlar.chaos.report import RESULT_LABELS
 from sglang_kevlar.verify.server.checks import describe_problems, is_repeatable
-from sglang_kevlar.verify.server.results import Report, Trial
+from sglang_kevlar.verify.server.results import Failover, Report, Trial
 from sglang_kevlar.verify.systems import LIVENESS_TIMEOUT_S
 
 _FAULT_NOTES = {
     "kill": "The busiest replica's scheduler is killed. Unmodified SGLang restarts at once, and its clients retry.",
     "hang": f"A scheduler hangs. Unmodified SGLang is killed after {LIVENESS_TIMEOUT_S:g} s, as by a liveness probe.",
+    "exception": "All ranks of a replica raise an exception. Unmodified SGLang would restart, as after a kill.",
 }
+FAULTS = tuple(_FAULT_NOTES)
 
 
 class Table(NamedTuple):
@@ -64,7 +66,7 @@ def overhead(report: Report) -> Table:
 def fault(report: Report, name: str) -> Table:
     columns = {run.name: _figures(run.trials[name]) for run in (report.baseline, report.kevlar) if name in run.trials}
     rows = [[label, *(column[label] for column in columns.values())] for label in next(iter(columns.values()), {})]
-    return Table(f"A {name}", _FAULT_NOTES[name], [["", *columns], *rows])
+    return Table("An exception" if name == "exception" else f"A {name}", _FAULT_NOTES[name], [["", *columns], *rows])
 
 
 def _figures(trial: Trial) -> dict[str, str]:
@@ -74,9 +76,17 @@ def _figures(trial: Trial) -> dict[str, str]:
         "lost requests": f"{sum(trial.lost.values())} of {trial.requests}",
         "longest stall, s": f"{trial.stall_s:.2f}",
         "restart, s": _number(trial.restart_s, ".1f"),
+        "recovery": _recovery(moved),
         "KV reused, tokens": reused,
         "files in /dev/shm": trial.describe_shm(),
     }
+
+
+def _recovery(failover: Failover | None) -> str:
+    if failover is None or not failover.recovery:
+        return "-"
+    method = failover.recovery.replace("_", " ")
+    return method if failover.why_no_faster in ("", "off") else f"{method} (no faster one: {failover.why_no_faster})"
 
 
 def recoveries(report: Report) -> Table:

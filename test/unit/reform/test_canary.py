@@ -1,0 +1,34 @@
+"""How two runs of the canary are compared."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from sglang_cpu import torchvision_shim
+
+torchvision_shim.install()
+
+from sglang_kevlar.reform.canary import MIN_TOLERANCE, Reference, difference  # noqa: E402
+
+FIRST = [{5: -1.0, 6: -1.05}, {7: -0.5, 8: -2.0}]
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (FIRST, 0.0),
+        ([FIRST[0], {7: -0.8, 8: -9.0}], 0.3),
+        ([{6: -1.0, 5: -1.02}, {1: -0.1}], 0.05),  # a near tie has flipped, so the next context differs
+        ([{9: -1.0, 6: -1.05}, FIRST[1]], math.inf),  # another token with the same logprob
+        ([FIRST[0], {7: math.nan, 8: math.nan}], math.inf),
+    ],
+)
+def test_runs_differ_by_the_logprobs_of_their_chosen_tokens(other, expected: float) -> None:
+    assert difference([FIRST], [other]) == difference([other], [FIRST]) == pytest.approx(expected)
+
+
+def test_a_refused_canary_differs_and_the_tolerance_follows_the_noise() -> None:
+    assert difference([FIRST], []) == math.inf
+    assert Reference("", [FIRST], 0.0).tolerance == MIN_TOLERANCE and Reference("", [FIRST], 0.1).tolerance > 0.2
