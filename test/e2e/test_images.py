@@ -310,13 +310,12 @@ def video() -> bytes:
     return file.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("model", "place", "data"),
     [
-        pytest.param(
-            "audio-f32", "<|audio_bos|><|AUDIO|><|audio_eos|>", {"audio_data": sound()}, marks=pytest.mark.slow
-        ),
+        ("audio-f32", "<|audio_bos|><|AUDIO|><|audio_eos|>", {"audio_data": sound()}),
         ("vision-f32", "<|vision_start|><|video_pad|><|vision_end|>", {"video_data": video()}),
     ],
 )

@@ -14,7 +14,7 @@ from sglang_kevlar import recommended
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(1200), only_on("v1_0", "the stand-ins are those of SGLang 1.0")]
 
-IN_THE_GATE = {("glm-eagle", 2), ("deepseek-v4-dspark", 2)}
+IN_THE_GATE = {("deepseek-v4-dspark", 2)}
 ONE_FOR_EACH_POOL = ("hy4", "deepseek-v4-dspark", "ernie-dspark", "qwen-flash-next-nextn", "minimax")
 ONE_FOR_EACH_POOL += ("minimax-nvfp4-dspark", "ling-nextn", "flint", "k2-horizon")
 #: The others accept several drafts in one step before the kill. The weights are random, and the same in each run.

@@ -86,7 +86,7 @@ def ranks(server: Server, group: int = 0) -> list[int]:
 
 
 def last_recovery(server: Server) -> tuple[str, str]:
-    status = server.wait(lambda status: status["failovers"] and status["failovers"][-1]["recovery"], "a recovery")
+    status = server.wait(lambda status: status["failovers"] and status["failovers"][-1]["recovery"], "a recovery", 120)
     recovery = status["failovers"][-1]["recovery"]
     return recovery["method"], recovery["reason"]
 
@@ -281,13 +281,15 @@ def test_a_canary_that_differs_means_new_processes(serve, faults) -> None:
 @slow
 def test_a_finding_of_corruption_means_new_processes(models, tmp_path, faults) -> None:
     with Server(models / "llama-f32", tmp_path / "log", *FLAGS, groups=1, env=faults.environment) as server:
-        expected, before = MARKED.run(server.url), ranks(server)
+        expected = MARKED.run(server.url)
         httpx.post(f"{server.url}/kevlar/audit", timeout=120).raise_for_status()
         faults.plant(damage="weights")
         MARKED.run(server.url)
-        httpx.post(f"{server.url}/kevlar/audit", timeout=120).raise_for_status()
-        assert last_recovery(server)[0] == "new_processes" and ranks(server) != before
-        assert_same([expected], [MARKED.run(server.url)])
+        assert "corrupt" in httpx.post(f"{server.url}/kevlar/audit", timeout=120).text
+        server.wait(lambda _: "Discarded the KV cache" in server.log.read_text(), "the discard", 60)
+        faults.plant(IN_SAMPLER, tokens=0)
+        through(server, expected, "new_processes", "corruption")
+        assert {"group": 0, "feature": "reset", "state": "on", "cause": "", "reason": ""} in server.status()["features"]
 
 
 @slow

@@ -25,6 +25,7 @@ from sglang_kevlar.core.group_messages import (
     QUEUE_RULES,
     REDUCED_LAYOUT,
     REQUEST_PLACES,
+    SWITCHES,
     WEIGHTS_ID,
     WEIGHTS_NAME,
 )
@@ -34,6 +35,7 @@ from sglang_kevlar.core.interfaces import GroupMetrics, RequestHooks
 from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.queue_rules import QueueRules
+from sglang_kevlar.core.recovery import RESET
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName, may_be_same
 
@@ -83,6 +85,8 @@ class ConnectedGroups:
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
         ready.lifecycle.connected_at = clock.monotonic()
         ready.lifecycle.was_reset = ready.recovery is not None and ready.recovery.method == "reset"
+        switches = ready.init_info.get(SWITCHES)
+        ready.lifecycle.knows_reset = isinstance(switches, dict) and RESET in switches
         with contextlib.suppress(msgspec.ValidationError):
             ready.lifecycle.batch_rules = msgspec.convert(ready.init_info.get(BATCH_RULES), BatchRules)
         adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]

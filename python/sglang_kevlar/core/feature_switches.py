@@ -62,6 +62,8 @@ class Switch(msgspec.Struct, frozen=True):
 
 
 PENDING = Switch("pending", "operator", "it is enabled, and starts with `ctl restart`")
+#: for the reset of a group in which an audit has found corruption: only new processes have it again
+DISTRUSTED = Switch("checking", reason="an audit has found corruption")
 
 
 class SwitchBoard:

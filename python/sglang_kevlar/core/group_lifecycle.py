@@ -94,6 +94,8 @@ class GroupLifecycle:
         self.connected_at = 0.0
         #: whether the epoch runs in the processes of the last one (`core.recovery`)
         self.was_reset = False
+        #: whether the group has reported a switch for that feature
+        self.knows_reset = False
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
         self.gpu_name = ""
         #: the weight version that an external worker has last reported; None for other groups

@@ -32,6 +32,7 @@ Reason = Literal[
     "ranks_differ",
     "probation",
     "canary",
+    "corruption",
     "failed_start",
 ]
 #: in prose

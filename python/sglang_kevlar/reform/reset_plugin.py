@@ -22,6 +22,7 @@ import msgspec
 from sglang_kevlar.core import clock, recovery
 from sglang_kevlar.core.causes import ErrorKind, is_gpu_error, is_out_of_memory, kind_of_error
 from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.feature_switches import DISTRUSTED
 from sglang_kevlar.core.recovery import RESET, Obstacle
 from sglang_kevlar.reform.canary import Canary
 from sglang_kevlar.reform.reset_policy import STOP_LOOPS, RankReport
@@ -30,6 +31,7 @@ from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.v1_0.reset import KeptParts, is_in_layers, leaves_unknown_state
 from sglang_kevlar.worker.collectives import gather_from_ranks
 from sglang_kevlar.worker.interfaces import Check, CheckSteps, Crash, RankPlugin
+from sglang_kevlar.worker.messages import SwitchFeaturesReq
 from sglang_kevlar.worker.poison_bisect import forget_requests
 from sglang_kevlar.worker.self_check import can_check
 from sglang_kevlar.worker.trace import Frame, Trace
@@ -80,8 +82,8 @@ class ResetPlugin(RankPlugin):
         self._canary: Canary | None = None
         #: what the scheduler had allocated when it was first ready
         self._device_bytes: int | None = None
-        #: what a message has changed for good
-        self._changed_state: Obstacle | None = None
+        #: what a message has changed, or has made known
+        self._lasting_doubt: Obstacle | None = None
         self._worn_until = -math.inf
 
     # --- an epoch begins
@@ -169,7 +171,9 @@ class ResetPlugin(RankPlugin):
         self._messages += len(messages)
         for message in messages:
             if leaves_unknown_state(message) or isinstance(message, self._changes_model):
-                self._changed_state = Obstacle("changed_state", f"the ranks have handled a {type(message).__name__}")
+                self._lasting_doubt = Obstacle("changed_state", f"the ranks have handled a {type(message).__name__}")
+            elif isinstance(message, SwitchFeaturesReq) and message.switches.get(RESET) == DISTRUSTED:
+                self._lasting_doubt = Obstacle("corruption", DISTRUSTED.reason)
             elif isinstance(message, StopLoopsReq):
                 raise LoopStopped
 
@@ -212,7 +216,7 @@ class ResetPlugin(RankPlugin):
             return Obstacle("feature", f"the feature {RESET} is off")
         if self._canary is None or self._canary.reference is None:
             return Obstacle("canary", "the self-check has recorded no canary")
-        return self._changed_state
+        return self._lasting_doubt
 
     def _await_idle_device(self, report: RankReport) -> None:
         """The first report ends the epoch. The wait never ends if a collective lacks a peer."""
