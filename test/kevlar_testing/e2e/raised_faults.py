@@ -79,6 +79,7 @@ class _Rank:
         self._called: set[str] = set()
         self.damage = ""
         self._leaked: Any = None
+        self._has_served = False
 
     def arm(self, scheduler: Any) -> None:
         from sglang.srt.runtime_context import get_parallel
@@ -86,10 +87,7 @@ class _Rank:
         reqs = (req for queue in scheduler.request_lists().values() for req in queue)
         outputs = [len(req.output_ids) for req in reqs if req.sampling_params.max_new_tokens == NEW_TOKENS]
         if outputs and scheduler.device == "cuda":
-            from kevlar_testing.gpu_simulated import simulated_gpu
-
-            assert simulated_gpu.operations_checked()
-            (self._folder / "races").write_text(simulated_gpu.unordered())
+            self._note_races(scheduler)
         if not outputs or not (self._folder / "fault").exists():
             return
         fault, rank = json.loads((self._folder / "fault").read_text()), get_parallel().tp_rank
@@ -112,6 +110,18 @@ class _Rank:
                 raise _error(fault["error"])
 
         sys.settrace(on_call)
+
+    def _note_races(self, scheduler: Any) -> None:
+        """SGLang's own start is left out: it fills its buffers on a stream for which its first pass does not wait."""
+        from kevlar_testing.gpu_simulated import simulated_gpu
+
+        if not self._has_served:
+            self._has_served = True
+            scheduler.device_module.synchronize()
+            simulated_gpu.forget_unordered()
+        else:
+            assert simulated_gpu.operations_checked()
+            (self._folder / "races").write_text(simulated_gpu.unordered())
 
     def _record(self, name: str, frame: FrameType, rank: int) -> None:
         is_named_function = "<" not in name and not frame.f_code.co_flags & inspect.CO_GENERATOR
