@@ -143,8 +143,7 @@ class Judge:
         incident.began_at = now - loss.certain_for_s
         incident.lost_at = now
         incident.site = loss.facts.site
-        is_on_probation = lifecycle.was_reset and incident.began_at - lifecycle.connected_at < recovery.PROBATION_S
-        incident.is_worn = is_on_probation and incident.site == "rank"
+        incident.is_worn = _is_worn(lifecycle, incident)
         if incident.verdict is Verdict.OPEN:
             incident.verdict = _verdict_on(loss)
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
@@ -468,6 +467,11 @@ def _verdict_on(loss: GroupLost) -> Verdict:
         return loss.diagnosis.verdict
     is_signal = loss.facts.is_from_outside or loss.kind == "stopped"
     return Verdict.NOBODY if is_signal else Verdict.OPEN
+
+
+def _is_worn(lifecycle: GroupLifecycle, incident: Incident) -> bool:
+    is_on_probation = lifecycle.was_reset and incident.began_at - lifecycle.connected_at < recovery.PROBATION_S
+    return is_on_probation and incident.site == "rank"  # the detokenizer is a new process
 
 
 def _stage_of(request: InFlight, began_at: float, is_crash: bool) -> Stage:
