@@ -221,6 +221,7 @@ class PoisonBisect:
         trial = scheduler.trial = Trial(messages, self._deadline)
         raised: Exception | None = None
         try:
+            scheduler.device_module.synchronize()  # an interrupted pass may still read the rows that are free now
             self._loop()
         except TrialOverError:
             pass

@@ -53,6 +53,7 @@ class Scheduler:
         self.result_queue, self.inflight_steps = deque[Any](), deque[Any]()
         self.request_lists = dict
         self.exposes_kv = True
+        self.device_module = sender(synchronize=lambda: None)
         self.running: list[Req] = []
         self.trial: Any = None
 
