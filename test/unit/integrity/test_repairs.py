@@ -9,6 +9,7 @@ import pytest
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.feature_switches import DISTRUSTED
 from sglang_kevlar.core.kv_discards import KvDiscards
 from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.integrity.repair import MAX_RESTARTS, Repairs, WrongAnswer
@@ -28,9 +29,15 @@ class World:
         self._discard_problem = discard_problem
         self._tasks: list[asyncio.Task] = []
         self.report = IntegrityReport(NoMetrics())
+        #: group 0, if a test has put it here, and what it was sent
+        self.channels: dict[int, SimpleNamespace] = {}
+        self.sent: list = []
+        router = SimpleNamespace(any_serves=lambda: others_serve)
         failover = SimpleNamespace(
             plan=SimpleNamespace(kevlar=KevlarArgs(on_corruption=mode)),
-            groups=SimpleNamespace(router=SimpleNamespace(any_serves=lambda: others_serve)),
+            groups=SimpleNamespace(
+                router=router, channels=self.channels, send=lambda _, order: self.sent.append(order)
+            ),
             spawn=self._spawn,
             discards=KvDiscards(self._discard, self._spawn, NoMetrics()),
         )
@@ -118,3 +125,16 @@ async def test_the_repair_of_an_earlier_frontend_is_finished(answers):
     assert await world.settle() == "reported"
     assert [await world.answer(is_right) for is_right in answers] == ["repairing", "repaired"][-len(answers) :]
     assert world.done[-2:] == ["discard", "undrain"] and [*world.drains] == ["operator"]
+
+
+@pytest.mark.parametrize(
+    ("knows_reset", "off", "is_told"), [(True, (), True), (True, ("reset",), False), (False, (), False)]
+)
+def test_a_finding_rules_out_the_reset_of_a_group_that_could_have_one(knows_reset, off, is_told) -> None:
+    async def script() -> None:
+        world = World("report")
+        world.channels[0] = SimpleNamespace(lifecycle=SimpleNamespace(knows_reset=knows_reset, features_off=off))
+        await world.answer(is_right=False)
+        assert [order.switches for order in world.sent] == [{"reset": DISTRUSTED}] * is_told
+
+    asyncio.run(script())
