@@ -147,7 +147,8 @@ class Fuzzer:
         method, reason = last_recovery(server)
         print(method, reason, function, server.status()["failovers"][-1]["stall_ms"], flush=True)
         assert (faults.loads == loads) == (method == "reset"), function
-        return method, reason
+        is_shared = all(map(faults.has_struck, range(len(ranks(server)))))
+        return method, reason if is_shared else "not all ranks have raised"
 
 
 def test_exceptions_on_all_ranks_change_no_response_and_load_no_weights(serve, tmp_path) -> None:
@@ -166,8 +167,8 @@ def test_100_exceptions_in_random_functions_of_sglang_change_no_response(serve, 
         if outcome := fuzzer.raise_in(chance.choice(functions), tokens=chance.choice([0, 0, 1, 10, 25])):
             outcomes[outcome] += 1
     print(len(functions), "functions:", outcomes)
-    outside_layers = outcomes.total() - outcomes["new_processes", "in_layers"]
-    assert outcomes["reset", "off"] >= 0.95 * outside_layers > 0, outcomes
+    exempt = outcomes["new_processes", "in_layers"] + outcomes["new_processes", "not all ranks have raised"]
+    assert outcomes["reset", "off"] >= 0.95 * (outcomes.total() - exempt) > 0, outcomes
 
 
 @slow

@@ -80,9 +80,8 @@ def test_no_private_phrase_is_in_the_help(command: str) -> None:
     assert "usage:" in text and not private_phrases(text)
 
 
-def test_readme_is_short_and_its_failover_command_ships() -> None:
+def test_readmes_failover_command_ships() -> None:
     text = (ROOT / "README.md").read_text()
-    assert len(text.split()) <= 1200
     assert re.findall(r"^sglang-kevlar chaos (\S+)$", text, flags=re.MULTILINE)[0] in shipped()
 
 

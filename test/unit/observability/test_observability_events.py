@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
 
@@ -111,8 +112,12 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
             "refused": 1,
             "pending": 0,
             "stall_ms": {"p50": 50.0, "max": 50.0},
+            "recovery": None,
         }
     ]
+    world.events.recovered(0, 4, Recovery("reset", "off"))
+    world.events.recovered(0, 5, Recovery("new_processes", "off"))  # of an epoch that had no failover
+    assert world.events.history()[0]["recovery"] == {"method": "reset", "reason": "off", "explanation": ""}
     assert [(line["rid"], line["group"], line["delivered_tokens"]) for line in lines("redirect")] == [
         ("a", 1, 12),
         ("b", 1, 0),
