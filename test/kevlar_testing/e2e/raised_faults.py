@@ -92,10 +92,14 @@ class _Rank:
             return
         fault, rank = json.loads((self._folder / "fault").read_text()), get_parallel().tp_rank
         struck = self._folder / f"struck {fault['id']} {rank}"
-        if max(outputs) < fault["tokens"] or (struck.exists() and not fault["always"]):
+        # A rank that the fault has missed in one epoch is not hit in the next.
+        epoch = str(scheduler._switches.epoch)
+        epochs = {file.read_text() or epoch for file in self._folder.glob(f"struck {fault['id']} *")}
+        is_spent = (struck.exists() or not epochs <= {epoch}) and not fault["always"]
+        if max(outputs) < fault["tokens"] or is_spent:
             return
         if not fault["at"]:
-            struck.touch()
+            struck.write_text(epoch)
             self._harm(scheduler, fault["damage"])
             return
         at = fault["at"][rank % len(fault["at"])]
@@ -105,7 +109,7 @@ class _Rank:
             if at == "record":
                 self._record(name, frame, rank)
             elif at and name.endswith(at):
-                struck.touch()
+                struck.write_text(epoch)
                 self._harm(scheduler, fault["damage"])
                 raise _error(fault["error"])
 
