@@ -39,7 +39,7 @@ MAX_REPORT_BYTES = 1 << 20
 #: How long a running supervisor has to kill a lost epoch. After that, the frontend kills the members itself.
 SUPERVISOR_KILL_TIMEOUT_S = 0.5
 #: The same if only the detokenizer has failed. A supervisor that is late may still keep the ranks.
-HEALTHY_RANKS_KILL_TIMEOUT_S = 5.0
+HEALTHY_RANKS_KILL_TIMEOUT_S = 2.0
 
 
 class _Watched:
