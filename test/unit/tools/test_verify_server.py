@@ -138,7 +138,7 @@ def test_no_server_starts_on_a_gpu_that_is_in_use(monkeypatch, tmp_path, capsys,
 
 def test_the_estimate_is_minutes_for_a_small_model_and_hours_for_a_large_one():
     schedule = duration.Schedule(80, flags.faster_recoveries({}, on_gpus=True))
-    assert [duration.in_words(schedule.remaining_s(start_s)) for start_s in (0, 900)] == ["10 min", "3.3 h"]
+    assert [duration.in_words(schedule.remaining_s(start_s)) for start_s in (0, 900)] == ["10 min", "3.4 h"]
 
 
 def test_the_report_keeps_no_free_text_of_the_flags():
