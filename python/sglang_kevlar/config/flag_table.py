@@ -424,9 +424,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Maximum host memory per rank, in GiB, for replicated KV cache, from which requests resume without "
             "recomputation. The memory is allocated on demand, and released when the host runs low. 0 disables "
-            "replication. Without this flag, the limit is the size of the KV pool. All ranks together then use at most "
-            "a quarter of the host memory that is free at startup, or half under a container's own limit. They use "
-            "less if HiCache, CPU offloading, the page cache of the weights and the ranks themselves need that memory.",
+            "replication. Without this flag, the limit is twice the size of the KV pool. All ranks together then use "
+            "at most a quarter of the host memory that is free at startup, or half under a container's own limit. They "
+            "use less if HiCache, CPU offloading, the page cache of the weights and the ranks themselves need that "
+            "memory.",
             _non_negative_number,
             metavar="GIB",
             remote="inherited",
