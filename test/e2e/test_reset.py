@@ -158,8 +158,9 @@ def test_exceptions_on_all_ranks_change_no_response_and_load_no_weights(serve, t
 
 @slow
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("tp_size", [1, 2], ids=["TP 1", "TP 2"])
-def test_100_exceptions_in_random_functions_of_sglang_change_no_response(serve, tmp_path, tp_size) -> None:
+@pytest.mark.parametrize(("tp_size", "share"), [(1, 0.98), (2, 0.92)], ids=["TP 1", "TP 2"])
+def test_100_exceptions_in_random_functions_of_sglang_change_no_response(serve, tmp_path, tp_size, share) -> None:
+    """Together, 95 % reset. Two ranks may first call a function at different places, which rules a reset out."""
     fuzzer, chance, outcomes = Fuzzer(serve, tmp_path, tp_size), random.Random(tp_size), Counter()
     functions = sorted(set.intersection(*(fuzzer.faults.called(rank) for rank in range(tp_size))))
     assert len(functions) > 300
@@ -168,7 +169,7 @@ def test_100_exceptions_in_random_functions_of_sglang_change_no_response(serve, 
             outcomes[outcome] += 1
     print(len(functions), "functions:", outcomes)
     exempt = outcomes["new_processes", "in_layers"] + outcomes["new_processes", "not all ranks have raised"]
-    assert outcomes["reset", "off"] >= 0.95 * (outcomes.total() - exempt) > 0, outcomes
+    assert outcomes["reset", "off"] >= share * (outcomes.total() - exempt) > 0, outcomes
 
 
 @slow
