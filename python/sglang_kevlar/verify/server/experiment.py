@@ -198,7 +198,8 @@ class Experiment:
 
     def _trial(self, system: BalancedSglang | Kevlar, run: Run, fault: str, load: Workload) -> list[RequestRecord]:
         """Returns the streams that had begun before the fault, and have resumed."""
-        self._progress.begin(f"serving {len(load.specs)} requests through a {fault}, and waiting for the replica")
+        named = "an exception" if fault == "exception" else f"a {fault}"
+        self._progress.begin(f"serving {len(load.specs)} requests through {named}, and waiting for the replica")
         fault_at = load.arrivals[int(duration.BEFORE_FAULT_SHARE * len(load.arrivals))]
         inject = system.kill if fault == "kill" else system.hang
         if fault == "exception" and isinstance(system, Kevlar):
