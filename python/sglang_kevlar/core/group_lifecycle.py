@@ -94,7 +94,7 @@ class GroupLifecycle:
         self.connected_at = 0.0
         #: whether the epoch runs in the processes of the last one (`core.recovery`)
         self.was_reset = False
-        #: whether the group has reported a switch for that feature
+        #: whether the group has a switch for the reset; one of an older version has none
         self.knows_reset = False
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
         self.gpu_name = ""

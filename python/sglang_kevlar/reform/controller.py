@@ -30,7 +30,7 @@ _REFORM_BACKOFF_S = 0.02
 #: the delay before a failed spare is replaced
 _SPARE_RETRY_S = 5.0
 _NO_SURVIVOR = Obstacle("unavailable", "no rank has survived, and there is no spare")
-#: the log does not say that there is no reset for these
+#: reasons against a reset that are too obvious to log
 _OBVIOUS_REASONS = ("off", "unsupported", "operator", "failure_type", "failed_start")
 
 

@@ -82,7 +82,7 @@ class ResetPlugin(RankPlugin):
         self._canary: Canary | None = None
         #: what the scheduler had allocated when it was first ready
         self._device_bytes: int | None = None
-        #: what a message has changed, or has made known
+        #: set by a message that rules out any reset of this scheduler, such as a weight update
         self._lasting_doubt: Obstacle | None = None
         self._worn_until = -math.inf
 

@@ -23,7 +23,7 @@ from sglang_kevlar.reform.policy import HEALTHY_AFTER_S
 STOP_LOOPS = signal.SIGRTMIN + 8
 #: From the end of an epoch until all ranks have left their loops and their devices are idle.
 IDLE_TIMEOUT_S = 10.0
-#: From the beginning of a reset until it is ready. With the timeout above, this is the most that a doubt costs.
+#: From the beginning of a reset until it is ready. A failed reset delays the restart by at most both timeouts.
 READY_TIMEOUT_S = 30.0
 #: So many failures in one probation may be put down to the load. Smaller batches should have helped by then.
 MAX_LOAD_RESETS = 3
@@ -87,7 +87,7 @@ class Resetting:
     def obstacle(self, is_planned: bool, exiting: Collection[str], hung: Site, now: float) -> Obstacle | None:
         """Why no reset may follow the epoch, as far as is known yet.
 
-        ``exiting``: the slots whose processes are. ``hung``: see `EpochEnd.site`.
+        ``exiting``: the slots whose processes are exiting. ``hung``: see `EpochEnd.site`.
         """
         if is_planned:
             return OPERATOR
