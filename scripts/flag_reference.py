@@ -29,14 +29,11 @@ _INTRODUCTION = """# Flags
 
 `python scripts/flag_reference.py` generates this page from the commands' parsers, so it matches their help.
 `--help` of a server, router or worker group shows the common flags, and `--help-all` the rest.
-The guide [Run a server](../guides/run-a-server.md) shows how to use the flags.
+[Run a server](../guides/run-a-server.md) shows how to use the flags.
 The YAML file of `--config` can contain the flags of both SGLang and SGLang-Kevlar.
 
-A *worker group* is one replica of the model, and a *rank* is one of its scheduler processes. The *frontend* is the
-process that serves the HTTP API and routes requests. An *external worker* is an unmodified SGLang server that a
-frontend routes to. Flags that begin with `--shadow` configure KV cache replication. `--stock` runs SGLang's own server
-instead of ours, without failover.
-The page [Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the other names.
+[Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the names in flags, such as
+*worker group*, *epoch* and *shadow*.
 """
 
 
@@ -61,7 +58,7 @@ described instead. A flag *without effect* is accepted and ignored. A *refused* 
 _SGLANG = """## SGLang's flags
 
 In the tables below, a version after a flag means that only that SGLang version has the flag. The first table lists
-refused flags. The second shows what happens to in-flight requests when their replica (worker group) fails:
+refused flags. The second shows what happens to in-flight requests when their replica fails:
 
 * **continued exactly**: the client gets the same response as without the failure. In half precision this holds only if
   the request resumes from a copy of the failed group's KV cache; see `--dtype`.
@@ -90,8 +87,8 @@ COMMANDS = {
     "launch_worker_group": Command(
         join_config.split_args,
         "starts one worker group that joins a server on another host. `--run-dir`, `--cluster-key-file`, "
-        "`--host-label`, `--advertise` and `--drain-timeout` are specific to this host. Every other flag, including "
-        "SGLang's, defaults to the server's value.",
+        "`--host-label`, `--advertise`, `--spare-gpus` and `--drain-timeout` are specific to this host. Every other "
+        "flag, including SGLang's, defaults to the server's value.",
     ),
     "ctl": Command(
         ctl.main,

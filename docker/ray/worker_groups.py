@@ -92,14 +92,14 @@ def tend(groups: Sequence[ray.actor.ActorHandle]) -> None:
 
 def main(argv: Sequence[str], launch: Sequence[str] = LAUNCH) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--join", required=True, metavar="HOST:PORT[,HOST:PORT]")
-    parser.add_argument("--groups", type=int, required=True)
-    parser.add_argument("--gpus", type=float, default=0, help="of each group")
-    parser.add_argument("--cpus", type=float, default=1, help="of each group")
-    parser.add_argument("--name", default="ray", help="groups are NAME-0, NAME-1, ...")
-    parser.add_argument("--address", default="auto", help="of the Ray cluster")
-    parser.add_argument("--patience", type=float, default=600, help="seconds to wait for the nodes")
-    parser.add_argument("flags", nargs="*", help="of launch_worker_group, after --")
+    parser.add_argument("--join", required=True, metavar="HOST:PORT[,HOST:PORT]", help="The frontends' --listen.")
+    parser.add_argument("--groups", type=int, required=True, help="Number of worker groups, one per node.")
+    parser.add_argument("--gpus", type=float, default=0, help="GPUs per group. Default: 0.")
+    parser.add_argument("--cpus", type=float, default=1, help="CPUs per group. Default: 1.")
+    parser.add_argument("--name", default="ray", help="Groups are named NAME-0, NAME-1 and so on. Default: ray.")
+    parser.add_argument("--address", default="auto", help="Address of the Ray cluster. Default: auto.")
+    parser.add_argument("--patience", type=float, default=600, help="Seconds to wait for the nodes. Default: 600.")
+    parser.add_argument("flags", nargs="*", help="Flags of launch_worker_group, after --.")
     args = parser.parse_args(argv)
 
     # What is detached lives in a namespace, and outlives this process.

@@ -99,18 +99,28 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--pp-size", "--pp", type=_positive_int, default=1, metavar="N", help="Same as on the server.")
     parser.add_argument("--kv-cache-dtype", choices=ELEMENT_BYTES, default="auto", help="Same as on the server.")
     parser.add_argument(
-        "--request-rate", type=_positive, default=4.0, metavar="R", help="Requests per second per worker group."
+        "--request-rate",
+        type=_positive,
+        default=4.0,
+        metavar="R",
+        help="Requests per second per worker group. Default: %(default)g.",
     )
     parser.add_argument(
         "--input-tokens",
         type=_positive,
         default=2000,
         metavar="N",
-        help="Mean prompt length, excluding shared prefixes.",
+        help="Mean prompt length, excluding shared prefixes. Default: %(default)g.",
     )
-    parser.add_argument("--output-tokens", type=_positive, default=400, metavar="N", help="Mean output length.")
     parser.add_argument(
-        "--tokens-per-second", type=_positive, default=40, metavar="N", help="Decode speed per request."
+        "--output-tokens", type=_positive, default=400, metavar="N", help="Mean output length. Default: %(default)g."
+    )
+    parser.add_argument(
+        "--tokens-per-second",
+        type=_positive,
+        default=40,
+        metavar="N",
+        help="Decode speed per request. Default: %(default)g.",
     )
     return parser
 

@@ -136,7 +136,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     standby_groups: Annotated[
         int,
         Flag(
-            "Number of worker groups that stay idle as standbys, and get requests only if another group fails.",
+            "Number of worker groups that stay idle until another group fails.",
             at_least(0),
         ),
     ] = 0
@@ -144,9 +144,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     prefill_groups: Annotated[
         int,
         Flag(
-            "How many of the worker groups are prefill workers (PD disaggregation). The other groups receive the KV "
-            "cache from them and decode. If all prefill groups or all decode groups fail, the remaining groups do both "
-            "jobs. 0: every group does both prefill and decode.",
+            "Number of worker groups that prefill for the others (PD disaggregation). If all groups of one role fail, "
+            "the rest do both jobs. 0: every group does both.",
             at_least(0),
         ),
     ] = 0
@@ -232,9 +231,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     max_redirects: Annotated[
         int,
         Flag(
-            "Maximum number of failovers per request; a request that needs more ends with an error. Migrations for "
-            "maintenance do not count. Neither do failovers caused by an outage of several worker groups, by load, "
-            "or by another request that crashes workers (poison request).",
+            "Maximum number of failovers per request; a request that needs more ends with an error. Those caused by "
+            "maintenance, load, a poison request or an outage of several worker groups do not count.",
             at_least(0),
             relay_mode=True,
         ),
@@ -242,9 +240,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     poison_deaths: Annotated[
         int,
         Flag(
-            "Reject a request as a poison request (one that crashes workers) only after it was running in at least "
-            "this many like crashes of worker groups. It must also have crashed a group while it ran alone, which "
-            "usually takes one or two further crashes. A scheduler that raises an exception may identify it at once.",
+            "Number of similar crashes that a request must be in before it is rejected as a poison request. It must "
+            "also crash a group while it runs alone, which usually takes one or two more. After an exception, the "
+            "scheduler may identify it at once.",
             at_least(1),
             relay_mode=True,
         ),
@@ -264,9 +262,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     warm_start: Annotated[
         Literal["auto", "off"],
         Flag(
-            "auto: each worker group forks its ranks and detokenizer from a process that has already imported SGLang, "
-            "so that restarts skip the imports. That process uses about 600 MB, mostly shared with the ranks. If "
-            "forking is not possible, auto falls back to off and logs why. off: every start imports SGLang again.",
+            "auto: fork ranks and detokenizers from a process that has imported SGLang, so that restarts skip the "
+            "imports. It uses about 600 MB per worker group, mostly shared with the ranks. If it cannot fork, the log "
+            "says why. off: every start imports SGLang.",
             remote="inherited",
         ),
     ] = "auto"
@@ -274,18 +272,16 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     reform: Annotated[
         Literal["auto", "on", "off"],
         Flag(
-            "GPUs only. on: when a rank crashes, only that rank is replaced, and the other ranks of its group keep "
-            "their processes and weights (only partly verified on GPUs). auto, off: the whole group restarts. On CPUs, "
-            "replacement processes that are started in advance (--next-epoch) give a faster recovery.",
+            "GPUs only. on: replace only a crashed rank, while the others keep their processes and weights (only "
+            "partly verified on GPUs). auto, off: restart the whole group. For CPUs, see --next-epoch.",
             remote="inherited",
         ),
     ] = "auto"
     spare_ranks: Annotated[
         int,
         Flag(
-            "On GPUs with --reform on: number of spare ranks per worker group, kept ready with weights loaded to "
-            "replace a crashed rank. The first spare is for rank 0, the second for rank 1, and so on. Each uses the "
-            "memory of one weight shard on the same device.",
+            "Number of spare ranks per worker group, on GPUs with --reform on. The first is for rank 0, the second for "
+            "rank 1, and so on. Each holds one weight shard on that rank's device.",
             at_least(0),
             remote="inherited",
         ),
@@ -304,9 +300,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     device_failover: Annotated[
         Literal["on", "off"],
         Flag(
-            "on: when a GPU or a node fails permanently, stop using it (quarantine). Its worker group restarts on "
-            "spare GPUs, on the surviving GPUs of other broken groups, or on fewer GPUs. off: always restart on the "
-            "same GPUs.",
+            "on: quarantine a GPU or node that fails permanently, and restart its worker group on spare GPUs, on the "
+            "surviving GPUs of other broken groups, or on fewer GPUs. off: always restart on the same GPUs.",
             remote="inherited",
         ),
     ] = "on"
@@ -334,10 +329,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     next_epoch: Annotated[
         Literal["auto", "on", "off"],
         Flag(
-            "Keep a warm standby for each worker group: replacement processes that start while the group serves, so "
-            "that its requests resume almost immediately after a crash. The standby shares the group's weights, and "
-            "uses a few hundred MB more. auto: on CPUs only. on: also on GPUs, with --keep-kv on (tested on a "
-            "simulated GPU only). off: replacement processes, including the frontend's, start only after a crash.",
+            "Keep a warm standby for each worker group, which takes over at once after a crash and uses a few hundred "
+            "MB. auto: on CPUs only. on: also on GPUs, with --keep-kv on (tested on a simulated GPU only). off: no "
+            "standby, not even for the frontend.",
             remote="inherited",
         ),
     ] = "auto"
@@ -345,9 +339,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     keep_kv: Annotated[
         Literal["auto", "on", "off"],
         Flag(
-            "How a rank's KV cache survives a crash. auto: the cache is replicated to host memory. on: for models with "
-            "only full attention, the KV pool itself outlives the rank, so nothing has to be copied back; on GPUs the "
-            "weights stay in memory too (tested on a simulated GPU only). off: a new rank starts with an empty cache.",
+            "How a rank's KV cache survives a crash. auto: by replication to host memory. on: in a persistent KV pool, "
+            "for models with only full attention; on GPUs the weights persist too (tested on a simulated GPU only). "
+            "off: a new rank starts with an empty cache.",
             remote="inherited",
         ),
     ] = "auto"
@@ -395,8 +389,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     published_weights: Annotated[
         str | None,
         Flag(
-            "Directory to which a trainer publishes weight versions. When its file `latest` names a new version, that "
-            "version is loaded in a rolling update, one worker group at a time.",
+            "Directory to which a trainer publishes weight versions. A rolling update starts when its file `latest` "
+            "names a new version.",
             _directory,
             metavar="FOLDER",
         ),
@@ -414,20 +408,18 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     journal_interval: Annotated[
         int,
         Flag(
-            "For a non-streaming request, the worker group sends new tokens to the frontend in batches of this size. "
-            "Tokens that were not yet sent are recomputed after a failover.",
+            "Record the tokens of a non-streaming request in the journal in batches of this size. A failover "
+            "recomputes the unrecorded ones.",
             at_least(1),
         ),
     ] = 4
     shadow_memory: Annotated[
         float | None,
         Flag(
-            "Maximum host memory per rank, in GiB, for replicated KV cache, from which requests resume without "
-            "recomputation. The memory is allocated on demand, and released when the host runs low. 0 disables "
-            "replication. Without this flag, the limit is twice the size of the KV pool. All ranks together then use "
-            "at most a quarter of the host memory that is free at startup, or half under a container's own limit. They "
-            "use less if HiCache, CPU offloading, the page cache of the weights and the ranks themselves need that "
-            "memory.",
+            "Maximum host memory per rank for KV cache replication, in GiB. It is allocated on demand, and released "
+            "when the host runs low. 0 disables replication. Without this flag, all ranks together use at most a "
+            "quarter of the memory that is free at startup, or half under a container's own limit. They use less if "
+            "HiCache, CPU offloading, the weights' page cache and the ranks need it. Default: twice the KV pool.",
             _non_negative_number,
             metavar="GIB",
             remote="inherited",
@@ -458,9 +450,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     shadow_audit: Annotated[
         float,
         Flag(
-            "Check KV cache replication: for this fraction (0 to 1) of the requests that resume from replicated KV, "
-            "also recompute the KV and compare the two. Results are in the log and in /kevlar/status. Any value above "
-            "0 also stops a group from loading replicated KV into its pool ahead of a migration.",
+            "Fraction (0 to 1) of the requests resumed from replicated KV whose KV is also recomputed and compared. "
+            "Results are in the log and in /kevlar/status. Above 0, groups load no replicated KV ahead of a migration.",
             _fraction,
             metavar="SHARE",
             remote="inherited",
@@ -469,9 +460,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     audit_share: Annotated[
         float,
         Flag(
-            "Budget for audits, the background checks for silently corrupted KV cache and weights. Audits compute at "
-            "most this fraction (0 to 1) of the number of tokens that a worker group computes for clients. 0: no "
-            "audits.",
+            "Tokens that audits for silent corruption may compute, as a fraction (0 to 1) of those that a worker group "
+            "computes for clients. 0: no audits.",
             _fraction,
             metavar="SHARE",
         ),
@@ -479,8 +469,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     on_corruption: Annotated[
         Literal["report", "discard", "restart"],
         Flag(
-            "What to do when a background check (audit) finds corruption. report: only log and count it. discard: also "
-            "discard corrupt KV cache. restart: also restart a group whose weights or hardware give wrong results."
+            "What to do when an audit finds corruption. report: log and count it. discard: also discard corrupt KV "
+            "cache. restart: also restart a group whose weights or hardware give wrong results."
         ),
     ] = "discard"
     audit_workers: Annotated[
@@ -494,8 +484,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     stream_keep_alive: Annotated[
         float,
         Flag(
-            "Send keep-alive bytes, which clients ignore, on a started stream that has been idle for this long, so "
-            "that proxies do not close it while its request waits for a worker group. 0 disables keep-alives.",
+            "Send a keep-alive on a started stream that has been idle for this long, so that proxies keep it open. "
+            "Clients ignore it. 0: no keep-alives.",
             _non_negative_seconds,
             relay_mode=True,
         ),
@@ -503,25 +493,23 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     early_keep_alive: Annotated[
         bool,
         Flag(
-            "Also send keep-alives before a stream's first token, for proxies that close silent connections. When a "
-            "new request has waited for --stream-keep-alive, for example during an outage, status 200 is sent. If the "
-            "request is rejected later, the client then gets an error event, which SDKs do not retry, instead of 503 "
-            "with Retry-After. This is always on for requests from the Codex client.",
+            "Also send keep-alives before a stream's first token. Status 200 is then sent after --stream-keep-alive, "
+            "so a later rejection is an error event, which SDKs do not retry, instead of 503 with Retry-After. Always "
+            "on for the Codex client.",
             relay_mode=True,
         ),
     ] = False
     stream_retention: Annotated[
         float,
         Flag(
-            "How long a resumable stream (a request with an Idempotency-Key) is retained after it finishes. An "
-            "unfinished resumable stream is aborted when no client has been connected to it for this long.",
+            "How long a resumable stream is retained after it finishes, or keeps running without a client.",
             _positive_seconds,
         ),
     ] = 60.0
     stream_memory: Annotated[
         int,
         Flag(
-            "Maximum memory, in MiB, for the request bodies and responses of all requests with an Idempotency-Key.",
+            "Maximum memory, in MiB, for the request bodies and responses of all resumable streams.",
             at_least(1),
             metavar="MIB",
         ),
@@ -594,7 +582,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     worker_api_key: Annotated[
         str | None,
         Flag(
-            "API key sent to the external workers (--worker-urls). Default: the value of --api-key.",
+            "API key sent to the external workers. Default: the value of --api-key.",
             address_flags.usable_key,
             metavar="KEY",
             relay_mode=True,
@@ -603,8 +591,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     worker_admin_api_key: Annotated[
         str | None,
         Flag(
-            "The external workers' --admin-api-key, sent with /flush_cache and /abort_request. Default: the API key "
-            "that is sent to the workers with all other requests.",
+            "The external workers' --admin-api-key, sent with /flush_cache and /abort_request. Default: each worker's "
+            "API key.",
             address_flags.usable_key,
             metavar="KEY",
             relay_mode=True,
@@ -640,11 +628,11 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     ] = ()
     prefill_selector: Annotated[
         tuple[str, ...],
-        Flag("Label selector for prefill pods (PD disaggregation).", _labels, metavar="KEY=VALUE", relay_mode=True),
+        Flag("Label selector for prefill pods.", _labels, metavar="KEY=VALUE", relay_mode=True),
     ] = ()
     decode_selector: Annotated[
         tuple[str, ...],
-        Flag("Label selector for decode pods (PD disaggregation).", _labels, metavar="KEY=VALUE", relay_mode=True),
+        Flag("Label selector for decode pods.", _labels, metavar="KEY=VALUE", relay_mode=True),
     ] = ()
     service_discovery_port: Annotated[
         int, Flag("Port on which the discovered pods serve.", port, metavar="PORT", relay_mode=True)
@@ -672,7 +660,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     prefill_policy: Annotated[
         Policy | None,
         Flag(
-            "Routing policy for prefill workers (PD disaggregation). Default: --policy.",
+            "Routing policy for prefill workers. Default: --policy.",
             metavar="POLICY",
             relay_mode=True,
         ),
@@ -680,7 +668,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     decode_policy: Annotated[
         Policy | None,
         Flag(
-            "Routing policy for decode workers (PD disaggregation). Default: --policy.",
+            "Routing policy for decode workers. Default: --policy.",
             metavar="POLICY",
             relay_mode=True,
         ),
@@ -689,8 +677,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     dp_aware: Annotated[
         bool,
         Flag(
-            "On external workers with data parallelism (--dp-size), also choose the DP rank for each request. The rank "
-            "is chosen by cached prefix and load, as the cache_aware policy chooses a worker.",
+            "On external workers with --dp-size, also choose each request's DP rank, by cached prefix and load.",
             relay_mode=True,
         ),
     ] = False
@@ -750,7 +737,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         bool,
         Flag(
             "In relay mode, buffer a streamed tool call until it is complete, so that a worker crash cannot interrupt "
-            "it. The client then gets all of the call's arguments at once.",
+            "it.",
             relay_mode=True,
         ),
     ] = False
@@ -899,10 +886,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     peers: Annotated[
         str | None,
         Flag(
-            "Name and listen address of every frontend that shares these worker groups, including this frontend. Pass "
-            "the same value to each. If a frontend fails, its peers take over its resumable streams (requests with an "
-            "Idempotency-Key). You can also give a single HOST:PORT, such as a headless Kubernetes Service: each "
-            "address of that name is then a frontend, and the name is resolved again periodically.",
+            "Name and listen address of every frontend that shares these worker groups, including this one. Pass the "
+            "same value to each. Peers take over a failed frontend's resumable streams. A single HOST:PORT, such as a "
+            "headless Kubernetes Service, stands for a frontend at each of its addresses, and is re-resolved "
+            "periodically.",
             address_flags.usable_peers,
             metavar="NAME=HOST:PORT,...",
         ),
@@ -913,8 +900,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     host_label: Annotated[
         str | None,
         Flag(
-            "Failure domain of this host. Worker groups with the same label may fail together, so KV cache is "
-            "replicated to a group with a different label if there is one. Default: the hostname.",
+            "Failure domain of this host. KV cache is replicated to a worker group with a different label if there is "
+            "one. Default: the hostname.",
             address_flags.usable_name,
             metavar="NAME",
             remote="own",

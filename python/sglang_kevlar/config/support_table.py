@@ -119,7 +119,7 @@ _OCR = f"the scheduler keeps state for each page of a document, which no other r
 _ONCE = f"all replicas would write the same files; write them once with {_STOCK}"
 
 # Remarks that several supported flags share.
-_PER_GROUP = "The value applies to each replica (worker group) separately."
+_PER_GROUP = "The value applies to each replica separately."
 _GROUP_RESTARTS = "When a rank crashes, its whole group restarts."
 _ELASTIC_EP = (
     "Elastic EP does not keep the surviving ranks here: when a rank crashes, its whole group restarts, and the "

@@ -32,7 +32,12 @@ _EXIT_STATUS = """exit status:
 
 def _parser() -> argparse.ArgumentParser:
     common = argparse.ArgumentParser(add_help=False)
-    common.add_argument("--url", type=url, default="http://127.0.0.1:30000", help="Server URL, or its --admin-port.")
+    common.add_argument(
+        "--url",
+        type=url,
+        default="http://127.0.0.1:30000",
+        help="Server URL, or its --admin-port. Default: %(default)s.",
+    )
     common.add_argument(
         "--api-key",
         metavar="KEY",
@@ -48,9 +53,7 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    commands.add_parser(
-        "status", parents=[common], help="List worker groups (model replicas): state, requests, KV cache replication."
-    )
+    commands.add_parser("status", parents=[common], help="List worker groups: state, requests, KV cache replication.")
     commands.add_parser(
         "failovers",
         parents=[common],

@@ -58,8 +58,8 @@ def _parser() -> argparse.ArgumentParser:
         "2 nothing could be tested.",
     )
     add = parser.add_argument
-    add("--worker-urls", nargs="+", required=True, type=flag_table.url, metavar="URL", help="the SGLang servers")
-    add("--prompt", default=DEFAULT_PROMPT, metavar="TEXT", help="the task for the model (default: %(default)s)")
-    limit = "limit for the router's start, and for each request (default: %(default)g)"
+    add("--worker-urls", nargs="+", required=True, type=flag_table.url, metavar="URL", help="The SGLang servers.")
+    add("--prompt", default=DEFAULT_PROMPT, metavar="TEXT", help="The task for the model. Default: %(default)s")
+    limit = "Timeout for the router's start, and for each request. Default: %(default)g."
     add("--timeout", type=float, default=DEFAULT_TIMEOUT_S, metavar="SECONDS", help=limit)
     return parser
