@@ -61,6 +61,7 @@ nav:
       - Status, metrics and events: reference/metrics.md
       - Limits: reference/limits.md
       - Router: reference/router.md
+      - Relay mode: reference/relay-mode.md
       - Signals and debuggers: reference/signals.md
       - Conformance: reference/conformance.md
       - GPU status: reference/gpu-status.md

@@ -27,7 +27,6 @@ MOVED = {
     "guides/coding-agents.md": "guides/clients.md#coding-agents",
     "guides/router-stored-kv.md": "guides/router.md#reuse-stored-kv",
     "guides/verify-workers.md": "guides/verify.md#verify-running-workers",
-    "reference/relay-mode.md": "reference/router.md#relay-mode",
     "reference/router-failover.md": "reference/router.md",
 }
 #: The site path of each page that is Markdown in the repository, or a listing -> the folder that its links start from.

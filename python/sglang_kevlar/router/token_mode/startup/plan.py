@@ -1,7 +1,7 @@
 """Decides how a frontend starts in front of external workers, and which of their requests it can parse.
 
 It loads the model's configuration, tokenizer and template, as a server's own frontend does. If it cannot load the model
-at all, it still serves: a small bundled model takes its place, and all requests are relayed to a worker unchanged.
+at all, it still serves: a small bundled model takes its place, and all requests are served in relay mode.
 """
 
 from __future__ import annotations
