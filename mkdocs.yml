@@ -27,12 +27,12 @@ validation:
 
 nav:
   - Overview: README.md
-  - Getting started:
+  - Get started:
       - Quick start: getting-started/quickstart.md
       - Concepts: getting-started/concepts.md
       - Install: getting-started/install.md
       - Docker: getting-started/docker.md
-  - How-to guides:
+  - Deploy:
       - Run a server: guides/run-a-server.md
       - Use the router: guides/router.md
       - Migrate from sglang-router: guides/migrate-from-sglang-router.md
@@ -40,18 +40,22 @@ nav:
       - Deploy on Kubernetes or Ray: guides/kubernetes.md
       - Gateways and multiple models: guides/gateways.md
       - Serve on spot instances: guides/spot-instances.md
-      - Survive the loss of a GPU or node: guides/gpu-failures.md
       - Secure a deployment: guides/security.md
+      - Connect clients: guides/clients.md
+  - Operate:
       - Verify a deployment: guides/verify.md
       - Test failover: guides/test-failover.md
       - Monitor a server: guides/monitoring.md
-      - Detect silent corruption: guides/silent-corruption.md
-      - Check and switch optional features: guides/optional-features.md
       - Troubleshoot: guides/troubleshooting.md
       - Drain and roll out updates: guides/rolling-updates.md
       - Upgrade SGLang: guides/upgrade-sglang.md
       - Tune: guides/tuning.md
-      - Connect clients: guides/clients.md
+      - Recovery: design/recovery.md
+      - Survive the loss of a GPU or node: guides/gpu-failures.md
+  - Features:
+      - KV cache: design/kv-cache.md
+      - Check and switch optional features: guides/optional-features.md
+      - Detect silent corruption: guides/silent-corruption.md
       - PD disaggregation: guides/pd-disaggregation.md
       - Speculative, multimodal and hybrid models: guides/model-features.md
       - Serve RL rollouts: guides/rl-rollouts.md
@@ -65,7 +69,4 @@ nav:
       - Signals and debuggers: reference/signals.md
       - Conformance: reference/conformance.md
       - GPU status: reference/gpu-status.md
-  - Design:
       - Architecture: design/architecture.md
-      - Recovery: design/recovery.md
-      - KV cache: design/kv-cache.md

@@ -74,7 +74,7 @@ concluded from reading the code. At startup, the server logs one warning that li
 
 Models with sparse attention, and the speculative algorithms DFLASH and DSPARK, were tested only on CPUs, with
 substitutes for their CUDA kernels. For sparse attention,
-[KV cache replication](../guides/tuning.md#kv-cache-replication) turns on only if a check at startup shows that
+[KV cache replication](../design/kv-cache.md#kv-cache-replication) turns on only if a check at startup shows that
 replicated KV gives the right output.
 """
 

@@ -3,7 +3,7 @@
 
     python benchmark/extra/roles.py [--quick] [--model DIR]
 
-It takes about 15 minutes on two idle cores. Some configurations need Mooncake (docs/guides/tuning.md).
+It takes about 15 minutes on two idle cores. Some configurations need Mooncake (docs/design/kv-cache.md).
 benchmark/README.md defines the configurations and the columns.
 """
 
