@@ -107,8 +107,7 @@ def report(out: Path) -> str:
         for result in results:
             if result["verdict"] != Verdict.EXACT:
                 how = "stream" if result["stream"] else "whole"
-                said = f": `{result['detail'][:240]}`" if result["detail"] else ""
-                line = f"{result['endpoint']} {how}, {result['feature']}: {result['verdict']}{said}"
+                line = f"{result['endpoint']} {how}, {result['feature']}: {result['verdict']}"
                 others.setdefault(line, []).append(family.says)
     head = ["server", Verdict.EXACT, "other verdicts", "tokens reused", "tokens recomputed"]
     lines = [f"* {line} ({'all' if len(names) == len(rows) else '; '.join(names)})" for line, names in others.items()]

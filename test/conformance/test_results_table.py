@@ -25,5 +25,5 @@ def test_new_results_replace_only_the_column_of_their_system(tmp_path: Path) -> 
     (tmp_path / "smg").mkdir()
     (tmp_path / "smg" / systems.SETUP).write_text("smg 2")
     after = results_table.parse(results_table.render(systems.columns(tmp_path, DOCUMENT)))
-    new = results_table.Column("smg 2", {("/new", "stream", "a|b"): "cut"}, "* cut, /new, a|b: `why`")
+    new = results_table.Column("smg 2", {("/new", "stream", "a|b"): "cut"})
     assert after == before | {"smg": new}

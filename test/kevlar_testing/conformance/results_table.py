@@ -15,9 +15,10 @@ from kevlar_testing.conformance.verdict import Verdict
 #: the endpoint, "stream" or "whole", and the feature
 Key = tuple[str, ...]
 
-_KEY_HEAD = ["endpoint", "response", "request type"]
+_KEY_HEAD = ["endpoint", "response", "request types"]
 _SETUP_HEAD = ["system", "machine and versions"]
-_EXAMPLES = ", one example of each verdict:"
+#: Separates the request types that share a row, because every system gives them the same verdict.
+_SEPARATOR = "; "
 _NOT_RUN = "-"
 
 
@@ -28,44 +29,45 @@ class Column:
     #: the machine and the versions
     setup: str
     verdicts: dict[Key, str]
-    #: a Markdown list with the details of one request for each verdict; may be empty
-    examples: str
 
     @classmethod
     def of(cls, setup: str, results: Sequence[dict[str, Any]]) -> Self:
         """``results``: as `run.py --json` writes them."""
-        first = {row["verdict"]: row for row in reversed(results) if row["detail"]}
-        examples = (
-            f"* {verdict}, {row['endpoint']}, {row['feature']}: `{row['detail'][:240]}`"
-            for verdict, row in first.items()
-        )
-        return cls(setup, {tuple(row[:3]): row[3] for row in rows(list(results))}, "\n".join(examples))
+        return cls(setup, {tuple(row[:3]): row[3] for row in rows(list(results))})
 
 
 def render(columns: Mapping[str, Column]) -> str:
     counts = [collections.Counter(column.verdicts.values()) for column in columns.values()]
     totals = [[v, *(str(count[v]) for count in counts)] for v in Verdict if any(count[v] for count in counts)]
-    keys = dict.fromkeys(key for column in columns.values() for key in column.verdicts)
-    verdicts = [[*key, *(column.verdicts.get(key, _NOT_RUN) for column in columns.values())] for key in keys]
     parts = [
         table(_SETUP_HEAD, [[name, column.setup] for name, column in columns.items()]),
         table(["verdict", *columns], totals),
-        table([*_KEY_HEAD, *columns], verdicts),
+        table([*_KEY_HEAD, *columns], _verdict_rows(columns)),
     ]
-    for name, column in columns.items():
-        parts += [name + _EXAMPLES, column.examples] if column.examples else []
     return "\n\n".join(parts)
+
+
+def _verdict_rows(columns: Mapping[str, Column]) -> list[list[str]]:
+    alike = collections.defaultdict(list)
+    for key in dict.fromkeys(key for column in columns.values() for key in column.verdicts):
+        endpoint, response, feature = key
+        assert _SEPARATOR not in feature, feature
+        verdicts = tuple(column.verdicts.get(key, _NOT_RUN) for column in columns.values())
+        alike[endpoint, response, verdicts].append(feature)
+    return [
+        [endpoint, response, _SEPARATOR.join(features), *verdicts]
+        for (endpoint, response, verdicts), features in alike.items()
+    ]
 
 
 def parse(text: str) -> dict[str, Column]:
     """The inverse of `render`."""
-    setups, _, verdicts, *lists = text.strip().split("\n\n")
-    examples = dict(zip(lists[::2], lists[1::2], strict=True))
-    columns = {name: Column(setup, {}, examples.get(name + _EXAMPLES, "")) for name, setup in _cells(setups)}
-    for row in _cells(verdicts):
-        for column, verdict in zip(columns.values(), row[len(_KEY_HEAD) :], strict=True):
+    setups, _, requests = text.strip().split("\n\n")
+    columns = {name: Column(setup, {}) for name, setup in _cells(setups)}
+    for endpoint, response, features, *verdicts in _cells(requests):
+        for column, verdict in zip(columns.values(), verdicts, strict=True):
             if verdict != _NOT_RUN:
-                column.verdicts[tuple(row[: len(_KEY_HEAD)])] = verdict
+                column.verdicts |= {(endpoint, response, feature): verdict for feature in features.split(_SEPARATOR)}
     return columns
 
 
