@@ -9,6 +9,8 @@ ignore unknown fields.
 
 from __future__ import annotations
 
+from typing import get_args
+
 import msgspec
 
 from sglang_kevlar.cluster import protocol, wire
@@ -16,6 +18,7 @@ from sglang_kevlar.core import resume_state
 from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.kv.replication import protocol as shadow
+from sglang_kevlar.streams.peers import protocol as peers
 
 BY_NAME = """
 ShadowCounters ranks to linked lag_tokens lag_ms token_bytes sent_tokens sent_bytes shadowed_tokens saved_tokens
@@ -65,6 +68,17 @@ FetchWeightsReqOutput ticket success message busy bytes
 ResumeState output_ids cached_tokens input_logprobs_sent correct_drafts
 ShadowTarget name epoch endpoints
 """
+#: By name too, but under `PEER_VERSION`.
+BETWEEN_PEERS = """
+HttpRequest method path query headers body root_path
+opened rid principal key before request
+yielded rid principal number offset messages
+ended rid principal failure
+alone rid principal why
+dropped rid principal why
+complete
+taken count
+"""
 
 
 def listed(text: str) -> dict[str, list[str]]:
@@ -97,6 +111,13 @@ def test_wire_messages_are_compatible_with_cluster_version_1() -> None:
     assert now.keys() == listed(BY_POSITION).keys()
     for name, before in listed(BY_POSITION).items():
         assert now[name][: len(before)] == before, name
+
+
+def test_messages_between_peers_are_those_of_the_peer_version() -> None:
+    assert protocol.PEER_VERSION == "0.2.0", "write the new messages down here"
+    kinds = (peers.HttpRequest, *get_args(peers.PeerMessage))
+    fields = {kind.__struct_config__.tag or kind.__name__: list(kind.__struct_fields__) for kind in kinds}
+    assert fields == listed(BETWEEN_PEERS)
 
 
 def test_a_welcome_for_an_older_group_has_no_new_field() -> None:

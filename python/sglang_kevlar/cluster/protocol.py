@@ -24,6 +24,10 @@ if TYPE_CHECKING:
 #: A group may run another version of SGLang-Kevlar than its frontends if this number matches. Increase it whenever one
 #: side would misread the other (`test/unit/test_versions.py`).
 CLUSTER_VERSION = 1
+#: Frontends are peers if this matches too. It names the release that last changed `streams.peers.protocol`, or the
+#: events that a frontend makes of a peer's records. A frontend joins with it as its `Configuration.version`, because
+#: 0.2.0 accepts only a peer that has "0.2.0" there.
+PEER_VERSION = "0.2.0"
 
 #: ZMQ closes a connection on which a larger frame arrives. So the sender checks each payload first (`payload_problem`).
 MAX_FRAME_BYTES = 64 << 20

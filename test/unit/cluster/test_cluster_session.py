@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from kevlar_testing.fakes.cluster_world import READY, SAME
 from sglang_kevlar.cluster.protocol import (
+    PEER_VERSION,
     BeatMessage,
     FromGroup,
     Identity,
@@ -95,10 +96,25 @@ def test_group_of_another_version_may_join_if_all_else_matches() -> None:
     assert "dtype" in refused.reason and "upstream" in refused.reason and "'9.9.0'" not in refused.reason
     (entered,) = of(Joined, upgrading.on_message(b"A", join(version="9.9.0"), 0.0))
     assert entered.version == "9.9.0"
-    other = msgspec.structs.replace(
-        join("f-1", version="9.9.0"), identity=Identity(kind="frontend", name="g", host="h", instance="j")
-    )
-    assert "'9.9.0'" in refusal(upgrading.on_message(b"B", other, 0.0)).reason, "frontends must be of one version"
+
+
+def join_as(kind: Any, **changes: Any) -> JoinMessage:
+    return msgspec.structs.replace(join(**changes), identity=Identity(kind=kind, name="g", host="h", instance="i"))
+
+
+def test_the_peer_protocol_and_not_the_release_decides_whether_frontends_are_peers() -> None:
+    newer = msgspec.structs.replace(SAME, version="9.9.0")
+    sessions = Sessions("f", newer, LEASE, identity=Identity(name="f", host="h", instance="j"))
+    refused = refusal(sessions.on_message(b"A", join_as("frontend", version="9.9.0"), 0.0))
+    assert PEER_VERSION in refused.reason and "9.9.0" in refused.reason
+    other_dtype = join_as("frontend", version=PEER_VERSION, dtype="bfloat16")
+    assert "dtype" in refusal(sessions.on_message(b"A", other_dtype, 0.0)).reason
+    assert of(Joined, sessions.on_message(b"A", join_as("frontend", version=PEER_VERSION), 0.0))
+
+
+def test_node_of_another_version_is_refused() -> None:
+    sessions = Sessions("f", SAME, LEASE, takes="node")
+    assert "'9.9.0'" in refusal(sessions.on_message(b"A", join_as("node", version="9.9.0"), 0.0)).reason
 
 
 def test_name_is_taken_while_its_session_is_open() -> None:

@@ -16,7 +16,7 @@ from kevlar_testing.fakes.peer_messages import opened, yielded
 from kevlar_testing.ports import free_port
 from sglang_kevlar.cluster import lookup
 from sglang_kevlar.cluster.dialler import Dialler
-from sglang_kevlar.cluster.protocol import Identity
+from sglang_kevlar.cluster.protocol import PEER_VERSION, Identity
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import Ended
 from sglang_kevlar.streams.peers import links as links_module
@@ -149,7 +149,8 @@ def test_peer_that_dials_in_the_wrong_direction_is_rejected():
         a.link({"a": a.address, "b": "127.0.0.1:1"})
         heard = EventRecorder()
         identity = Identity(kind="frontend", name="b", host="h", instance="b1", url="http://b")
-        dialler = Dialler(a.address, KEY, GroupSession(identity, SAME, READY, time.monotonic()), heard)
+        as_peer = msgspec.structs.replace(SAME, version=PEER_VERSION)
+        dialler = Dialler(a.address, KEY, GroupSession(identity, as_peer, READY, time.monotonic()), heard)
         dialler.start()
         try:
             await eventually(lambda: heard.of(Ended))
@@ -158,6 +159,14 @@ def test_peer_that_dials_in_the_wrong_direction_is_rejected():
         assert heard.of(Ended)[0].reason == "frontend a dials b, not the other way" and not a.handler.log
 
     play(script, A)
+
+
+def test_frontends_of_different_releases_join():
+    async def script(fs: list[Frontend]) -> None:
+        linked(*fs)
+        await until_joined(fs)
+
+    play(script, A, functools.partial(B, configuration=msgspec.structs.replace(SAME, version="9.9.0")), C)
 
 
 def test_frontends_of_other_models_do_not_join(caplog: pytest.LogCaptureFixture):

@@ -19,6 +19,7 @@ from sglang_kevlar.cluster.protocol import (
     CLUSTER_VERSION,
     COMMITS,
     GROUPS,
+    PEER_VERSION,
     UPSTREAM,
     AskMessage,
     AskWeightsMessage,
@@ -294,9 +295,10 @@ class Sessions:
 
     def _differences(self, join: JoinMessage) -> list[str]:
         there = join.configuration
-        # `CLUSTER_VERSION` alone decides whether a frontend and a group are compatible. Peer frontends and the nodes of
-        # a group need equal versions, because frontends reproduce each other's events and nodes compute together.
-        if join.identity.kind == "group":
+        if join.identity.kind == "frontend" and there.version != PEER_VERSION:
+            return [f"the protocol between peers: that of {PEER_VERSION} here, that of {there.version} there"]
+        # Only the nodes of a group need the same version of SGLang-Kevlar, because they compute together.
+        if join.identity.kind != "node":
             there = msgspec.structs.replace(there, version=self.configuration.version)
         return self.configuration.differences(there)
 

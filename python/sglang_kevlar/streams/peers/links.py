@@ -16,7 +16,14 @@ import msgspec
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.lookup import Lookup
-from sglang_kevlar.cluster.protocol import GroupState, Identity, OutputsMessage, RequestsMessage, WelcomeMessage
+from sglang_kevlar.cluster.protocol import (
+    PEER_VERSION,
+    GroupState,
+    Identity,
+    OutputsMessage,
+    RequestsMessage,
+    WelcomeMessage,
+)
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, Joined, NotJoined
 from sglang_kevlar.config.configuration import Configuration
@@ -65,6 +72,7 @@ class PeerLinks:
         HOST:PORT that resolves to all frontends, for when their names are not known in advance."""
         self._identity = identity
         self._addresses = addresses
+        configuration = msgspec.structs.replace(configuration, version=PEER_VERSION)
 
         def dialler_of(key: str, address: str) -> Dialler:
             end = GroupSession(identity, configuration, _STATE, clock.monotonic())
