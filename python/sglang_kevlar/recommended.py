@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+import textwrap
 from collections import Counter
 from collections.abc import Callable, Sequence
 from importlib import resources
@@ -50,6 +51,15 @@ RAN: dict[str, str] = dict.fromkeys(TESTED_DRAFTS, "test/e2e/test_recommended_ar
 
 #: The report describes one host with this many GPUs.
 HOST_GPUS = 8
+
+_WIDTH = 100
+_HEADING = f"Expected on one host with {HOST_GPUS} GPUs. No command has run on a GPU."
+_LEGEND = """\
+tested      A tiny model of the architecture survived a kill on a CPU, with stand-ins for CUDA kernels.
+untested    The command may start, but a part of it never ran.
+self-check  Replication is on only if its check at startup passes.
+outage      The weights are estimated not to fit on fewer GPUs.
+*           On larger GPUs, the replica restarts in a smaller layout."""
 
 Outcome = Literal["ran here with a tiny model", "may start, never ran", "refused"]
 OUTCOMES: tuple[Outcome, ...] = ("ran here with a tiny model", "may start, never ran", "refused")
@@ -164,13 +174,6 @@ def gpu_counts(model: str = "") -> GpuCounts:
     )
 
 
-def _gpu_outlook(command: Command) -> str:
-    """What the command gets on one host with `HOST_GPUS` GPUs."""
-    replicas = "one replica" if command.has_one_replica else "two replicas"
-    size = f"a replica takes {command.gpus} x {command.hardware}"
-    return "; ".join((replicas, _replication(command), _after_loss(command), size))
-
-
 def _replication(command: Command) -> str:
     decision = command.replication()
     if decision.refusal:
@@ -186,25 +189,51 @@ def _after_loss(command: Command) -> str:
     return loss if command.shrinks == "no" else f"{loss}, except on larger GPUs"
 
 
-def report(model: str = "") -> str:
-    """One line per command, then the total for each outcome."""
-    lines = []
-    for command in commands(model):
-        outcome, why = judge(command)
-        why = f"not tested with {why}" if outcome == "may start, never ran" else why
-        outlook = "" if outcome == "refused" else f". Expected on {HOST_GPUS} GPUs: {_gpu_outlook(command)}"
-        lines.append(f"{command.model} ({command.mode}): {outcome}: {why}{outlook}")
-    found, on_gpus = counts(model), gpu_counts(model)
-    architectures = sum(command.has_tested_architecture for command in commands(model))
-    lines.append(
-        f"{len(lines)} commands: {', '.join(f'{found[outcome]} {outcome}' for outcome in OUTCOMES)}. "
-        f"For {architectures}, the architecture ran through a kill on a CPU, with stand-ins for the CUDA kernels. "
-        f"On one host with {HOST_GPUS} GPUs, {on_gpus.replicated} commands are expected to get KV cache replication. "
-        f"Replication was tested with the attention type of {on_gpus.end_to_end} of them; for the others, it turns on "
-        f"only if a startup check passes. {on_gpus.one_replica} commands get a single replica. For {on_gpus.outage} of "
-        "those, losing a GPU is an outage, because the weights are estimated not to fit on fewer GPUs."
+def _details(command: Command) -> str:
+    outcome, why = judge(command)
+    facts = [f"{outcome}: not tested with {why}" if outcome == "may start, never ran" else f"{outcome}: {why}"]
+    if outcome != "refused":
+        replicas = "one replica" if command.has_one_replica else "two replicas"
+        facts += [f"{replicas} of {command.gpus} x {command.hardware}", _replication(command), _after_loss(command)]
+    wrapper = textwrap.TextWrapper(_WIDTH, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False)
+    return "\n".join([f"{command.model} ({command.mode})", *map(wrapper.fill, facts)])
+
+
+def _row(command: Command) -> tuple[str, ...]:
+    outcome, _why = judge(command)
+    if outcome == "refused":
+        return command.model, command.mode, "refused", "-", "-", "-"
+    tested = "untested" if outcome == "may start, never ran" else "tested"
+    replicas = "1" if command.has_one_replica else "2"
+    decision = command.replication()
+    replication = "yes" if decision.ran_end_to_end else "self-check"
+    if decision.refusal:
+        replication = "no"
+    loss = "outage" if command.has_one_replica else "one replica"
+    after_loss = {"yes": "smaller layout", "on larger GPUs": f"{loss}*", "no": loss}[command.shrinks]
+    return command.model, command.mode, tested, replicas, replication, after_loss
+
+
+def _table() -> str:
+    rows = [("MODEL", "MODE", "SUPPORT", "REPLICAS", "KV REPLICATION", "LOST GPU"), *map(_row, commands())]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+
+
+def _totals() -> str:
+    tested, untested, refused = (counts()[outcome] for outcome in OUTCOMES)
+    on_gpus = gpu_counts()
+    return (
+        f"{len(commands())} commands: {tested} tested, {untested} untested, {refused} refused. "
+        f"{on_gpus.replicated} get KV cache replication, and {on_gpus.one_replica} a single replica.\n"
+        "For the details of a model: python -m sglang_kevlar.recommended MODEL"
     )
-    return "\n".join(lines) + "\n"
+
+
+def report(model: str = "") -> str:
+    """A table of all commands, or the details of the commands for ``model``."""
+    sections = list(map(_details, commands(model))) if model else [_table(), _LEGEND, _totals()]
+    return "\n\n".join([_HEADING, *sections]) + "\n"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -212,7 +241,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         prog="python -m sglang_kevlar.recommended",
         description="Report which of SGLang's recommended launch commands for current models SGLang-Kevlar supports.",
     )
-    parser.add_argument("model", nargs="?", default="", metavar="MODEL", help="Full or partial model name.")
+    parser.add_argument(
+        "model", nargs="?", default="", metavar="MODEL", help="Show the details for this full or partial model name."
+    )
     model = parser.parse_args(argv).model
     if not commands(model):
         known = ", ".join(dict.fromkeys(command.model for command in commands()))

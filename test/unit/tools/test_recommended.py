@@ -27,10 +27,37 @@ def test_the_limits_page_counts_the_recommended_commands():
     assert "43" in re.findall(r"\d+", limits_section())
 
 
+def details(model: str) -> list[str]:
+    """Each command's facts, on one line."""
+    _heading, *blocks = recommended.report(model).split("\n\n")
+    return [block.replace("\n    ", " ").replace("\n  ", "; ") for block in blocks]
+
+
 def test_deepseek_v4_pro_gets_one_replica_on_eight_gpus():
-    *lines, _summary = recommended.report("DeepSeek-V4-Pro").splitlines()
-    outlook = "one replica; KV cache replication to its own host's memory, if its self-check passes; a lost GPU is an"
-    assert lines and all(f"Expected on 8 GPUs: {outlook} outage" in line for line in lines)
+    outlook = "KV cache replication to its own host's memory, if its self-check passes; a lost GPU is an outage"
+    found = details("DeepSeek-V4-Pro")
+    assert found and all("; one replica of 8 x " in facts and outlook in facts for facts in found)
+
+
+def test_without_a_model_a_table_has_a_row_for_each_command(capsys):
+    assert recommended.main([]) == 0
+    _heading, table, _legend, totals = capsys.readouterr().out.split("\n\n")
+    header, *rows = (re.split(" {2,}", line) for line in table.splitlines())
+    assert [row[:2] for row in rows] == [[command.model, command.mode] for command in recommended.commands()]
+    columns = {name: Counter(cells) for name, *cells in zip(header, *rows, strict=True)}
+    outcomes = [recommended.counts()[outcome] for outcome in recommended.OUTCOMES]
+    found = recommended.gpu_counts()
+    assert [columns["SUPPORT"][cell] for cell in ("tested", "untested", "refused")] == outcomes
+    assert columns["REPLICAS"]["1"] == found.one_replica
+    assert columns["KV REPLICATION"]["yes"] == found.end_to_end
+    assert columns["KV REPLICATION"]["self-check"] == found.replicated - found.end_to_end
+    assert columns["LOST GPU"]["outage"] == found.outage
+    assert list(map(int, re.findall(r"\d+", totals))) == [len(rows), *outcomes, found.replicated, found.one_replica]
+
+
+def test_every_report_fits_a_terminal():
+    for model in ("", *{command.model for command in recommended.commands()}):
+        assert max(map(len, recommended.report(model).splitlines())) <= 120, model
 
 
 def test_the_table_of_the_limits_page_has_every_count():
@@ -53,17 +80,17 @@ def test_every_accepted_command_has_a_tested_architecture():
 
 
 @pytest.mark.parametrize(
-    ("model", "line", "outlook"),
+    ("model", "index", "outlook"),
     [
-        ("Granite", 0, "two replicas; KV cache replication; a lost GPU leaves one replica; a replica takes 1 x H200"),
-        ("K2-Horizon", 0, "one replica; KV cache replication to its own host's memory; restarts in a smaller layout"),
-        ("Hy4", 0, "two replicas; KV cache replication, if its self-check passes;"),
-        ("Muse", 1, "two replicas; no KV cache replication (--enable-unified-memory is not supported)"),
-        ("Kimi-K3.1", 1, "one replica; no KV cache replication (KV is not reused with --dcp-size); a lost GPU is an"),
+        ("Granite", 0, "two replicas of 1 x H200; KV cache replication; a lost GPU leaves one replica"),
+        ("K2-Horizon", 0, "one replica of 8 x H200; KV cache replication to its own host's memory; restarts in a"),
+        ("Hy4", 0, "two replicas of 4 x B300; KV cache replication, if its self-check passes;"),
+        ("Muse", 1, "two replicas of 4 x B200; no KV cache replication (--enable-unified-memory is not supported)"),
+        ("Kimi-K3.1", 1, "one replica of 8 x B300; no KV cache replication (KV is not reused with --dcp-size);"),
     ],
 )
-def test_report_says_what_a_command_gets_on_eight_gpus(model, line, outlook):
-    assert f"Expected on 8 GPUs: {outlook}" in recommended.report(model).splitlines()[line]
+def test_report_says_what_a_command_gets_on_eight_gpus(model, index, outlook):
+    assert outlook in details(model)[index]
 
 
 def test_a_pool_that_the_ranks_no_longer_accept_leaves_the_counts(monkeypatch):
@@ -87,9 +114,8 @@ def test_only_the_commands_of_step_5_are_refused_by_sglang():
 
 def test_recommended_commands_can_be_filtered_by_model(capsys):
     assert recommended.main(["Qwen/qwen3.8-27b"]) == 0
-    *lines, total = capsys.readouterr().out.splitlines()
-    assert lines and all(line.startswith("Qwen3.8-27B (") for line in lines)
-    assert total.startswith(f"{len(lines)} commands: ")
+    _heading, *blocks = capsys.readouterr().out.split("\n\n")
+    assert len(blocks) == 2 and all(block.startswith("Qwen3.8-27B (") for block in blocks)
     assert recommended.main(["no-such-model"]) == 1
     out, err = capsys.readouterr()
     assert out == "" and err.startswith("no-such-model: no recommended command") and "Qwen3.8-27B" in err
