@@ -67,6 +67,7 @@ nav:
       - Router: reference/router.md
       - Relay mode: reference/relay-mode.md
       - Signals and debuggers: reference/signals.md
+      - Upgrade notes: reference/changelog.md
       - Conformance: reference/conformance.md
       - GPU status: reference/gpu-status.md
       - Architecture: design/architecture.md

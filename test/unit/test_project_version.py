@@ -17,6 +17,7 @@ from sglang_kevlar.install_engine import pins
 
 #: Recordings show the version that was recorded, pins are the versions of other packages, and the chart has its own.
 UNRELATED = (":!test/kevlar_testing/scripted/downloads.py", ":!docs/img", ":!*requirements*.txt", ":!*/Chart.yaml")
+CHANGELOG = "docs/reference/changelog.md"
 
 
 @pytest.fixture
@@ -34,6 +35,13 @@ def checkout(tmp_path: Path) -> Path:
     return tmp_path
 
 
+def files_with(pattern: str, *excluded: str) -> list[str]:
+    """A file is listed once for each line that matches."""
+    command = ["git", "grep", "-IE", pattern, "--", *UNRELATED, *excluded]
+    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=60)
+    return sorted(line.partition(":")[0] for line in found.stdout.splitlines())
+
+
 def contents(root: Path) -> dict[str, str]:
     return {name: (root / name).read_text() for name in (VERSION_FILE, *MANIFESTS)}
 
@@ -46,10 +54,14 @@ def test_image_tag_is_the_current_version(name: str) -> None:
 
 def test_no_other_file_repeats_the_version() -> None:
     # Any numbered tag counts, so that a tag of an earlier release is found too.
-    pattern = rf"(^|[^0-9.]){re.escape(__version__)}($|[^0-9])|sglang-kevlar:[0-9]"
-    command = ["git", "grep", "-IE", pattern, "--", *UNRELATED]
-    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=60)
-    assert sorted(line.partition(":")[0] for line in found.stdout.splitlines()) == sorted([VERSION_FILE, *MANIFESTS])
+    assert files_with("sglang-kevlar(:|, newTag: )[0-9]") == sorted(MANIFESTS)
+    # A page may say which version has made a change, or was measured.
+    found = files_with(rf"(^|[^0-9.]){re.escape(__version__)}($|[^0-9])", ":!*.md")
+    assert found == sorted([VERSION_FILE, *MANIFESTS])
+
+
+def test_the_upgrade_notes_begin_with_the_current_version() -> None:
+    assert re.findall(r"^## (.+)", (ROOT / CHANGELOG).read_text(), re.MULTILINE)[0] == __version__
 
 
 def test_set_changes_the_version_everywhere_and_nothing_else(checkout: Path) -> None:
