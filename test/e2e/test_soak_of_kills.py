@@ -1,13 +1,15 @@
-"""Soak test: an hour with 300 kills loses no request, and memory, descriptors and files are flat in its second half.
+"""Soak test: an hour with 300 faults loses no request, and memory, descriptors and files are flat in its second half.
 
 ./scripts/test test/e2e/test_soak_of_kills.py -m soak -s
 """
 
 from __future__ import annotations
 
+import itertools
 import random
 import statistics
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -16,13 +18,16 @@ import psutil
 import pytest
 
 from kevlar_testing.e2e.cases import PROMPT, Case, answered, check, native
+from kevlar_testing.e2e.raised_faults import IN_LOGITS, IN_RESULT, IN_SAMPLER, NEW_TOKENS, RaisedFaults
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.worker_pool import WorkerPool, redirected
 from kevlar_testing.plugins.tiers import short_and_soak
+from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
 
 KILL_INTERVAL_S = 12.0
-TOKENS = 48
+#: A planted exception strikes only while a request of this length runs.
+TOKENS = NEW_TOKENS
 #: range of the tokens that each stream has at a kill
 KILL_AT_TOKENS = (1, 12)
 #: how much each resource may grow in the second half of the run
@@ -53,6 +58,19 @@ def sample(processes: dict[str, int], folders: Iterable[Path]) -> Sample:
         sizes = [path.lstat().st_blocks / 2 for path in folder.rglob("*")]
         used |= {(folder.name, "files"): len(sizes), (folder.name, "KiB of files"): sum(sizes)}
     return used
+
+
+def server_sampler(server: Server, run_dir: Path) -> Callable[[], Sample]:
+    """A function that waits until all groups serve, and samples the processes and folders that outlive a fault."""
+    processes = {"launcher": server.process.pid, "frontend": server.frontend_pid()}
+    processes |= {f"supervisor {group}": server.pid(group, "supervisor") for group in range(server.groups)}
+
+    def take_sample() -> Sample:
+        server.wait_ready()
+        server.wait_idle()
+        return sample(processes, [run_dir, Path("/dev/shm")])
+
+    return take_sample
 
 
 def soak(front: Server, kills: int, kill: Callable[[int], object], recover: Callable[[], Sample]) -> None:
@@ -92,15 +110,51 @@ def test_server_loses_no_request_and_does_not_grow(
     run_dir, chance = directory / "run", random.Random(2)
     flags = "--run-dir", str(run_dir), "--enable-metrics"
     with Server(models / "llama-f32", directory / "log", *flags, groups=groups) as server:
-        processes = {"launcher": server.process.pid, "frontend": server.frontend_pid()}
-        processes |= {f"supervisor {group}": server.pid(group, "supervisor") for group in range(server.groups)}
+        recover = server_sampler(server, run_dir)
+        soak(server, kills, lambda group: server.kill(group, chance.choice(["rank", "rank", "detokenizer"])), recover)
+
+
+@pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}a reset needs SGLang 1.0")
+@pytest.mark.parametrize("kills", KILLS)
+def test_lone_replica_with_exceptions_and_kills_loses_no_request_and_does_not_grow(
+    models: Path, tmp_path_factory: pytest.TempPathFactory, kills: int
+) -> None:
+    """Without a warm standby, as on GPUs. The probation is on, so an exception after a reset may mean new ranks."""
+    directory = tmp_path_factory.mktemp("soak")
+    run_dir = directory / "run"
+    chance = random.Random(2)
+    exceptions = RaisedFaults(directory / "faults")
+    kinds = ["exception", "detokenizer", "exception", "rank"]
+    faults = (kinds + chance.choices(kinds, k=kills))[:kills]
+    methods: list[str] = []
+    flags = "--run-dir", str(run_dir), "--enable-metrics", "--next-epoch", "off"
+    with Server(models / "llama-f32", directory / "log", *flags, groups=1, env=exceptions.environment) as server:
+        take_sample = server_sampler(server, run_dir)
+
+        def strike(group: int) -> None:
+            fault = faults[len(methods)]
+            if fault == "exception":
+                # This text prevents safe mode, which would switch off the features under test.
+                error = "planted, as with --allow-chaos"
+                exceptions.plant(chance.choice([IN_LOGITS, IN_SAMPLER, IN_RESULT]), tokens=0, error=error)
+            else:
+                server.kill(group, fault)
 
         def recover() -> Sample:
-            server.wait_ready()
-            server.wait_idle()
-            return sample(processes, [run_dir, Path("/dev/shm")])
+            used = take_sample()
+            assert exceptions.has_struck()
+            recovery = server.status()["failovers"][-1]["recovery"]
+            print(f"{faults[len(methods)]}: {recovery}")
+            methods.append(recovery["method"])
+            return used
 
-        soak(server, kills, lambda group: server.kill(group, chance.choice(["rank", "rank", "detokenizer"])), recover)
+        soak(server, kills, strike, recover)
+    print(Counter(zip(faults, methods, strict=True)))
+    for fault, (previous, method) in zip(faults, itertools.pairwise(["new_processes", *methods]), strict=True):
+        is_on_probation = fault == "exception" and previous == "reset"
+        if not is_on_probation:
+            assert method == ("new_processes" if fault == "rank" else "reset")
+    assert exceptions.loads == 1 + methods.count("new_processes")
 
 
 @pytest.mark.parametrize("kills", KILLS)
