@@ -50,11 +50,12 @@ class Server:
         cold: bool = False,
         origin: warm.Origin | None = None,
         prefix: Sequence[str] = (),
+        port: int | None = None,
     ) -> None:
         """``private_shm`` and ``origin``: see `warm.popen`. ``cold``: not forked from `warm`. ``prefix``: a command
         that executes the server's, which is then cold too."""
         cold = cold or bool(prefix)
-        self.port = free_port()
+        self.port = port or free_port()
         #: enters the network namespace from which the server is reachable
         self.network = contextlib.nullcontext if host is None else host.network
         self.url = f"http://127.0.0.1:{self.port}"

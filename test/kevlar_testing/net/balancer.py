@@ -34,7 +34,7 @@ _FIRST, _OTHERS = "10.0.0.1:30000", "10.0.0.2:30000"
 
 _HAPROXY = """
 global
-    stats socket {directory}/stats mode 600
+    stats socket {directory}/stats mode 600 level admin
     # By default it makes room for as many as this machine lets it open.
     maxconn 1000
 {documented}
@@ -124,12 +124,7 @@ class Balancer:
 
     def states(self) -> dict[str, str]:
         """Return HAProxy's state of each server: ``UP``, ``DOWN``, or a transition such as ``UP 1/2``."""
-        with socket.socket(socket.AF_UNIX) as stats:
-            stats.settimeout(_TIMEOUT_S)
-            stats.connect(str(self._directory / "stats"))
-            stats.sendall(b"show stat\n")
-            answer = b"".join(iter(lambda: stats.recv(65_536), b"")).decode()
-        header, *rows = answer.lstrip("# ").splitlines()
+        header, *rows = self._ask("show stat").lstrip("# ").splitlines()
         columns = header.split(",")
         found = (dict(zip(columns, row.split(","), strict=False)) for row in rows if row)
         return {row["svname"]: row["status"] for row in found if row["svname"] in self._servers}
@@ -140,6 +135,18 @@ class Balancer:
         while (states := self.states()) != dict(wanted):
             assert time.monotonic() < deadline, f"{states}, not {wanted}, for {_TIMEOUT_S:g} s"
             time.sleep(0.02)
+
+    def set_state(self, name: str, state: str) -> None:
+        """With ``drain``, HAProxy sends this server no new requests, until ``ready``."""
+        error = self._ask(f"set server frontends/{name} state {state}").strip()
+        assert not error, error
+
+    def _ask(self, command: str) -> str:
+        with socket.socket(socket.AF_UNIX) as stats:
+            stats.settimeout(_TIMEOUT_S)
+            stats.connect(str(self._directory / "stats"))
+            stats.sendall(f"{command}\n".encode())
+            return b"".join(iter(lambda: stats.recv(65_536), b"")).decode()
 
     def _command(self) -> list[str]:
         text = documented(self._kind, self._servers, f"{self._address}:{self.port}")
