@@ -52,6 +52,8 @@ CLEAN_TOKENS = 32
 #: several groups were killed at once.
 MIN_INTAKE_CRASH_S = 0.005
 MAX_INTAKE_CRASH_S = 2.0
+#: A crashed rank may take this long to exit. After a segmentation fault, tvm_ffi needs seconds to print a backtrace.
+MAX_EXIT_S = 10.0
 #: Two failures overlap if the second began no later than this after the first group was declared lost.
 OVERLAP_S = 1.0
 #: A request that shows no output is not tried if it ran longer than this before its last strike. Each trial would take
@@ -120,6 +122,9 @@ class Judge:
         self._incidents: OrderedDict[EpochId, Incident] = OrderedDict()
         #: the requests with `Standing.ACCUSED`, each with the incident that will convict it
         self._accused: dict[InFlight, Incident] = {}
+        #: Requests that have arrived while an equal one was accused, each with that one. They wait for its verdict:
+        #: if they crashed another group meanwhile, that would look like an outage.
+        self._retries_of_accused: dict[InFlight, InFlight] = {}
         #: the incidents of the requests that have failed their trials since a request last succeeded
         self._convictions_in_a_row: list[list[Incident]] = []
         #: one entry for each audit's probe that has been sent and has not ended
@@ -148,8 +153,9 @@ class Judge:
             incident.verdict = _verdict_on(loss)
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
         isolated = on_trial if on_trial is not None and self.standing(on_trial) is Standing.NEEDS_ISOLATION else None
+        exit_s = _possible_exit_s(requests, incident.began_at)
         for request in requests:
-            stage = _stage_of(request, incident.began_at, loss.is_crash)
+            stage = _stage_of(request, incident.began_at, loss.is_crash, exit_s)
             self._strike(request, incident, stage, is_counted=not loss.is_on_purpose)
         if not loss.is_on_purpose:
             self._find_common_cause(incident)
@@ -222,6 +228,9 @@ class Judge:
         """If the request is the retry of a suspect, it gets that one's strikes."""
         if (strikes := self._left_strikes.take(request.digest)) is not None:
             self._inherit(request, strikes)
+        for accused in self._accused:
+            if accused.entry.prompt_tokens == request.entry.prompt_tokens and accused.digest() == request.digest():
+                self._retries_of_accused[request] = accused
 
     # ---- verdicts ------------------------------------------------------------------------------------------------
 
@@ -233,10 +242,10 @@ class Judge:
         return self._incidents[group, epoch]
 
     def standing(self, request: InFlight) -> Standing:
+        if request in self._accused or request in self._retries_of_accused:
+            return Standing.ACCUSED
         if not request.entry.strikes:
             return Standing.FREE
-        if request in self._accused:
-            return Standing.ACCUSED
         is_last_try = self._is_last_try(request)
         streak = self._trial_strikes(request) if is_last_try else self._streak(request)
         if not streak:
@@ -266,6 +275,8 @@ class Judge:
             if not is_cleared and may_be_outage(now - incident.lost_at):
                 continue
             del self._accused[request]
+            retries = self._retries_of_accused.items()
+            self._retries_of_accused = {retry: accused for retry, accused in retries if accused is not request}
             if not is_cleared and (conviction := self._convict_accused(request)) is not None:
                 convictions.append(conviction)
         return convictions
@@ -469,12 +480,27 @@ def _verdict_on(loss: GroupLost) -> Verdict:
     return Verdict.NOBODY if is_signal else Verdict.OPEN
 
 
+def is_on_probation(lifecycle: GroupLifecycle, now: float) -> bool:
+    return lifecycle.was_reset and now - lifecycle.connected_at < recovery.PROBATION_S
+
+
 def _is_worn(lifecycle: GroupLifecycle, incident: Incident) -> bool:
-    is_on_probation = lifecycle.was_reset and incident.began_at - lifecycle.connected_at < recovery.PROBATION_S
-    return is_on_probation and incident.site == "rank"  # the detokenizer is a new process
+    return is_on_probation(lifecycle, incident.began_at) and incident.site == "rank"  # the detokenizer is a new process
 
 
-def _stage_of(request: InFlight, began_at: float, is_crash: bool) -> Stage:
+def _possible_exit_s(requests: Sequence[InFlight], noticed_at: float) -> float:
+    """How long before it was noticed a group may have crashed: since its last token, unless it had other work."""
+    exit_s = MAX_EXIT_S
+    for request in requests:
+        stage = _stage_of(request, noticed_at, is_crash=False)
+        if stage in (Stage.PREFILL, Stage.UNSEEN):
+            return 0.0
+        if stage is Stage.DECODE and request.waits_since is not None:
+            exit_s = min(exit_s, noticed_at - request.waits_since)
+    return max(0.0, exit_s)
+
+
+def _stage_of(request: InFlight, began_at: float, is_crash: bool, exit_s: float = 0.0) -> Stage:
     entry = request.entry
     if entry.had_token and not entry.is_progress_presumed:
         return Stage.DECODE
@@ -483,7 +509,7 @@ def _stage_of(request: InFlight, began_at: float, is_crash: bool) -> Stage:
         return Stage.ABSENT
     if entry.started:
         return Stage.UNSEEN if entry.is_progress_presumed else Stage.PREFILL
-    has_just_arrived = not entry.ever_started and MIN_INTAKE_CRASH_S <= run_s <= MAX_INTAKE_CRASH_S
+    has_just_arrived = not entry.ever_started and MIN_INTAKE_CRASH_S <= run_s <= MAX_INTAKE_CRASH_S + exit_s
     return Stage.INTAKE if is_crash and has_just_arrived else Stage.ABSENT
 
 

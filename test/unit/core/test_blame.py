@@ -82,6 +82,22 @@ def test_crash_right_at_or_long_after_dispatch_makes_no_queued_request_a_suspect
     play(script)
 
 
+@pytest.mark.parametrize(("neighbour", "is_suspect"), [("stalls", True), ("decodes", False), ("prefills", False)])
+def test_slow_exit_of_a_rank_does_not_clear_the_request_that_had_just_arrived(neighbour: str, is_suspect: bool) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("neighbour")
+        await advance(w, 0 if neighbour == "prefills" else 1, "neighbour")
+        w.submit()
+        await asyncio.sleep(5)
+        if neighbour == "decodes":
+            await advance(w, 1, "neighbour")
+        await crash(w)
+        assert entry_of(w, "a").strikes[-1].is_evidence == is_suspect
+
+    play(script)
+
+
 def test_request_that_was_scheduled_once_is_not_suspected_of_an_intake_crash() -> None:
     async def script(w: World) -> None:
         await w.ready(0, 1)
@@ -262,5 +278,21 @@ def test_a_crash_soon_after_a_reset_convicts_no_request_and_costs_no_failover(se
             await crash(w)
         await asyncio.sleep(2 * OVERLAP_S)
         assert w.refusals() == {"a": "poison"}
+
+    play(script)
+
+
+def test_a_suspect_is_isolated_on_a_busy_group_rather_than_on_one_whose_crash_proves_nothing() -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("stream"), w.submit("a", prompt=9)
+        for restarts in True, False:
+            await advance(w, 1, "stream")
+            await advance(w, 0, "a")
+            await crash(w, restarts=restarts)
+        await w.ready(1)
+        assert running(w) == ["stream"]
+        await w.ready(0, epoch=3, recovery={"method": "reset"})
+        assert (w.attempt("a").group, w.attempt("stream").group) == (1, 0)
 
     play(script)

@@ -10,7 +10,7 @@ import pytest
 from kevlar_testing.fakes.actor_world import ARGS, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq
 from kevlar_testing.fakes.suspects import advance, crash, running, two_strikes
-from sglang_kevlar.core.blame import CLEAN_TOKENS
+from sglang_kevlar.core.blame import CLEAN_TOKENS, OVERLAP_S
 from sglang_kevlar.core.digest_cache import TTL_S
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 
@@ -63,6 +63,27 @@ def test_one_retry_inherits_the_strikes_of_a_request_whose_client_has_left(is_ea
         w.submit("twin", prompt=9)
         assert [len(w.actor.journal.get(rid).strikes) for rid in ("retry", "twin")] == [1, 0]
         assert w.actor.journal.attempts_left(w.actor.journal.get("retry")) == ARGS.max_redirects - 1
+
+    play(script)
+
+
+@pytest.mark.parametrize("is_outage", [False, True], ids=["convicted", "cleared"])
+@pytest.mark.parametrize("is_early", [False, True], ids=["after the disconnect", "before it"])
+def test_the_retry_of_an_accused_request_waits_for_the_verdict(is_early: bool, is_outage: bool) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.submit("first", prompt=9)
+        await advance(w, 0, "first")
+        await crash(w, "first")
+        await crash_and_retry(w, "first", "retry", is_early)
+        await asyncio.sleep(0.1)
+        assert not running(w)
+        if is_outage:
+            w.lose(0, 2)
+            await w.ready(0, epoch=3)
+        await asyncio.sleep(2 * OVERLAP_S)
+        assert running(w) == (["retry"] if is_outage else [])
+        assert w.refusals().get("retry") == (None if is_outage else "poison")
 
     play(script)
 
