@@ -216,7 +216,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "How long a request waits while no worker group is available. It then gets 503 with Retry-After, or an "
             "error event if its stream has started.",
             _non_negative_seconds,
-            default_text="2.5 times a worker group's measured start, and at least 60, or 600 with a single group",
+            default_text="2.5 times a worker group's measured start, up to --start-timeout (1800); at least 60, or "
+            "600 with a single group and no --listen",
             relay_mode=True,
         ),
     ] = 60.0
@@ -495,7 +496,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Also send keep-alives before a stream's first token. Status 200 is then sent after --stream-keep-alive, "
             "so a later rejection is an error event, which SDKs do not retry, instead of 503 with Retry-After. Always "
-            "on for the Codex client.",
+            "on for the Codex client. Does not apply to streams with an Idempotency-Key.",
             relay_mode=True,
         ),
     ] = False
