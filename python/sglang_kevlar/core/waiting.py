@@ -9,7 +9,7 @@ from functools import cache
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import Held, HoldQueue
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import Standing, is_on_probation
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.eligibility import Eligibility
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
@@ -35,7 +35,7 @@ class WaitReason(StrEnum):
     CONTEXT = "context"
     #: It is a suspect, and other suspects or streams go first.
     SUSPECT = "suspect"
-    #: It is a suspect whose trial would risk the only serving group.
+    #: It is a suspect whose trial would risk the only serving group, or prove nothing on those that serve.
     LAST_REPLICA = "last_replica"
     #: A suspect is being tried alone on the only group that could take it.
     TRIAL = "trial"
@@ -169,7 +169,7 @@ class WaitingRequests:
             return self._why_not_served(request)
         if self._trials.isolated_group is not None and not eligibility.candidates(request):
             return WaitReason.TRIAL
-        if self._trials.standing(rid).is_tried and self._spares_last_group(request):
+        if self._trials.standing(rid).is_tried and self._awaits_restart(request):
             return WaitReason.LAST_REPLICA
         if not self._trials.may_dispatch(rid, clock.monotonic(), streams_have_resumed):
             return WaitReason.SUSPECT
@@ -185,18 +185,25 @@ class WaitingRequests:
         has_weights = has_name and not self._eligibility.lacks_weights(request.entry)
         return WaitReason.CONTEXT if has_weights else WaitReason.WEIGHTS
 
-    def _spares_last_group(self, request: InFlight) -> bool:
-        """Whether a trial has to wait: it would risk the only serving group, and another is due back."""
+    def _awaits_restart(self, request: InFlight) -> bool:
+        """Whether a trial has to wait for a group that is due back."""
+        now = clock.monotonic()
+        incident = request.entry.strikes[-1].incident
+        loads = self._eligibility.candidates(request).values()
+        # A worn group returns with new processes. A crash of another worn one would again convict nobody.
+        is_futile = incident.is_worn and all(is_on_probation(load.lifecycle, now) for load in loads)
+        if not is_futile and not self._risks_last_group(request):
+            return False
+        is_overdue = now - (incident.lost_at or now) >= self.queue.timeout_s
+        return not is_overdue and self._groups.any_recovers()
+
+    def _risks_last_group(self, request: InFlight) -> bool:
+        """Whether a trial would run on the only serving group, which other requests need."""
         load, *others = self._eligibility.candidates(request).values()
         # An isolated trial goes before the waiting streams, which would then wait for one more restart.
         is_isolated = self._trials.standing(request.entry.rid) is Standing.NEEDS_ISOLATION
         is_needed = bool(load.all_requests) or (is_isolated and len(self) > len(self._trials))
-        if others or not is_needed:
-            return False
-        now = clock.monotonic()
-        lost_at = request.entry.strikes[-1].incident.lost_at or now
-        is_overdue = now - lost_at >= self.queue.timeout_s
-        return not is_overdue and self._groups.any_recovers()
+        return is_needed and not others
 
     # ---- reservations --------------------------------------------------------------------------------------------
 

@@ -296,3 +296,21 @@ def test_a_suspect_is_isolated_on_a_busy_group_rather_than_on_one_whose_crash_pr
         assert (w.attempt("a").group, w.attempt("stream").group) == (1, 0)
 
     play(script)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_after_a_crash_that_proves_nothing_a_suspect_waits_for_new_processes(returns: bool) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit()
+        await advance(w, 0, "a")
+        await crash(w, restarts=False)
+        await w.ready(0, epoch=2, recovery={"method": "reset"})
+        await w.ready(1, recovery={"method": "reset"})
+        await advance(w, 0, "a")
+        await crash(w, restarts=False)
+        assert not running(w)
+        await (w.ready(0, epoch=3) if returns else asyncio.sleep(w.actor.dispatcher.waiting.queue.timeout_s + 1))
+        assert w.attempt("a").group == (0 if returns else 1)
+
+    play(script)
