@@ -167,7 +167,8 @@ class Judge:
         if prime_suspect is None or incident.is_worn:
             return
         has_no_other_cause = self._was_alone(prime_suspect, suspects) and not load.may_be_cause
-        has_failed_in_isolation = prime_suspect is isolated and not load.has_untried_chunks
+        has_untried_chunks = load.has_untried_chunks and not self._has_failed_in_smallest_chunks(prime_suspect)
+        has_failed_in_isolation = prime_suspect is isolated and not has_untried_chunks
         has_no_failover_left = prime_suspect is on_trial and self._journal.attempts_left(prime_suspect.entry) <= 0
         if has_no_other_cause or has_failed_in_isolation or has_no_failover_left:
             self._accused[prime_suspect] = incident
@@ -345,6 +346,7 @@ class Judge:
         smaller = self.limits.smaller_than(lifecycle, batch)
         limit = self.limits.by_group.get(lifecycle.group)
         had_smaller_chunks = limit is not None and limit.size.prefill_tokens > 0
+        incident.had_smallest_chunks = had_smaller_chunks and not smaller
         self.limits.on_crash(lifecycle, incident, batch, alike)
         return _LoadEvidence(bool(smaller), smaller.prefill_tokens > 0 and not had_smaller_chunks)
 
@@ -398,6 +400,11 @@ class Judge:
 
     def _was_alone(self, request: InFlight, suspects: list[InFlight]) -> bool:
         return self._sees_all_requests and all(each is request or each.is_probe for each in suspects)
+
+    def _has_failed_in_smallest_chunks(self, request: InFlight) -> bool:
+        """Such a failure ends the batch limit, so the request's next trial has whole chunks again."""
+        prefills = (strike for strike in self._streak(request) if strike.stage is Stage.PREFILL)
+        return any(strike.is_singled_out and strike.incident.had_smallest_chunks for strike in prefills)
 
     def _single_out(self, incident: Incident, suspects: list[InFlight], on_trial: InFlight | None) -> InFlight | None:
         """Mark the strike of the one request that an incident points at, if there is one."""

@@ -77,6 +77,8 @@ class Incident:
     is_common: bool = False
     #: whether a rank failed so soon after a reset that the reset may be the cause (`core.recovery.PROBATION_S`)
     is_worn: bool = False
+    #: whether a batch limit had made the chunks of its prefills as small as they can be
+    had_smallest_chunks: bool = False
     #: earlier incidents whose requests had reached this group before it failed
     sources: set[EpochId] = field(default_factory=set)
     #: whether a request was the only one without a token, and has yet to be tried alone for that
