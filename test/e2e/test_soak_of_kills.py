@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 import statistics
 import time
@@ -119,11 +118,11 @@ def test_server_loses_no_request_and_does_not_grow(
 def test_lone_replica_with_exceptions_and_kills_loses_no_request_and_does_not_grow(
     models: Path, tmp_path_factory: pytest.TempPathFactory, kills: int
 ) -> None:
-    """Without a warm standby, as on GPUs. The probation is on, so an exception after a reset may mean new ranks."""
+    """Without a warm standby, as on GPUs. The probation is off: at this rate, only one exception would reset."""
     directory = tmp_path_factory.mktemp("soak")
     run_dir = directory / "run"
     chance = random.Random(2)
-    exceptions = RaisedFaults(directory / "faults")
+    exceptions = RaisedFaults(directory / "faults", has_probation=False)
     kinds = ["exception", "detokenizer", "exception", "rank"]
     faults = (kinds + chance.choices(kinds, k=kills))[:kills]
     methods: list[str] = []
@@ -144,16 +143,12 @@ def test_lone_replica_with_exceptions_and_kills_loses_no_request_and_does_not_gr
             used = take_sample()
             assert exceptions.has_struck()
             recovery = server.status()["failovers"][-1]["recovery"]
-            print(f"{faults[len(methods)]}: {recovery}")
+            assert recovery["method"] == ("new_processes" if faults[len(methods)] == "rank" else "reset"), recovery
             methods.append(recovery["method"])
             return used
 
         soak(server, kills, strike, recover)
     print(Counter(zip(faults, methods, strict=True)))
-    for fault, (previous, method) in zip(faults, itertools.pairwise(["new_processes", *methods]), strict=True):
-        is_on_probation = fault == "exception" and previous == "reset"
-        if not is_on_probation:
-            assert method == ("new_processes" if fault == "rank" else "reset")
     assert exceptions.loads == 1 + methods.count("new_processes")
 
 
