@@ -17,6 +17,7 @@ from kevlar_testing.sim.controllers_replica import STEP_S, LoadFault, Poison
 from kevlar_testing.sim.controllers_world import ControllersWorld, play_controllers
 from sglang_kevlar.core.batch_limits import CLEAN_S
 from sglang_kevlar.core.batch_sizes import BatchSize
+from sglang_kevlar.core.blame import Standing
 
 #: what the server measures for such restarts
 HOLD_TIMEOUT_S = 1500.0
@@ -197,7 +198,10 @@ async def sites_episode(w: ControllersWorld) -> None:
             w.end(0, "exit", site=site)
         await w.until(w.all_serve, "the replica returns")
         await asyncio.sleep(1)
-        assert not w.limits() and not len(w.actor.dispatcher.trials), "unlike crashes have made a streak"
+        dispatcher = w.actor.dispatcher
+        standings = set(map(dispatcher.judge.standing, dispatcher.in_flight.values()))
+        # One crash is enough to pace the requests that it has met in their prefill.
+        assert not w.limits() and standings <= {Standing.FREE, Standing.PACED}, "unlike crashes have made a streak"
 
 
 async def outages_episode(w: ControllersWorld) -> None:
