@@ -7,39 +7,45 @@ routers do less than that, so the comparison is of placement alone.
 from __future__ import annotations
 
 import itertools
-import random
 from collections import Counter, defaultdict
+from random import Random
 
 from placement.engine import Engine, Job
 from placement.traces import TRACE_BLOCK
 
 
 class Baseline:
-    def __init__(self, replicas: int, pool_tokens: int) -> None:
-        self._pool_tokens = pool_tokens
-        self._random = random.Random(0)
-        self.engines = {replica: Engine(pool_tokens, self) for replica in range(replicas)}
+    """One router, which counts only its own requests."""
+
+    def __init__(self, chance: Random) -> None:
+        self._random = chance
+        self.engines: dict[int, Engine] = {}
+        self._engine_of: dict[Job, Engine] = {}
 
     def choose(self, job: Job) -> Engine:
         raise NotImplementedError
 
     def submit(self, job: Job) -> None:
-        self.choose(job).submit(job)
+        engine = self._engine_of[job] = self.choose(job)
+        engine.submit(job)
 
-    def kill(self, replica: int) -> None:
-        engine = self.engines.pop(replica)
-        engine.kill()
-        for job in engine.jobs:
+    def add(self, replica: int, engine: Engine) -> None:
+        self.engines[replica] = engine
+        engine.listeners.append(self)
+
+    def remove(self, replica: int) -> None:
+        lost = self.engines.pop(replica)
+        for job in [job for job, engine in self._engine_of.items() if engine is lost]:
             self.submit(job)
-
-    def restart(self, replica: int) -> None:
-        self.engines[replica] = Engine(self._pool_tokens, self)
 
     def close(self) -> None: ...
 
     def on_start(self, job: Job) -> None: ...
 
-    def on_tokens(self, jobs: list[Job]) -> None: ...
+    def on_tokens(self, jobs: list[Job]) -> None:
+        for job in jobs:
+            if job.response.done():
+                self._engine_of.pop(job, None)
 
     def on_pass(self, engine: Engine) -> None: ...
 
@@ -51,12 +57,12 @@ class Baseline:
 class RoundRobin(Baseline):
     """As SGLang's ``--dp-size``."""
 
-    def __init__(self, replicas: int, pool_tokens: int) -> None:
-        super().__init__(replicas, pool_tokens)
-        self._turns = itertools.cycle(range(replicas))
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
+        self._turns = itertools.count()
 
     def choose(self, job: Job) -> Engine:
-        return next(self.engines[replica] for replica in self._turns if replica in self.engines)
+        return [*self.engines.values()][next(self._turns) % len(self.engines)]
 
 
 class CacheAware(Baseline):
@@ -68,12 +74,13 @@ class CacheAware(Baseline):
 
     CACHE_THRESHOLD, BALANCE_ABS_THRESHOLD, BALANCE_REL_THRESHOLD = 0.3, 64, 1.5
 
-    def __init__(self, replicas: int, pool_tokens: int) -> None:
-        super().__init__(replicas, pool_tokens)
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
         self._sent_to: dict[int, Engine] = {}
 
     def choose(self, job: Job) -> Engine:
-        loads: dict[Engine, float] = {engine: len(engine.jobs) for engine in self.engines.values()}
+        requests = Counter(self._engine_of.values())
+        loads: dict[Engine, float] = {engine: requests[engine] for engine in self.engines.values()}
         most, least, blocks = max(loads.values()), min(loads.values()), job.row.hash_ids
         is_imbalanced = most - least > self.BALANCE_ABS_THRESHOLD and most > self.BALANCE_REL_THRESHOLD * least
         matched = [*itertools.takewhile(lambda block: self._sent_to.get(block) in loads, blocks)]
@@ -92,16 +99,14 @@ class Dynamo(Baseline):
     router knows each cache exactly, as with KV events that have no delay.
     """
 
-    def __init__(self, replicas: int, pool_tokens: int) -> None:
-        super().__init__(replicas, pool_tokens)
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
         self._active_blocks: defaultdict[Engine, Counter[int]] = defaultdict(Counter)
         #: the uncached tokens of each request, until its first token
         self._prefills: defaultdict[Engine, dict[Job, int]] = defaultdict(dict)
-        self._engine_of: dict[Job, Engine] = {}
 
     def choose(self, job: Job) -> Engine:
         engine = self._cheapest({engine: self._cost(job, engine) for engine in self.engines.values()})
-        self._engine_of[job] = engine
         self._active_blocks[engine].update(job.row.hash_ids)
         self._prefills[engine][job] = job.context_tokens - engine.cache.cached_tokens(job.row)
         return engine
@@ -114,12 +119,13 @@ class Dynamo(Baseline):
         return prefill + decode
 
     def on_tokens(self, jobs: list[Job]) -> None:
-        for job in jobs:
+        for job in filter(self._engine_of.__contains__, jobs):
             engine = self._engine_of[job]
             self._prefills[engine].pop(job, None)
-            if job.generated >= job.row.output_tokens:
+            if job.response.done():
                 active = self._active_blocks[engine]
                 for block in job.row.hash_ids:
                     active[block] -= 1
                     if not active[block]:
                         del active[block]
+        super().on_tokens(jobs)

@@ -11,15 +11,34 @@ import asyncio
 import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Hashable
-from dataclasses import dataclass
-from typing import Protocol
+from dataclasses import dataclass, field
+from random import Random
+from typing import NamedTuple, Protocol
 
 from placement.traces import TRACE_BLOCK, Row
 
-#: An estimate for Llama 3.1 8B on an H100. These constants were fixed before any rule was measured.
-PREFILL_TOKENS_PER_S, CHUNK_TOKENS = 25_000, 8192
-STEP_S, STEP_S_PER_CONTEXT_TOKEN = 0.007, 4.4e-8
-POOL_TOKENS = 440_000
+
+class Gpu(NamedTuple):
+    name: str
+    #: at the start of a context
+    prefill_tokens_per_s: float
+    #: a decode step's fixed time, and what each token of context in the batch adds
+    step_s: float
+    step_token_s: float
+    pool_tokens: int
+
+
+#: Estimates for Llama 3.1 8B. All constants of this module were fixed before any rule was measured.
+H100 = Gpu("H100", 30_000, 0.007, 4.4e-8, 440_000)
+L40S = Gpu("L40S", 11_000, 0.022, 1.7e-7, 200_000)
+CHUNK_TOKENS = 8192
+#: At this position in a context, attention makes a token's prefill take twice as long.
+ATTENTION_PARITY_TOKENS = 40_000
+#: the standard deviation of the logarithm of a pass's duration
+NOISE = 0.1
+#: A store holds so many KV pools. A promotion takes this share of a prefill at the start of a context.
+STORE_POOLS = 2
+PROMOTION_SHARE = 0.3
 #: Decode steps are simulated together for up to this long, or until a request arrives or ends.
 MAX_DECODE_S = 0.2
 
@@ -37,6 +56,8 @@ class Job:
     cached_tokens: int = 0
     #: of the current attempt, once that has started
     prefill_left: int = 0
+    #: resolved after the last token
+    response: asyncio.Future[None] = field(default_factory=asyncio.Future)
 
     @property
     def context_tokens(self) -> int:
@@ -44,6 +65,8 @@ class Job:
 
 
 class Listener(Protocol):
+    """A router. It hears of the jobs of other routers too."""
+
     def on_start(self, job: Job) -> None: ...
 
     def on_tokens(self, jobs: list[Job]) -> None:
@@ -100,8 +123,13 @@ class RadixCache:
 class Engine:
     """One replica, from its start to its crash."""
 
-    def __init__(self, pool_tokens: int, listener: Listener) -> None:
-        self.cache = RadixCache(pool_tokens)
+    def __init__(self, gpu: Gpu, chance: Random, store: RadixCache | None) -> None:
+        """``store``: the KV that other replicas have replicated to this one."""
+        self.gpu = gpu
+        self.cache = RadixCache(gpu.pool_tokens)
+        self.store = store
+        self.partner_store: RadixCache | None = None
+        self.listeners: list[Listener] = []
         self.queue: deque[Job] = deque()
         self.prefilling: list[Job] = []
         self.decoding: list[Job] = []
@@ -110,16 +138,14 @@ class Engine:
         #: totals since the start, as in SGLang's load report
         self.prefilled_tokens, self.prefill_s = 0, 0.0
         self.decode_steps, self.decoded_tokens, self.decode_s = 0, 0, 0.0
-        self._listener = listener
+        self._chance = chance
+        #: of the promotions before the next prefill
+        self._promotion_s = 0.0
         self._loop = asyncio.get_running_loop()
         #: the end of the current pass; None while the engine is idle
         self._timer: asyncio.Handle | None = None
         #: when the current decode steps began, and how long each takes; None during a prefill
         self._steps: tuple[float, float] | None = None
-
-    @property
-    def jobs(self) -> list[Job]:
-        return [*self.decoding, *self.prefilling, *self.queue]
 
     def submit(self, job: Job) -> None:
         self.queue.append(job)
@@ -146,14 +172,22 @@ class Engine:
         self._timer = self._steps = None
         chunks = self._next_chunks()
         self.has_chunked_request = any(tokens < job.prefill_left for job, tokens in chunks.items())
+        noise = self._chance.lognormvariate(0, NOISE)
         if chunks:
-            seconds = max(STEP_S, sum(chunks.values()) / PREFILL_TOKENS_PER_S)
-            self._timer = self._loop.call_later(seconds, self._end_prefill, chunks, seconds)
+            seconds = noise * max(self.gpu.step_s, sum(self._chunk_s(job, tokens) for job, tokens in chunks.items()))
+            self._timer = self._loop.call_later(self._promotion_s + seconds, self._end_prefill, chunks, seconds)
+            self._promotion_s = 0.0
         elif self.decoding:
-            step_s = STEP_S + STEP_S_PER_CONTEXT_TOKEN * sum(job.context_tokens for job in self.decoding)
+            context_tokens = sum(job.context_tokens for job in self.decoding)
+            step_s = noise * (self.gpu.step_s + self.gpu.step_token_s * context_tokens)
             until_an_end = min(job.row.output_tokens - job.generated for job in self.decoding)
             self._decode(self._loop.time(), step_s, min(until_an_end, math.ceil(MAX_DECODE_S / step_s)))
-        self._listener.on_pass(self)
+        for listener in self.listeners:
+            listener.on_pass(self)
+
+    def _chunk_s(self, job: Job, tokens: int) -> float:
+        position = job.context_tokens - job.prefill_left + tokens / 2
+        return tokens * (1 + position / ATTENTION_PARITY_TOKENS) / self.gpu.prefill_tokens_per_s
 
     def _next_chunks(self) -> dict[Job, int]:
         """The tokens of each request in the next prefill batch. At most the last request stays unfinished."""
@@ -163,12 +197,17 @@ class Engine:
             cached_tokens = self.cache.cached_tokens(job.row)
             if not self.cache.acquire(job.row):
                 break
+            if self.store is not None:
+                promoted_tokens = max(0, self.store.cached_tokens(job.row) - cached_tokens)
+                self._promotion_s += PROMOTION_SHARE * promoted_tokens / self.gpu.prefill_tokens_per_s
+                cached_tokens += promoted_tokens
             if not job.generated:
                 job.cached_tokens = cached_tokens
             job.prefill_left = job.context_tokens - cached_tokens
             chunks[job] = min(budget, job.prefill_left)
             self.prefilling.append(self.queue.popleft())
-            self._listener.on_start(job)
+            for listener in self.listeners:
+                listener.on_start(job)
         return chunks
 
     def _end_prefill(self, chunks: dict[Job, int], seconds: float) -> None:
@@ -179,6 +218,9 @@ class Engine:
         done = [job for job in self.prefilling if not job.prefill_left]
         self.prefilling = [job for job in self.prefilling if job.prefill_left]
         self.decoding += done
+        for job in done:
+            if self.partner_store is not None and self.partner_store.acquire(job.row):
+                self.partner_store.release(job.row)
         self._generate(done, 1)
 
     def _decode(self, began_at: float, step_s: float, steps: int) -> None:
@@ -200,7 +242,9 @@ class Engine:
             job.generated += tokens
             if job.generated >= job.row.output_tokens:
                 job.ended_at = now
+                job.response.set_result(None)
                 self.decoding.remove(job)
                 self.cache.release(job.row)
-        self._listener.on_tokens(jobs)
+        for listener in self.listeners:
+            listener.on_tokens(jobs)
         self._next_pass()

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Send a slice of a trace to real servers on paced engines: sglang-router, our server, and our router in relay mode.
+"""Replay recorded agents on real servers with paced engines: sglang-router, our server, and our router in relay mode.
 
-    python benchmark/placement/paced.py TRACE.jsonl
+    python benchmark/placement/paced.py kv-cache-tester/traces
 
-The slice has whole sessions from all of the trace. Prompts, outputs and KV pools are a sixteenth of their size, so that
-a tiny model on a CPU keeps the pace. Needs sglang-router, as compare.py does.
+Prompts, outputs and KV pools are a 32nd of their size, so that a tiny model on a CPU keeps the pace. A trace in
+Mooncake's format works too. Needs sglang-router, as compare.py does.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import os
 import random
 import statistics
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
@@ -27,21 +28,24 @@ import report
 from compare import SYSTEM_NAMES, describe_overruns, router_version
 from experiment.systems import Deployment, KevlarRouter, SglangRouter
 from options import ROUTER_PYTHON, parse_with_quick
-from placement.engine import POOL_TOKENS
-from placement.traces import TRACE_BLOCK, Row, read_trace, synthetic_trace
+from placement import traffic
+from placement.engine import H100
+from placement.traces import TRACE_BLOCK, Row, by_client, read_agents, read_mooncake
 from servers import exit_on_sigterm, make_model
 from sglang_cpu import pacing
-from sglang_kevlar.verify.load.driver import run_in_batches, run_load
-from sglang_kevlar.verify.load.retrying_client import RequestRecord, RequestSpec
+from sglang_kevlar.chaos.client import client_session
+from sglang_kevlar.verify.load.driver import run_in_batches
+from sglang_kevlar.verify.load.retrying_client import RequestRecord, RequestSpec, send_with_retries
+from sglang_kevlar.verify.load.streams import Stream
 from sglang_kevlar.verify.options import bounded
 from sglang_kevlar.verify.systems import Kevlar, System
 
-SCALE = 16
+SCALE = 32
 #: A longer prefill would take a CPU longer than the paced pass.
 MAX_PROMPT_TOKENS = 3800
 #: A token stands for `SCALE` tokens of KV.
 PACE = f"load_s=0.1,kv_bytes_per_token={SCALE * pacing.Pace.kv_bytes_per_token}"
-FLAGS = "--dtype", "float32", "--max-total-tokens", str(POOL_TOKENS // SCALE), "--sleep-on-idle"
+FLAGS = "--dtype", "float32", "--max-total-tokens", str(H100.pool_tokens // SCALE), "--sleep-on-idle"
 TIMEOUT_S = 600
 
 
@@ -54,7 +58,16 @@ def slice_of(rows: Sequence[Row], requests: int, seed: int) -> list[Row]:
     random.Random(seed).shuffle(sessions)
     while sessions and len(chosen) < requests:
         chosen += sessions.pop()
-    return sorted(chosen[:requests])
+    return sorted(chosen[:requests], key=lambda row: row.at)
+
+
+def rows_for(args: argparse.Namespace) -> list[Row]:
+    chance = random.Random(args.seed)
+    if args.trace is not None and args.trace.is_dir():
+        return traffic.agents(chance, read_agents(args.trace), args.users, args.duration)
+    trace = traffic.documents(chance, 1, tokens=4096) if args.trace is None else read_mooncake(args.trace)
+    rows = slice_of(trace, args.requests, args.seed)
+    return [row._replace(at=args.duration * row.at / trace[-1].at) for row in rows]
 
 
 def spec_of(row: Row) -> RequestSpec:
@@ -70,6 +83,22 @@ def start(kind: str, deployment: Deployment, router: str) -> System:
     return Kevlar(deployment, "--audit-share", "0") if kind == "server" else KevlarRouter(deployment, kind)
 
 
+async def send_all(system: System, rows: Sequence[Row]) -> list[RequestRecord]:
+    began = time.monotonic()
+    records: list[RequestRecord] = []
+
+    async def client(turns: list[Row]) -> None:
+        for row in turns:
+            await asyncio.sleep(max(row.pause_s, began + row.at - time.monotonic()))
+            record = RequestRecord(len(records), spec_of(row), time.monotonic())
+            records.append(record)
+            await send_with_retries(session, system.next_url, record, record.arrived + TIMEOUT_S, Stream, TIMEOUT_S)
+
+    async with client_session() as session:
+        await asyncio.gather(*map(client, by_client(rows)))
+    return records
+
+
 def summarize(records: Sequence[RequestRecord]) -> list[str]:
     if failed := sum(bool(record.failures) or record.finished is None for record in records):
         raise RuntimeError(f"{failed} requests failed")
@@ -82,9 +111,10 @@ def summarize(records: Sequence[RequestRecord]) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("trace", nargs="?", type=Path, help="JSON lines; --quick makes a small trace of its own")
-    parser.add_argument("--requests", type=bounded(int, 2), default=400)
-    parser.add_argument("--duration", type=bounded(float, 1), default=200, help="seconds in which they arrive")
+    parser.add_argument("trace", nargs="?", type=Path, help="a folder of agents, or JSON lines; --quick needs none")
+    parser.add_argument("--requests", type=bounded(int, 2), default=400, help="of a trace in JSON lines")
+    parser.add_argument("--users", type=bounded(int, 1), default=10, help="agents that work at once")
+    parser.add_argument("--duration", type=bounded(float, 1), default=200, help="seconds of traffic")
     parser.add_argument("--slowdown", type=bounded(float, 1), default=2, help="against Llama 3.1 8B on an A10")
     parser.add_argument("--replicas", type=bounded(int, 2), default=2)
     parser.add_argument("--seed", type=int, default=0, help="chooses the sessions")
@@ -99,11 +129,9 @@ def main() -> None:
     if "baseline" in args.systems and router_version(args.router) is None:
         parser.error(f"{args.router} has no sglang-router; install it, or name another interpreter with --router")
     try:
-        trace = synthetic_trace(100) if args.trace is None else read_trace(args.trace)
+        rows = rows_for(args)
     except (OSError, ValueError) as error:
         parser.error(str(error))
-    rows = slice_of(trace, args.requests, args.seed)
-    specs, arrivals = [*map(spec_of, rows)], [args.duration * row.at / trace[-1].at for row in rows]
     warm_up = [RequestSpec([250 - number] * 600, 8) for number in range(4 * args.replicas)]
     exit_on_sigterm()
     lines: list[list[str]] = []
@@ -119,8 +147,8 @@ def main() -> None:
                 system.wait_ready()
                 system.settle()
                 asyncio.run(run_in_batches(system.url, warm_up, 2 * args.replicas, TIMEOUT_S))
-                load = asyncio.run(run_load(system, specs, arrivals, None, TIMEOUT_S, TIMEOUT_S))
-            lines.append([name, *summarize(load.records)])
+                records = asyncio.run(send_all(system, rows))
+            lines.append([name, *summarize(records)])
             notes.append(describe_overruns(name, *pacing.count_passes(logs)))
             print(*lines[-1], notes[-1], file=sys.stderr, flush=True)
     head = ["", "mean latency, s", "mean TTFT, s", "p99 TTFT, s", "prefix cache hit rate"]

@@ -6,29 +6,36 @@ import asyncio
 import selectors
 import statistics
 from collections.abc import Sequence
+from random import Random
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from placement.baselines import CacheAware, Dynamo, RoundRobin
-from placement.engine import Job
+from placement.baselines import Baseline, CacheAware, Dynamo, RoundRobin
+from placement.engine import STORE_POOLS, Engine, Gpu, Job, RadixCache
 from placement.frontend import Frontend
-from placement.traces import Row
+from placement.traces import TRACE_BLOCK, Row, by_client
 from sglang_kevlar.core import clock
 
 OURS = "SGLang-Kevlar"
-RULES = {"round robin": RoundRobin, "cache_aware": CacheAware, "Dynamo's cost": Dynamo, OURS: Frontend}
-#: A kill comes after this share of the trace, and the replica returns with an empty cache.
-KILL_AT_SHARE, OUTAGE_S = 1 / 3, 60.0
-#: A request that has not ended this long after the last arrival is lost.
-MAX_DRAIN_S = 1e6
+BASELINES = {"round robin": RoundRobin, "cache_aware": CacheAware, "Dynamo's cost": Dynamo}
+RULES = (*BASELINES, OURS)
+#: A replica that is killed returns after this long, with an empty KV pool.
+OUTAGE_S = 60.0
+#: A run that takes longer has lost a request.
+MAX_RUN_S = 1e5
 
 
-class Setting(NamedTuple):
-    replicas: int
-    #: how many times faster than recorded the requests arrive
-    speed: float
-    pool_tokens: int
-    has_kill: bool = False
+class Deployment(NamedTuple):
+    #: one for each replica
+    gpus: Sequence[Gpu]
+    #: Each request goes to a random one, under every rule.
+    routers: int = 1
+    is_relay: bool = False
+    #: whether each replica sends its KV to the store of the next one, under every rule
+    has_stores: bool = False
+    #: After a third of the requests, the last ``added`` replicas start, and the first ``killed`` crash in turn.
+    added: int = 0
+    killed: int = 0
 
 
 class Result(NamedTuple):
@@ -66,37 +73,98 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
         return []
 
 
-def replay(rows: Sequence[Row], rule: str, setting: Setting) -> list[Job]:
+class _Run:
+    """The engines, routers and clients."""
+
+    def __init__(self, rows: Sequence[Row], rule: str, deployment: Deployment, seed: int) -> None:
+        self.jobs: list[Job] = []
+        self._rows = rows
+        self._deployment = deployment
+        self._chance = Random(f"run {seed}")  # with the numbers of the traffic, each document would have one router
+        self._loop = asyncio.get_running_loop()
+        self._engines: dict[int, Engine] = {}
+        self._partners: dict[int, int] = {}
+        self._stores = [RadixCache(STORE_POOLS * gpu.pool_tokens) for gpu in deployment.gpus]
+        self._routers = [self._new_router(rule) for _ in range(deployment.routers)]
+
+    def _new_router(self, rule: str) -> Baseline | Frontend:
+        deployment = self._deployment
+        if rule == OURS:
+            return Frontend(len(deployment.gpus), self._partners, deployment.is_relay, deployment.routers > 1)
+        return BASELINES[rule](self._chance)
+
+    async def run(self) -> None:
+        for replica in range(len(self._deployment.gpus) - self._deployment.added):
+            self._start(replica)
+        await asyncio.sleep(1)  # the replicas join
+        await asyncio.gather(*map(self._client, by_client(self._rows)))
+        for router in self._routers:
+            router.close()
+
+    async def _client(self, rows: list[Row]) -> None:
+        began_at = self._loop.time()
+        for row, router in zip(rows, self._chance.choices(self._routers, k=len(rows)), strict=True):
+            await asyncio.sleep(max(row.pause_s, began_at + row.at - self._loop.time()))
+            job = Job(row, self._loop.time())
+            self.jobs.append(job)
+            if len(self.jobs) == len(self._rows) // 3:
+                self._change_replicas()
+            router.submit(job)
+            await job.response
+
+    def _change_replicas(self) -> None:
+        for replica in range(len(self._engines), len(self._deployment.gpus)):
+            self._start(replica)
+        for replica in range(self._deployment.killed):
+            self._loop.call_later(2 * replica * OUTAGE_S, self._kill, replica)
+
+    def _start(self, replica: int) -> None:
+        store = self._stores[replica] if self._deployment.has_stores else None
+        engine = self._engines[replica] = Engine(self._deployment.gpus[replica], self._chance, store)
+        self._assign_partners()
+        for router in self._routers:
+            router.add(replica, engine)
+
+    def _kill(self, replica: int) -> None:
+        self._engines.pop(replica).kill()
+        for router in self._routers:
+            router.remove(replica)
+        self._assign_partners()
+        self._loop.call_later(OUTAGE_S, self._start, replica)
+
+    def _assign_partners(self) -> None:
+        ring = sorted(self._engines) if self._deployment.has_stores else []
+        for replica, partner in zip(ring, ring[1:] + ring[:1], strict=True):
+            self._partners[replica] = partner
+            self._engines[replica].partner_store = self._stores[partner]
+
+
+def replay(rows: Sequence[Row], rule: str, deployment: Deployment, seed: int = 0) -> list[Job]:
+    """The jobs in the order of their arrival, after all have ended."""
+    longest = max(TRACE_BLOCK * len(row.hash_ids) + row.output_tokens for row in rows)
+    pool_tokens = min(gpu.pool_tokens for gpu in deployment.gpus)
+    if longest > pool_tokens:
+        raise ValueError(f"a request has {longest} tokens, and an engine holds {pool_tokens}")
     loop = _VirtualLoop()
-    with patch.object(clock, "monotonic", loop.time), asyncio.Runner(loop_factory=lambda: loop) as runner:
-        return runner.run(_replay(rows, rule, setting))
-
-
-async def _replay(rows: Sequence[Row], rule: str, setting: Setting) -> list[Job]:
-    loop, system = asyncio.get_running_loop(), RULES[rule](setting.replicas, setting.pool_tokens)
     errors: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _, context: errors.append(context))
-    await asyncio.sleep(1)  # the replicas join
-    jobs = [Job(row, loop.time() + row.at / setting.speed) for row in rows]
-    if setting.has_kill:
-        kill_in_s = KILL_AT_SHARE * rows[-1].at / setting.speed
-        loop.call_later(kill_in_s, system.kill, 0)
-        loop.call_later(kill_in_s + OUTAGE_S, system.restart, 0)
-    for job in jobs:
-        if job.arrived_at > loop.time():
-            await asyncio.sleep(job.arrived_at - loop.time())
-        system.submit(job)
-    async with asyncio.timeout(MAX_DRAIN_S):
-        for job in jobs:
-            while job.generated < job.row.output_tokens and not errors:
-                await asyncio.sleep(1)
-    system.close()
-    if errors:
-        raise RuntimeError(f"{rule}: {errors[0]['message']}") from errors[0].get("exception")
-    return jobs
+
+    async def until_done() -> list[Job]:
+        run = _Run(rows, rule, deployment, seed)
+        running = asyncio.ensure_future(asyncio.wait_for(run.run(), MAX_RUN_S))
+        while not running.done():
+            await asyncio.wait([running], timeout=1)
+            if errors:
+                raise RuntimeError(f"{rule}: {errors[0]['message']}") from errors[0].get("exception")
+        running.result()
+        return run.jobs
+
+    with patch.object(clock, "monotonic", loop.time), asyncio.Runner(loop_factory=lambda: loop) as runner:
+        return runner.run(until_done())
 
 
-def saturating_speed(rows: Sequence[Row], replicas: int, pool_tokens: int) -> float:
-    """The speed at which requests arrive as fast as round robin completes them when all are queued from the start."""
-    jobs = replay(rows, "round robin", Setting(replicas, float("inf"), pool_tokens))
-    return rows[-1].at / (max(job.ended_at for job in jobs) - jobs[0].arrived_at)
+def at_load(rows: Sequence[Row], gpus: Sequence[Gpu], load: float) -> list[Row]:
+    """Scale the arrival times. At a load of 1, requests arrive as fast as round robin completes a backlog."""
+    jobs = replay([row._replace(at=0.0, client=None) for row in rows], "round robin", Deployment(gpus))
+    duration_s = (max(job.ended_at for job in jobs) - jobs[0].arrived_at) / load
+    return [row._replace(at=duration_s * row.at / rows[-1].at) for row in rows]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import importlib
 import json
+from itertools import pairwise
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -22,24 +24,66 @@ def traces(replay):
     return importlib.import_module("placement.traces")
 
 
-def test_every_rule_completes_a_trace_through_a_kill_and_ours_beats_round_robin(replay, traces):
-    rows = traces.synthetic_trace(150)
-    setting = replay.Setting(3, 0.5 * replay.saturating_speed(rows, 3, 100_000), 100_000, has_kill=True)
-    results = {rule: replay.Result.of(replay.replay(rows, rule, setting)) for rule in replay.RULES}
-    assert results[replay.OURS].latency_s < results["round robin"].latency_s
+@pytest.fixture
+def traffic(replay):
+    return importlib.import_module("placement.traffic")
+
+
+@pytest.fixture
+def h100(replay):
+    return importlib.import_module("placement.engine").H100
+
+
+@pytest.mark.parametrize("more", [{"has_stores": True, "added": 1}, {"is_relay": True, "routers": 2}], ids=str)
+def test_every_rule_completes_a_trace_through_a_kill_and_ours_beats_round_robin(replay, traffic, h100, more):
+    rows = traffic.documents(Random(0), rate=1, count=12)[:150]
+    deployment = replay.Deployment([h100] * 3, killed=1, **more)
+    results = {rule: replay.Result.of(replay.replay(rows, rule, deployment)) for rule in replay.RULES}
+    assert results[replay.OURS].ttft_s < results["round robin"].ttft_s
+
+
+def test_a_turn_waits_for_the_last_response_and_its_pause(replay, traces, h100):
+    rows = [traces.Row(0, 512, 100, (1,), client=7, pause_s=2)] * 3
+    jobs = replay.replay(rows, "round robin", replay.Deployment([h100]))
+    assert [later.arrived_at - earlier.ended_at for earlier, later in pairwise(jobs)] == pytest.approx([2, 2])
 
 
 @pytest.mark.parametrize(("pool_tokens", "cached"), [(4000, 1023), (1600, 512), (1100, 0)])
-def test_an_engine_evicts_the_tail_of_the_oldest_prompt_first(replay, traces, pool_tokens, cached):
+def test_an_engine_evicts_the_tail_of_the_oldest_prompt_first(replay, traces, h100, pool_tokens, cached):
     rows = [traces.Row(at, 1024, 2, blocks) for at, blocks in enumerate([(1, 2), (3, 4), (1, 2)])]
-    jobs = replay.replay(rows, "round robin", replay.Setting(1, 1, pool_tokens))
+    jobs = replay.replay(rows, "round robin", replay.Deployment([h100._replace(pool_tokens=pool_tokens)]))
     assert [job.cached_tokens for job in jobs] == [0, 0, cached]
 
 
 def test_a_line_with_other_blocks_than_mooncakes_is_named(traces, tmp_path):
     lines = [{"timestamp": at, "input_length": 600, "output_length": 5, "hash_ids": [0, at]} for at in (1000, 3000)]
     (path := tmp_path / "trace").write_text("\n".join(map(json.dumps, lines)))
-    assert traces.read_trace(path) == [(0, 600, 5, (0, 1)), (2, 600, 5, (0, 2))]
+    assert traces.read_mooncake(path) == [traces.Row(0, 600, 5, (0, 1)), traces.Row(2, 600, 5, (0, 2))]
     path.write_text("\n".join(map(json.dumps, [*lines, lines[0] | {"hash_ids": [*range(38)]}])))
     with pytest.raises(ValueError, match=r"line 3.*one id for each 512 tokens"):
-        traces.read_trace(path)
+        traces.read_mooncake(path)
+
+
+def test_azures_trace_is_read_as_a_spreadsheet_saves_it_and_a_bad_line_is_named(traces, tmp_path):
+    lines = ["TIMESTAMP,ContextTokens,GeneratedTokens", "2023-11-16 18:17:03.5000000,600,10", "2023-11-16 18:17:04,9,8"]
+    path = tmp_path / "trace.csv"
+    path.write_text("\r\n".join(lines), "utf-8-sig")
+    assert traces.read_azure(path) == [traces.Row(0, 600, 10, (0, 1)), traces.Row(0.5, 9, 8, (2,))]
+    path.write_text("\n".join([*lines, "2023-11-16 18:17:05,9"]))
+    with pytest.raises(ValueError, match="line 4"):
+        traces.read_azure(path)
+
+
+def test_recorded_agents_share_only_three_quarters_of_their_system_prompt(traces, tmp_path):
+    turn = {"type": "n", "in": 2560, "out": 9, "hash_ids": [*range(40)], "think_time": 500}
+    recorded = {
+        "block_size": 64,
+        "tool_tokens": 2000,
+        "system_tokens": 48,
+        "requests": [{"type": "subagent"}, turn] * 5,
+    }
+    for number in range(2):
+        (tmp_path / f"trace_{number}.json").write_text(json.dumps(recorded))
+    first, second = traces.read_agents(tmp_path)
+    assert first == [traces.Row(0, 2560, 9, (0, 1, 2, 3, 4), pause_s=60)] * 5
+    assert second[0].hash_ids == (0, 1, 2, 5, 6)
