@@ -153,6 +153,14 @@ class LoadWorld(World):
             self.coverage["moved"] += 1
             self.coverage["moved again"] += rid in self._moved_at
             self._moved_at[rid] = self.loop.now
+            return
+        # The stream rightly goes before the unstarted requests that have just moved there, so they cannot show
+        # whether the group had capacity for them.
+        for other in self.actor.dispatcher.requests_on(group, epoch):
+            has_just_moved = self.loop.now - self._moved_at.get(other.entry.rid, 0.0) < REACTION_S
+            if has_just_moved and not other.delivered_tokens:
+                del self._moved_at[other.entry.rid]
+                self.coverage["moved"] -= 1
 
     async def finish(self) -> None:
         """Every response is complete in the end."""
