@@ -242,6 +242,7 @@ class Frontend(Failover[TraceRequest]):
         }
         if engine.store is not None:
             info[group_messages.PROMOTION_SHARE] = PROMOTION_SHARE
+            info[group_messages.INHERITS_STORE] = True
             info[group_messages.KV_REUSE_TOKENS] = {"kv-replication": engine.store.pool_tokens}
         table = self._source.table
         self._source.act(table.begins(table.groups[replica], info, clock.monotonic()))

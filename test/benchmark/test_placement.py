@@ -42,6 +42,18 @@ def test_every_rule_completes_a_trace_through_a_kill_and_ours_beats_round_robin(
     assert results[replay.OURS].ttft_s < results["round robin"].ttft_s
 
 
+@pytest.mark.parametrize("is_relay", [False, True], ids=["frontends", "routers"])
+def test_two_routers_notice_each_other_and_find_each_others_conversations(replay, traces, h100, is_relay):
+    def turn(client: int, number: int):
+        blocks = (0, *range(100 * client + 1, 100 * client + 20 + number))
+        return traces.Row(2 * client, 512 * len(blocks), 200, blocks, client, pause_s=1)
+
+    rows = [turn(client, number) for client in range(30) for number in range(5)]
+    jobs = replay.replay(rows, replay.OURS, replay.Deployment([h100] * 4, routers=2, is_relay=is_relay))
+    prefilled = [job.row.client for job in jobs if job.cached_tokens <= 512 and job.row.client >= 10]
+    assert sorted(prefilled) == [*range(10, 30)]
+
+
 def test_a_turn_waits_for_the_last_response_and_its_pause(replay, traces, h100):
     rows = [traces.Row(0, 512, 100, (1,), client=7, pause_s=2)] * 3
     jobs = replay.replay(rows, "round robin", replay.Deployment([h100]))

@@ -21,6 +21,8 @@ from sglang_kevlar.core.group_messages import (
     GPU_NAME,
     HARDWARE,
     HAS_HOST_CACHE,
+    INHERITS_STORE,
+    KV_REUSE_TOKENS,
     PROMOTION_SHARE,
     QUEUE_RULES,
     REDUCED_LAYOUT,
@@ -91,10 +93,7 @@ class ConnectedGroups:
             ready.lifecycle.batch_rules = msgspec.convert(ready.init_info.get(BATCH_RULES), BatchRules)
         adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]
         self.router.add(ready.lifecycle, self.dp_ranks * pool_tokens, self.dp_ranks * places, adapter_slots)
-        if isinstance(share := ready.init_info.get(PROMOTION_SHARE), float):
-            self.router.load_of(group).promotion_share = share
-        if ready.init_info.get(HAS_HOST_CACHE):
-            ready.lifecycle.prompts.capacity_tokens = math.inf
+        self._describe_caches(ready)
         ready.lifecycle.gpu_name = str(ready.init_info.get(GPU_NAME) or "")
         ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
         ready.lifecycle.weights_id = str(ready.init_info.get(WEIGHTS_ID) or "")
@@ -105,6 +104,18 @@ class ConnectedGroups:
         if ready.formed is not None:
             self.metrics.formed(group, ready.formed, ready.formed_s)
         return channel
+
+    def _describe_caches(self, ready: GroupReady) -> None:
+        """Tell placement what the group keeps beside its KV pool."""
+        load = self.router.load_of(ready.group)
+        if isinstance(share := ready.init_info.get(PROMOTION_SHARE), float):
+            load.promotion_share = share
+        if isinstance(reused := ready.init_info.get(KV_REUSE_TOKENS), dict):
+            load.stored.capacity_tokens = reused.get("kv-replication") or load.stored.capacity_tokens
+        if not ready.init_info.get(INHERITS_STORE):
+            load.stored.blocks.clear()
+        if ready.init_info.get(HAS_HOST_CACHE):
+            ready.lifecycle.prompts.capacity_tokens = math.inf
 
     def lost(self, channel: Channel) -> None:
         """An epoch has ended. The group gets no more requests, and is fenced soon."""
@@ -166,8 +177,10 @@ class ConnectedGroups:
     def set_weights(self, channels: Iterable[Channel], weights: WeightsName) -> None:
         """Note the weights that these groups serve from now on. With `CHANGING` they exchange no KV."""
         for channel in channels:
+            # A group that joins gets the name of its weights here, and keeps its store.
+            if channel.lifecycle.weights not in (CHANGING, weights):
+                self.router.forget_prefixes(channel.group)
             channel.lifecycle.weights = weights
-            self.router.forget_prefixes(channel.group)
         self.notify_hooks()
 
     def compare_weights(self, lifecycle: GroupLifecycle) -> None:

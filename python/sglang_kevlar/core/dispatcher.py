@@ -633,6 +633,9 @@ class Dispatcher(Generic[RequestT]):
             self._uncount(request, has_ended=True)
             if entry.had_token and refusal is None:
                 self.judge.on_success()
+            # Relay mode counts no tokens of a response that is not streamed.
+            if request.delivered_tokens and not request.is_probe:
+                self.groups.router.traffic.output_tokens.add(request.delivered_tokens)
         self.journal.close(entry.rid)
         self.waiting.remove(entry.rid)
         del self.in_flight[entry.rid]

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.settings import FailoverSettings
@@ -29,7 +28,9 @@ class DpRankChoice:
     def __init__(self, dp_size: int, args: FailoverSettings) -> None:
         self._router = RequestRouter(args)
         self._router.policy = "cache_aware"
-        self._ranks = [GroupLoad(KnownGroup(dp_rank, "active", args).lifecycle, 0) for dp_rank in range(dp_size)]
+        for dp_rank in range(dp_size):
+            self._router.add(KnownGroup(dp_rank, "active", args).lifecycle, 0)
+        self._ranks = [self._router.load_of(dp_rank) for dp_rank in range(dp_size)]
         #: what each rank has probably cached
         self.prompts = [rank.lifecycle.prompts for rank in self._ranks]
 
@@ -51,5 +52,5 @@ class DpRankChoice:
         dp_rank = self._router.choose(demand, self._ranks if wanted is None else [self._ranks[wanted]])
         assert dp_rank is not None
         self._ranks[dp_rank].add(tokens, None)
-        self.prompts[dp_rank].remember(blocks)
+        self._router.remember(self._ranks[dp_rank], blocks)
         return dp_rank

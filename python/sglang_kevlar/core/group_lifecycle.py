@@ -263,6 +263,8 @@ class KnownGroup:
         self.limits = UNLIMITED
         #: when that epoch was lost (monotonic time)
         self.lost_at = -math.inf
+        #: the prompts that were replicated to its store, which outlives its ranks
+        self.stored = PrefixIndex()
         #: epoch 0 until the group is first heard of
         self.lifecycle = GroupLifecycle(self, 0, EpochWatch(args, 0.0))
 

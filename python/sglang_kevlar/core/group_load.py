@@ -16,35 +16,51 @@ from sglang_kevlar.core.step_times import ReferenceSteps, Sample
 ASSUMED_CAPACITY_TOKENS = 500_000
 #: for a group that has not measured a promotion
 ASSUMED_PROMOTION_SHARE = 0.5
-#: `Speed` follows so many of the latest samples of decode steps, and needs at least so many.
+#: `Speed` follows so many of the latest samples of decode steps, and needs so many for a regression.
 STEP_SAMPLES, MIN_STEP_SAMPLES = 128, 16
+#: Until then, so many tokens of context in a batch are assumed to double the time of a step.
+ASSUMED_DOUBLING_TOKENS = 200_000
 
 #: What a group prefers to do under PD disaggregation. Every group can do both.
 PdRole = Literal["prefill", "decode"]
 
 
-@dataclass
+@dataclass(slots=True)
 class Speed:
     """Measured times. Groups with the same hardware share them, or noise would decide between equal groups."""
 
     prefill_token_s: float = 1 / DEFAULT_TOKENS_PER_S
-    #: the mean decode step, and what one token of context in the batch adds to a step
+    #: the mean decode step, its fixed time, and what one token of context in the batch adds to that
     step_s: float = 0.02
-    step_token_s: float = 1e-7
+    step_fixed_s: float = step_s
+    step_token_s: float = step_s / ASSUMED_DOUBLING_TOKENS
+    #: when one of the groups last had a request (monotonic time)
+    used_at: float | None = None
     steps: deque[Sample] = field(default_factory=lambda: deque(maxlen=STEP_SAMPLES))
     references: ReferenceSteps = field(default_factory=ReferenceSteps)
 
     def fit_steps(self) -> None:
+        if not self.steps:
+            return
         contexts = [(each.least_context + each.most_context) / 2 for each in self.steps]
+        seconds = [each.step_s for each in self.steps]
+        mean_context = statistics.fmean(contexts)
+        self.step_s = statistics.fmean(seconds)
         if len(set(contexts)) >= MIN_STEP_SAMPLES:
-            seconds = [each.step_s for each in self.steps]
-            self.step_s = statistics.fmean(seconds)
             # Noise may give any slope, but context explains at most a whole step, and never shortens it.
-            most = self.step_s / statistics.fmean(contexts)
+            most = self.step_s / mean_context
             self.step_token_s = min(most, max(most / 100, statistics.linear_regression(contexts, seconds).slope))
+        else:
+            self.step_token_s = self.step_s / (ASSUMED_DOUBLING_TOKENS + mean_context)
+        self.step_fixed_s = self.step_s - self.step_token_s * mean_context
+
+    def assume_steps_of(self, other: Speed) -> None:
+        self.step_s = other.step_s
+        self.step_fixed_s = other.step_fixed_s
+        self.step_token_s = other.step_token_s
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class GroupLoad:
     """The frontend counts this itself, so it is never out of date."""
 
@@ -64,7 +80,12 @@ class GroupLoad:
     recent_requests: deque[int] = field(default_factory=lambda: deque(maxlen=4))
     #: when the prefills that it was sent will be done, by estimate (monotonic time)
     prefills_end_at: float = 0.0
-    #: the prompts that other groups have replicated to its store
+    #: How much of its KV pool it has replaced in the time in which an average group replaces all. It begins at 0, and
+    #: is above 1 for a group that evicts its prompts sooner than the others.
+    turnover: float = 0.0
+    #: for the rendezvous hash; every router derives the same one for this group
+    hash_seed: int = 0
+    #: `KnownGroup.stored`
     stored: PrefixIndex = field(default_factory=PrefixIndex)
     #: The time to promote a token from there, over the time to prefill it. A rank promotes only if that is faster.
     promotion_share: float = ASSUMED_PROMOTION_SHARE
@@ -93,7 +114,7 @@ class GroupLoad:
     @property
     def slowness(self) -> float:
         """How many times slower than its ``speed`` the group is. A smaller layout is slower before that is measured."""
-        if (reduced := self.lifecycle.reduced) is None or len(self.speed.steps) >= MIN_STEP_SAMPLES:
+        if (reduced := self.lifecycle.reduced) is None or self.speed.steps:
             return self.lifecycle.slowdown
         return self.lifecycle.slowdown / reduced.share
 

@@ -43,6 +43,8 @@ KV_REUSE_TOKENS = "kv_reuse_tokens"
 KV_IDENTITY = "kv_identity"
 #: `GroupLoad.promotion_share`; None if the self-check has not measured it
 PROMOTION_SHARE = "promotion_share"
+#: whether the first rank has found its predecessor's KV in the store
+INHERITS_STORE = "inherits_store"
 #: the address at which ranks of other hosts reach the rank's shadow store
 SHADOW_ENDPOINT = "shadow_endpoint"
 #: where the first rank of a prefill group serves KV by SGLang's transfer; empty in a decode group

@@ -1,26 +1,35 @@
 """Where a request goes, whatever the reason: `place` filters the groups, computes one cost, and picks the cheapest.
 
 The caller passes the groups that may run the request at all: they have its weights, support its context, and are not
-reserved for another request. `FILTERS` then narrow these to the preferred ones, and `delay_s` is the cost. Nothing here
-changes any state or reads a clock.
+reserved for another request. `FILTERS` then narrow these to the preferred ones, and `Cost` has the terms of the cost.
+Nothing here changes any state or reads a clock.
 """
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import Enum, auto
+from operator import attrgetter
 from random import Random
 from typing import NamedTuple
 
+import msgspec
+
 from sglang_kevlar.core.group_load import GroupLoad, PdRole
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
+from sglang_kevlar.core.prefill_time import tail_cost
 from sglang_kevlar.core.settings import FailoverSettings, Policy
+from sglang_kevlar.core.traffic import Traffic
 
 #: Costs are equal if they differ by less than this share of the prefill that no group's cache saves.
 TIE_SHARE = 0.1
-#: Of the prompts that branch off at one prefix, one in so many is placed as if all groups had that prefix. Otherwise
-#: a system prompt would draw all sessions to the first group that has cached it, where they would evict each other.
-BRANCHES_PER_COPY = 4
+#: The share of its later turns that an evicted token is taken to lose. Chosen with ``benchmark/placement``.
+EVICTED_TURNS_SHARE = 0.25
+#: How many prefills of a conversation it costs if routers keep it on different groups. Chosen likewise.
+SPLIT_PREFILLS = 6
+#: a prime, for the rendezvous hash
+HASH_MODULUS = (1 << 61) - 1
 #: A group that is this many times slower than others gets only the requests for which they have no capacity.
 VERY_SLOW_FACTOR = 3.0
 #: for those of --cache-threshold and --balance-* that are not given, if another one is
@@ -81,8 +90,7 @@ class Rules(NamedTuple):
     roles: Mapping[int, PdRole]
     #: the group that had the last turn
     turn: int
-    #: for the last block of a cached prefix: how many prompts have branched off there
-    branches: Mapping[int, int]
+    traffic: Traffic
     random: Random
     now: float
 
@@ -91,8 +99,8 @@ class Choice(NamedTuple):
     load: GroupLoad
     #: whether another group was as good, so that this one uses its turn
     takes_turn: bool = False
-    #: the block after which the prompt leaves the longest prefix that any group has cached
-    branch: int | None = None
+    #: None if the filters have left only this group
+    comparison: Comparison | None = None
 
 
 def place(demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> Iterator[Choice]:
@@ -110,21 +118,148 @@ def place(demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> Iterator
 # ---- the cost --------------------------------------------------------------------------------------------------------
 
 
-def delay_s(demand: Demand, load: GroupLoad, prefill_tokens: float, now: float) -> float:
-    """The delay that the request would suffer on a group, plus the delay that it would cause there."""
-    speed, foreign = load.speed, load.lifecycle.foreign_requests
-    # The requests of other clients are assumed to be like this one.
-    tokens = demand.context_tokens + demand.output_tokens
-    others, others_tokens = load.requests + foreign, load.tokens + foreign * tokens
-    prefill_s = prefill_tokens * speed.prefill_token_s
-    prefill_ahead_s = load.prefills_end_at - now if load.prefills_end_at > now else 0.0
-    # A decode step reads the context of every request in its batch. The others have half of their output left.
-    steps = demand.output_tokens or RESERVE_NEW_TOKENS
-    slower_steps_s = steps * speed.step_token_s * (others_tokens + others * tokens / 2)
-    # A full group has to finish some of its requests first.
-    queue_s = load.excess(tokens) * RESERVE_NEW_TOKENS * speed.step_s
-    held_up_s = others * prefill_s
-    return (queue_s + prefill_ahead_s + prefill_s + held_up_s + slower_steps_s) * load.slowness
+class Cost(msgspec.Struct, gc=False):
+    """The delay that a request would suffer and cause on a group, in seconds.
+
+    Time before a first token counts `Traffic.ttft_weight` times.
+    """
+
+    #: for a place on a full group, and for the prefills ahead
+    wait_s: float
+    #: the prefill that no group's cache saves, for the request and for the streams that it holds up
+    prefill_s: float
+    #: the later turns of other conversations, which have to recompute what that prefill evicts
+    eviction_s: float
+    #: its own decode steps, and what it adds to those of the others
+    decode_s: float
+    #: all that follows from prefilling a prefix that another group has cached
+    miss_s: float
+    #: other routers send the conversation's turns to another group
+    split_s: float
+
+    def __str__(self) -> str:
+        return " ".join(f"{name}={seconds:.3f}" for name, seconds in msgspec.structs.asdict(self).items())
+
+
+class Comparison:
+    """The costs of one request on several groups.
+
+    One request rarely gains enough to pay for a copy of its prefix. So the prefix earns a *credit*: the delay that its
+    requests have accepted to stay with their cache. The credit is deducted from ``miss_s`` and ``split_s``, so a prefix
+    is copied once the lack of a copy has cost as much as the copy does.
+    """
+
+    def __init__(self, demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> None:
+        self._demand = demand
+        self._traffic = rules.traffic
+        prompt = list(demand.blocks)  # an array would make a new integer for each look-up
+        self._cached_blocks = {load: load.lifecycle.prompts.matched(prompt) for load in groups}
+        self._longest = max(self._cached_blocks.values())
+        #: the longest prefix that any group has cached: its length, and its last block
+        self.cached_tokens = demand.tokens_in(self._longest)
+        self.prefix = prompt[self._longest - 1] if self._longest else None
+        self.credit_s = 0.0 if self.prefix is None else rules.traffic.credit_s(self.prefix)
+        self.costs: dict[GroupLoad, Cost] = {}
+        self.totals_s: dict[GroupLoad, float] = {}
+        self._add_costs(groups, rules.now)
+
+    def _add_costs(self, groups: Sequence[GroupLoad], now: float) -> None:
+        """The loop runs for each of up to a thousand groups, so it avoids calls."""
+        demand = self._demand
+        traffic = self._traffic
+        tokens = demand.tokens
+        ttft_weight = traffic.ttft_weight
+        eviction_weight = ttft_weight * EVICTED_TURNS_SHARE * traffic.later_turns
+        mean_turnover = sum([load.turnover for load in groups]) / len(groups)
+        usual_steps = traffic.output_tokens.value
+        has_short_limit = 0 < demand.output_tokens < min(usual_steps, RESERVE_NEW_TOKENS)
+        steps = demand.output_tokens if has_short_limit else usual_steps
+        new_work = tail_cost(demand.context_tokens - self.cached_tokens, demand.context_tokens)
+        home, own_work = self._home(groups)
+        split_work = ttft_weight * SPLIT_PREFILLS * traffic.foreign_share * own_work
+
+        for load, work in self._prefill_work().items():
+            speed = load.speed
+            # The requests of other clients are assumed to be like this one.
+            foreign = load.lifecycle.foreign_requests
+            others = load.requests + foreign
+            batch_tokens = load.tokens + (foreign + 1) * tokens
+            ahead_s = load.prefills_end_at - now if load.prefills_end_at > now else 0.0
+            new_s = (new_work if new_work < work else work) * speed.prefill_token_s
+
+            wait_s = ttft_weight * (load.excess(tokens) * usual_steps * speed.step_s + ahead_s)
+            prefill_s = (ttft_weight + others) * new_s
+            eviction_s = eviction_weight * load.turnover * new_s
+            # A step reads the context of every request in its batch. The others have half of their output left.
+            batch_s = steps * speed.step_token_s * (batch_tokens + others * tokens / 2)
+            fixed_s = steps * speed.step_fixed_s
+            miss_s = 0.0
+            if work > new_work:
+                # The copy evicts here, and the original still takes space elsewhere.
+                weight = ttft_weight + others + eviction_weight * (load.turnover + mean_turnover)
+                # It delays later arrivals too, of which about as many queue behind it as are ahead of it.
+                miss_s = (work - new_work) * (weight * speed.prefill_token_s + ttft_weight * ahead_s / work)
+            split_s = 0.0 if load is home else split_work * speed.prefill_token_s
+
+            unpaid_s = miss_s + split_s - self.credit_s
+            total_s = wait_s + prefill_s + eviction_s + batch_s + (unpaid_s if unpaid_s > 0 else 0.0)
+            # A slow group keeps a share of the requests, because only they can show its speed.
+            self.totals_s[load] = fixed_s + total_s * load.slowness
+            self.costs[load] = Cost(wait_s, prefill_s, eviction_s, fixed_s + batch_s, miss_s, split_s)
+
+    def _prefill_work(self) -> dict[GroupLoad, float]:
+        """The `tail_cost` on each group. Most groups have cached equally much, so it is computed once for those."""
+        demand = self._demand
+        by_blocks: dict[int, float] = {}
+        work = {}
+        holders = _only(demand.kv_holder, [*self._cached_blocks])
+        for load, blocks in self._cached_blocks.items():
+            if load.stored.blocks or load in holders:
+                work[load] = tail_cost(prefill_tokens(demand, load, blocks), demand.context_tokens)
+                continue
+            if blocks not in by_blocks:
+                by_blocks[blocks] = tail_cost(prefill_tokens(demand, load, blocks), demand.context_tokens)
+            work[load] = by_blocks[blocks]
+        return work
+
+    def _home(self, groups: Sequence[GroupLoad]) -> tuple[GroupLoad | None, float]:
+        """The group that all routers prefer for this conversation, by a rendezvous hash, and the `tail_cost` of the
+        conversation's own tokens. None if there is nothing to agree on."""
+        demand = self._demand
+        needs_no_cache = demand.brings_kv or groups[0].lifecycle.known.worker_type == "decode"
+        if needs_no_cache or not self._traffic.foreign_share:
+            return None, 0.0
+        position = self._traffic.first_own_block(demand.blocks, self._longest)
+        if position >= len(demand.blocks):
+            return None, 0.0
+        key = demand.blocks[position]
+        scores = [key * load.hash_seed % HASH_MODULUS for load in groups]
+        own_tokens = demand.context_tokens - demand.tokens_in(position)
+        return groups[scores.index(max(scores))], tail_cost(own_tokens, demand.context_tokens)
+
+    def credit_after(self, chosen: GroupLoad) -> float:
+        """The prefix's credit once the request has gone to ``chosen``. A copy uses it up."""
+        if self._cached_blocks[chosen] < self._longest:
+            return 0.0
+        paid = self.costs[chosen]
+        if paid.wait_s:  # a burst, whose next requests even out the load without any copy
+            return self.credit_s
+        paid_s = paid.miss_s + paid.split_s
+        elsewhere_s = [
+            cost.prefill_s + cost.eviction_s + cost.decode_s
+            for cost in self.costs.values()
+            if cost.miss_s + cost.split_s > paid_s
+        ]
+        if not elsewhere_s:
+            return self.credit_s
+        # Some group is always less busy by chance, so the best one would earn every prefix a copy.
+        accepted_s = paid.prefill_s + paid.eviction_s + paid.decode_s - statistics.median_low(elsewhere_s)
+        return self.credit_s + accepted_s / (1 - self._traffic.foreign_share)
+
+
+def miss_factor(traffic: Traffic, target: GroupLoad) -> float:
+    """For how many times its own duration a request should wait to avoid a cache miss. See `Cost.miss_s`."""
+    return 1 + 2 * EVICTED_TURNS_SHARE * traffic.later_turns * target.turnover
 
 
 def prefill_tokens(demand: Demand, load: GroupLoad, cached_blocks: int) -> float:
@@ -146,26 +281,20 @@ def _by_cost(demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> Itera
     is_new = demand.cause is Cause.ARRIVAL
     if is_new and (_has_thresholds(rules.args) or rules.policy not in _FOLLOW_PREFIXES):
         demand = demand._replace(blocks=())  # the filters have had the last word on prefixes
-    prompt = list(demand.blocks)  # an array would make a new integer for each look-up
-    cached = {load: load.lifecycle.prompts.matched(prompt) for load in groups}
-    longest = max(cached.values())
-    branch = demand.blocks[longest - 1] if is_new and 0 < longest < len(demand.blocks) else None
-    spreads = branch is not None and (rules.branches.get(branch, 0) + 1) % BRANCHES_PER_COPY == 0
-    costs, now = {}, rules.now
-    for load, blocks in cached.items():
-        costs[load] = delay_s(demand, load, prefill_tokens(demand, load, longest if spreads else blocks), now)
-    best = min(groups, key=costs.__getitem__)
-    least_prefill_s = (demand.context_tokens - demand.tokens_in(longest)) * best.speed.prefill_token_s
-    limit = costs[best] + TIE_SHARE * least_prefill_s
-    tied = [load for load, cost in costs.items() if cost <= limit]
-    first = _next_in_turn([load for load in tied if spreads and cached[load] < longest] or tied, rules)
-    yield Choice(first, len(tied) > 1, branch)
-    yield from (Choice(load) for load in sorted(groups, key=costs.__getitem__) if load is not first)
+    comparison = Comparison(demand, groups, rules)
+    totals_s = comparison.totals_s
+    best = min(groups, key=totals_s.__getitem__)
+    least_prefill_s = (demand.context_tokens - comparison.cached_tokens) * best.speed.prefill_token_s
+    limit_s = totals_s[best] + TIE_SHARE * least_prefill_s
+    tied = [load for load, total_s in totals_s.items() if total_s <= limit_s]
+    first = _next_in_turn(tied, rules)
+    yield Choice(first, len(tied) > 1, comparison)
+    yield from (Choice(load) for load in sorted(groups, key=totals_s.__getitem__) if load is not first)
 
 
 def _next_in_turn(groups: Sequence[GroupLoad], rules: Rules) -> GroupLoad:
-    by_group, turn = {load.lifecycle.group: load for load in groups}, rules.turn
-    return by_group[min([group for group in by_group if group > turn] or by_group)]
+    turn = rules.turn
+    return min([load for load in groups if load.lifecycle.group > turn] or groups, key=attrgetter("lifecycle.group"))
 
 
 # ---- the filters: each is a preference, and is skipped if it would leave no group ------------------------------------

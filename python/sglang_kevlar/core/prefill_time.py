@@ -42,6 +42,11 @@ class Prefill(NamedTuple):
         return self.tokens * (1 + self.position / parity_tokens)
 
 
+def tail_cost(tokens: float, context_tokens: int) -> float:
+    """`Prefill.cost` of the last ``tokens`` of a context, for a frontend, which cannot measure the parity."""
+    return tokens * (1 + (context_tokens - tokens / 2) / DEFAULT_PARITY_TOKENS)
+
+
 class _Sample(NamedTuple):
     token_s: float
     position: float

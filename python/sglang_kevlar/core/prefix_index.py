@@ -10,9 +10,10 @@ from __future__ import annotations
 import math
 import zlib
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 
 #: prompt tokens in a block
 BLOCK = 64
@@ -22,7 +23,10 @@ BYTES_PER_TOKEN = 4
 MAX_BLOCKS = 65_536
 #: The lengths, in blocks, of the prefixes that an index keeps: each up to 32, and then 16 for each doubling. So a
 #: match is found to within a sixteenth of its length.
-CHECKPOINTS = (*range(1, 32), *(step << doubling for doubling in range(1, 20) for step in range(16, 32)))
+CHECKPOINTS: tuple[int, ...] = (
+    *range(1, 32),
+    *(step << doubling for doubling in range(1, 20) for step in range(16, 32)),
+)
 #: It keeps a prompt's last blocks too. A chat template may render the end of a prompt differently in the next turn.
 TAIL_BLOCKS = 16
 #: the namespace of prompts without any
@@ -38,14 +42,22 @@ class PrefixIndex:
         #: each with ``_used_tokens`` at its last use
         self.blocks: OrderedDict[int, float] = OrderedDict()
 
-    def remember(self, blocks: Sequence[int]) -> None:
-        """Add a prompt (`block_hashes`). Its head is evicted last, because the rest is useless without it."""
+    def remember(self, blocks: Sequence[int]) -> float:
+        """Add a prompt (`block_hashes`). Returns how many tokens it displaces.
+
+        Its head is evicted last, because the rest is useless without it.
+        """
         hits = self.matched(blocks)
-        # A hit displaces only the part of the cache that was used after it.
-        passed_share = hits and (self._used_tokens - self.blocks[blocks[hits - 1]]) / self.capacity_tokens
-        self._used_tokens += BLOCK * (len(blocks) - hits + hits * passed_share)
+        displaced_tokens: float = BLOCK * (len(blocks) - hits)
+        # A hit displaces only the part of the cache that was used after it, which is little for a system prompt.
+        ends = [*CHECKPOINTS[: bisect_left(CHECKPOINTS, hits)], hits] if hits else []
+        for start, end in pairwise([0, *ends]):
+            used_since = self._used_tokens - self.blocks.get(blocks[end - 1], self._used_tokens)
+            displaced_tokens += BLOCK * (end - start) * used_since / self.capacity_tokens
+        self._used_tokens += displaced_tokens
         lengths = CHECKPOINTS[: bisect_right(CHECKPOINTS, len(blocks))]
         self.add([*reversed(blocks[-TAIL_BLOCKS:]), *(blocks[length - 1] for length in reversed(lengths))])
+        return displaced_tokens
 
     def add(self, blocks: Iterable[int]) -> None:
         """Add single blocks, or mark them as used."""
@@ -60,13 +72,20 @@ class PrefixIndex:
         """The length of the longest known prefix of a prompt, in blocks."""
         if not blocks or blocks[0] not in self.blocks:
             return 0
-        known, total, index = 0, len(blocks), self.blocks
-        for length in CHECKPOINTS:
-            if length > total or blocks[length - 1] not in index:
-                break
-            known = length
+        index = self.blocks
+        # A prefix is evicted after all that follows it, so the known checkpoints come first.
+        low = 1
+        high = bisect_right(CHECKPOINTS, len(blocks))
+        probe = 1
+        while low < high:
+            if blocks[CHECKPOINTS[probe] - 1] in index:
+                low = probe + 1
+            else:
+                high = probe
+            probe = (low + high) // 2
+        known = CHECKPOINTS[low - 1]
         # An earlier prompt may have ended before the next checkpoint.
-        end = length - 1 if length <= total else total
+        end = CHECKPOINTS[low] - 1 if CHECKPOINTS[low] <= len(blocks) else len(blocks)
         while end > known and blocks[end - 1] not in index:
             end -= 1
         return end

@@ -27,9 +27,11 @@ from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST
 from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.core.placement import Cause, Demand, prefill_tokens
+from sglang_kevlar.core.placement import Cause, Demand, miss_factor, prefill_tokens
+from sglang_kevlar.core.prefill_time import tail_cost
 from sglang_kevlar.core.queue_report import Precedence
 from sglang_kevlar.core.queue_rules import NEVER_QUEUED
+from sglang_kevlar.core.traffic import Traffic
 
 #: How long a request waits before it moves to a group that can run it. A stream that certainly has no place waits this
 #: long at most. `_due_s` has the wait before further moves.
@@ -147,7 +149,7 @@ class Rebalancer:
 
     async def poll(self) -> None:
         """Move what should move now. Many requests move in portions, as they leave the hold queue."""
-        self._measure_prefills()
+        self._measure()
         self._count_foreign_requests()
         while self._any_waits():
             async with self._lock:
@@ -156,24 +158,24 @@ class Rebalancer:
             await asyncio.sleep(0)
         self._reserve_for_streams()
 
-    def _measure_prefills(self) -> None:
+    def _measure(self) -> None:
         now = clock.monotonic()
         if now >= self._next_measurement:
             self._next_measurement = now + MIN_WAIT_S
             for channel in self._groups.channels.values():
                 channel.lifecycle.prefill_time.on_load_reports(channel.rank_loads())
             self._groups.router.update_speeds()
+            self._groups.router.sample_requests()
 
     def _count_foreign_requests(self) -> None:
-        """Other frontends may fill a group that we share with them. An external worker's source counts by itself."""
+        """Count the requests of other frontends on shared groups. An external worker's source counts by itself."""
         for group, load in self._groups.router.groups.items():
             channel = self._groups.channels[group]
             may_be_shared = channel.remote or bool(self._dispatcher.journal.mark)
             if channel.reports_progress and may_be_shared:
                 load.recent_requests.append(load.requests)
                 total = sum(rank.running + rank.queued for rank in load.lifecycle.ranks.values())
-                is_full = 0 < load.places <= total
-                load.lifecycle.foreign_requests = max(0, total - max(load.recent_requests)) if is_full else 0
+                load.lifecycle.foreign_requests = max(0, total - max(load.recent_requests))
 
     def _any_waits(self) -> bool:
         if self._reservations.orders_priorities:
@@ -380,7 +382,7 @@ class Rebalancer:
         target = next((load for load in ranking if targets.would_start(load, request)), None)
         if target is None:
             return None
-        due_s = _due_s(queued, demand, target)
+        due_s = _due_s(queued, demand, target, self._groups.router.traffic)
         if queued.waited_s >= due_s:
             targets.add(target, request)
             return target
@@ -482,7 +484,7 @@ def _backoff(moves: int) -> float:
     return 2.0 ** min(moves, 16)
 
 
-def _due_s(queued: Queued, demand: Demand, target: GroupLoad) -> float:
+def _due_s(queued: Queued, demand: Demand, target: GroupLoad, traffic: Traffic) -> float:
     """How long a request waits before it moves to a group that can run it."""
     if queued.load is None:
         return 0.0
@@ -492,6 +494,8 @@ def _due_s(queued: Queued, demand: Demand, target: GroupLoad) -> float:
     prefill_s = _lost_prefill_s(request, demand, target)
     if request.delivered_tokens and queued.lacks_place:
         return MIN_WAIT_S if moves else min(prefill_s, MIN_WAIT_S)
+    if not request.delivered_tokens:
+        prefill_s *= miss_factor(traffic, target)
     # One move in vain may be due to an old report, so the next one comes sooner.
     has_moved_in_vain = moves > 0 and not queued.lacks_place
     backoff = _backoff(moves - 1) / 2 if has_moved_in_vain else 1
@@ -502,4 +506,5 @@ def _lost_prefill_s(request: InFlight, demand: Demand, target: GroupLoad) -> flo
     """How much longer the request's prefill takes on ``target``."""
     cached_blocks = target.lifecycle.prompts.matched(demand.blocks)
     cached_there = demand.context_tokens - prefill_tokens(demand, target, cached_blocks)
-    return max(0.0, request.cached_tokens_on_group - cached_there) * target.speed.prefill_token_s
+    lost_tokens = max(0.0, request.cached_tokens_on_group - cached_there)
+    return tail_cost(lost_tokens, request.cached_tokens_on_group) * target.speed.prefill_token_s

@@ -2,23 +2,37 @@
 
 from __future__ import annotations
 
+import hashlib
+import heapq
+import logging
+import math
 import statistics
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_load import GroupLoad, PdRole, Speed
+from sglang_kevlar.core.group_load import ASSUMED_CAPACITY_TOKENS, GroupLoad, PdRole, Speed
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.core.placement import Cause, Demand, Rules, is_fast, place, prefill_tokens
+from sglang_kevlar.core.placement import Cause, Choice, Demand, Rules, is_fast, place, prefill_tokens
+from sglang_kevlar.core.prefill_time import tail_cost
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.traffic import Traffic
 from sglang_kevlar.core.weights_name import WeightsName
+
+logger = logging.getLogger(__name__)
 
 #: the policies that follow routing keys
 KEYED_POLICIES = frozenset({"manual", "session_aware"})
-#: how many routing keys are remembered, and how many of `Rules.branches`
-MAX_ROUTING_KEYS, MAX_BRANCHES = 1 << 18, 1 << 14
+#: how many routing keys are remembered
+MAX_ROUTING_KEYS = 1 << 18
+#: The groups' turnovers decay in steps of this size, so that most requests touch only their own group.
+TURNOVER_STEP = 1 / 64
+#: Hardware that has had no request for this long is measured again, or one bad sample could keep it idle for ever.
+SPEED_LIFETIME_S = 300.0
+#: The log has the costs of the chosen group, and of so many of the next best.
+LOGGED_ALTERNATIVES = 3
 #: A request that may generate fewer tokens than this finishes on its prefill group.
 MIN_DECODE_TOKENS = 16
 
@@ -37,8 +51,10 @@ class RequestRouter:
         self._random = rng or Random()
         self._loads: dict[int, GroupLoad] = {}
         self._turn = -1
-        #: In both, the one used last comes last.
-        self._branches: OrderedDict[int, int] = OrderedDict()
+        self.traffic = Traffic()
+        #: `Traffic.turnovers` when the groups' turnovers last decayed
+        self._decayed_at = 0.0
+        #: The one used last comes last.
         self._keys: OrderedDict[str, int] = OrderedDict()
         #: by `GroupLifecycle.hardware`
         self.speeds: defaultdict[str, Speed] = defaultdict(Speed)
@@ -71,6 +87,8 @@ class RequestRouter:
         assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
         load = self._loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens, places, adapter_slots=adapter_slots)
         load.speed = self.speeds[lifecycle.hardware]
+        load.stored = lifecycle.known.stored
+        load.hash_seed = int.from_bytes(hashlib.sha256(lifecycle.known.key.encode()).digest()[:8])
         if capacity_tokens:
             load.lifecycle.prompts.capacity_tokens = load.stored.capacity_tokens = capacity_tokens
 
@@ -87,10 +105,12 @@ class RequestRouter:
         return {group: load for group, load in groups.items() if self.roles.get(group, role) == role} or groups
 
     def _rules(self) -> Rules:
-        return Rules(self._args, self.policy, self.roles, self._turn, self._branches, self._random, clock.monotonic())
+        return Rules(self._args, self.policy, self.roles, self._turn, self.traffic, self._random, clock.monotonic())
 
     def ranking(self, demand: Demand, groups: Iterable[GroupLoad]) -> Iterator[GroupLoad]:
-        return (choice.load for choice in place(demand, [*groups], self._rules()))
+        for choice in place(demand, [*groups], self._rules()):
+            _log(demand, choice)
+            yield choice.load
 
     def choose(self, demand: Demand, groups: Iterable[GroupLoad]) -> int | None:
         """The first of the `ranking`, for a request that does go there."""
@@ -98,10 +118,14 @@ class RequestRouter:
             return None
         if choice.takes_turn and demand.cause is Cause.ARRIVAL:
             self._turn = choice.load.lifecycle.group
-        if choice.branch is not None:
-            self._branches[choice.branch] = self._branches.pop(choice.branch, 0) + 1
-            if len(self._branches) > MAX_BRANCHES:
-                self._branches.popitem(last=False)
+        _log(demand, choice)
+        if (comparison := choice.comparison) is not None:
+            self.traffic.prompt_tokens.add(demand.context_tokens)
+            self.traffic.cached_tokens.add(comparison.cached_tokens)
+            if comparison.prefix is not None:
+                self.traffic.set_credit(comparison.prefix, comparison.credit_after(choice.load))
+        if self.traffic.foreign_share:
+            self.traffic.add_prompt(demand.blocks)
         return choice.load.lifecycle.group
 
     def for_unparsed(self, key: str | None) -> int | None:
@@ -128,12 +152,27 @@ class RequestRouter:
         tokens = prefill_tokens(demand, load, load.lifecycle.prompts.matched(demand.blocks))
         load.add(demand.tokens, demand.adapter)
         load.lifecycle.needs_speed_trial = False
+        load.speed.used_at = now = clock.monotonic()
         if load.lifecycle.known.worker_type != "decode":  # a decode worker gets the KV of prompts from prefill workers
-            load.prefills_end_at = max(load.prefills_end_at, clock.monotonic()) + tokens * load.speed.prefill_token_s
-            load.lifecycle.prompts.remember(demand.blocks)
+            prefill_s = tail_cost(tokens, demand.context_tokens) * load.speed.prefill_token_s
+            load.prefills_end_at = max(load.prefills_end_at, now) + prefill_s
+            self.traffic.ttft_s.add(load.prefills_end_at - now)
+            self.traffic.decode_s.add(self.traffic.output_tokens.value * load.speed.step_s)
+            self.remember(load, demand.blocks)
         if replicated_to in self._loads:
             self._loads[replicated_to].stored.remember(demand.blocks)
         return tokens
+
+    def remember(self, load: GroupLoad, blocks: Sequence[int]) -> None:
+        """Note that a group caches a prompt, and evicts others for it."""
+        replaced_share = load.lifecycle.prompts.remember(blocks) / (load.capacity_tokens or ASSUMED_CAPACITY_TOKENS)
+        load.turnover += replaced_share
+        self.traffic.turnovers += replaced_share / len(self._loads)
+        if self.traffic.turnovers - self._decayed_at >= TURNOVER_STEP:
+            decay = math.exp(self._decayed_at - self.traffic.turnovers)
+            self._decayed_at = self.traffic.turnovers
+            for each in self._loads.values():
+                each.turnover *= decay
 
     def finished(
         self,
@@ -153,7 +192,8 @@ class RequestRouter:
         load.ended_requests += has_ended
         load.tokens -= tokens
         load.adapters -= Counter([adapter])
-        load.prefills_end_at = load.prefills_end_at - unused_tokens * load.speed.prefill_token_s if load.requests else 0
+        unused_s = tail_cost(unused_tokens, tokens) * load.speed.prefill_token_s
+        load.prefills_end_at = load.prefills_end_at - unused_s if load.requests else 0
         assert load.requests >= 0 and load.tokens >= 0, f"load of group {group} below zero"
 
     def forget_prefixes(self, group: int) -> None:
@@ -161,15 +201,57 @@ class RequestRouter:
         self._loads[group].lifecycle.prompts.blocks.clear()
         self._loads[group].stored.blocks.clear()
 
+    def sample_requests(self) -> None:
+        """Call this at a fixed interval, for `Traffic.foreign_share`."""
+        own = sum(load.requests for load in self._loads.values())
+        foreign = sum(load.lifecycle.foreign_requests for load in self._loads.values())
+        if own or foreign:
+            self.traffic.own_requests.add(own)
+            self.traffic.foreign_requests.add(foreign)
+
     def update_speeds(self) -> None:
-        """Follow the prefill times of each kind of hardware. That of an external worker is known only after a poll."""
+        """Follow the speed of each kind of hardware. That of an external worker is known only after a poll.
+
+        Hardware without a measurement counts as the fastest, so that it gets the requests that measure it.
+        """
+        now = clock.monotonic()
         measured: defaultdict[str, list[float]] = defaultdict(list)
         for load in self._loads.values():
             load.speed = self.speeds[load.lifecycle.hardware]
+            if load.all_requests:
+                load.speed.used_at = now
             measured[load.lifecycle.hardware] += filter(None, [load.lifecycle.prefill_time.token_s])
         self.speeds = defaultdict(Speed, {hardware: self.speeds[hardware] for hardware in measured})
         for hardware, speed in self.speeds.items():
-            speed.prefill_token_s = statistics.median(measured[hardware] or [speed.prefill_token_s])
+            if speed.used_at is not None and now - speed.used_at > SPEED_LIFETIME_S:
+                speed.steps.clear()
+                measured[hardware].clear()
+        token_s = {hardware: statistics.median(samples) for hardware, samples in measured.items() if samples}
+        fastest_token_s = min(token_s.values(), default=None)
+        with_steps = [speed for speed in self.speeds.values() if speed.steps]
+        fastest = min(with_steps or self.speeds.values(), key=lambda speed: speed.step_s, default=Speed())
+        for hardware, speed in self.speeds.items():
+            speed.prefill_token_s = token_s.get(hardware) or fastest_token_s or speed.prefill_token_s
+            if not speed.steps:
+                speed.assume_steps_of(fastest)
+
+
+def _log(demand: Demand, choice: Choice) -> None:
+    comparison = choice.comparison
+    if comparison is None or not logger.isEnabledFor(logging.DEBUG):
+        return
+    totals_s = comparison.totals_s
+    others = (load for load in totals_s if load is not choice.load)
+    shown = [choice.load, *heapq.nsmallest(LOGGED_ALTERNATIVES, others, key=totals_s.__getitem__)]
+    costs = (f"group {load.lifecycle.group} costs {totals_s[load]:.3f} s ({comparison.costs[load]})" for load in shown)
+    logger.debug(
+        "Placement (%s) of %d tokens, %d of them cached with a credit of %.3f s: %s",
+        demand.cause.name.lower(),
+        demand.context_tokens,
+        comparison.cached_tokens,
+        comparison.credit_s,
+        "; ".join(costs),
+    )
 
 
 def role_for(entry: Entry) -> PdRole:

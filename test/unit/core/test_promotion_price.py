@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from kevlar_testing.fakes.actor_world import World, play
-from sglang_kevlar.core.group_messages import PROMOTION_SHARE
+from sglang_kevlar.core.group_messages import INHERITS_STORE, KV_REUSE_TOKENS, PROMOTION_SHARE
 from sglang_kevlar.core.placement import Cause, Demand, prefill_tokens
 from sglang_kevlar.kv.replication.payoff import Speeds
 
@@ -20,5 +22,25 @@ def test_stored_tokens_cost_the_measured_share_of_a_prefill(speeds: Speeds, toke
         await world.ready(0, **{PROMOTION_SHARE: speeds.promotion_share})
         load = world.actor.groups.router.load_of(0)
         assert prefill_tokens(Demand(Cause.FAILOVER, 1000, kv_holder=0), load, 0) == pytest.approx(tokens)
+
+    play(script)
+
+
+@pytest.mark.parametrize("inherits", [True, False])
+def test_a_restarted_group_is_credited_with_its_store_only_if_it_has_kept_it(inherits: bool) -> None:
+    async def script(world: World) -> None:
+        groups = world.actor.groups
+        demand = Demand(Cause.ARRIVAL, 640, blocks=range(10))
+        await world.ready(0, 1)
+        groups.router.started(1, demand, replicated_to=0)
+        world.lose(0)
+        await asyncio.sleep(1)
+        await world.ready(0, epoch=2, **{INHERITS_STORE: inherits, KV_REUSE_TOKENS: {"kv-replication": 20_000}})
+        load = groups.router.load_of(0)
+        assert load.stored.capacity_tokens == 20_000
+        assert prefill_tokens(demand, load, 0) == (320 if inherits else 640)
+        for weights in ("first", "second"):
+            groups.set_weights([groups.channels[0]], weights)
+        assert prefill_tokens(demand, load, 0) == 640
 
     play(script)

@@ -15,7 +15,7 @@ from kevlar_testing.fakes.frontend_fakes import AbortReq, tokenized
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failover import POLL_INTERVAL_S
 from sglang_kevlar.core.placement import Cause
-from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
+from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S, tail_cost
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.rebalance import EXAMINED_REQUESTS, MAX_TRIES, MIN_WAIT_S, SHORT_QUEUES_S, STUCK_WAIT_S
@@ -387,8 +387,10 @@ def test_a_request_waits_for_its_cached_prefix_as_long_as_a_prefill_would_take(m
             )
             w.actor.groups.channels[0].rank_loads = lambda load=load: [load]
             await asyncio.sleep(1)
+        tokens_per_s = measured_tokens_per_s or DEFAULT_TOKENS_PER_S
+        prompt = next(tokens for tokens in range(0, 10**6, 1000) if tail_cost(tokens, tokens) >= 5 * tokens_per_s)
         for rid in "ab":
-            w.submit(rid, prompt=5 * (measured_tokens_per_s or DEFAULT_TOKENS_PER_S))
+            w.submit(rid, prompt=prompt)
         await start(w, "a")
         await report(w, 0, "b")
         await w.ready(1, capacity=10**6, places=1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from array import array
 from collections import Counter
 from collections.abc import Sequence
@@ -12,10 +13,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kevlar_testing.fakes.lifecycles import lifecycle
+from kevlar_testing.fakes.lifecycles import begin, lifecycle
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core import clock, prefix_index, routing
-from sglang_kevlar.core.placement import BALANCE_ABS_THRESHOLD, BRANCHES_PER_COPY, Cause, Demand
+from sglang_kevlar.core import clock, prefix_index, routing, traffic
+from sglang_kevlar.core.group_lifecycle import KnownGroup
+from sglang_kevlar.core.placement import BALANCE_ABS_THRESHOLD, Cause, Demand
 from sglang_kevlar.core.prefix_index import BLOCK, block_hashes
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.step_times import Sample
@@ -99,7 +101,7 @@ def test_a_request_avoids_the_prefill_ahead_until_that_is_done_or_withdrawn(monk
     r.finished(0, 1, 30_000, unused_tokens=30_000)
     assert choose(r, [], 100) == 0
     r.started(0, demand([], 30_000))
-    monkeypatch.setattr(clock, "monotonic", lambda: 1003.0)
+    monkeypatch.setattr(clock, "monotonic", lambda: 1004.5)
     assert choose(r, [], 100) == 0
 
 
@@ -123,7 +125,7 @@ def test_request_goes_to_the_group_with_its_cached_prefix():
     r = router()
     start(r, 1, 10, prompt(3))
     assert choose(r, prompt(3)) == choose(r, prompt(4)) == choose(r, prompt(2)) == 1
-    assert choose(r, prompt(9)) == 0, "the rest of its prefill would hold up a stream"
+    assert choose(r, prompt(90)) == 0, "the rest of its prefill would hold up a stream"
     assert choose(r, prompt(3, seed=1)) == 0
     assert choose(r, block_hashes(tokens(1)[:-1])) == 0  # less than a block is not remembered
 
@@ -139,14 +141,121 @@ def test_twelve_chats_with_one_short_system_prompt_run_as_six_and_six():
 
 @pytest.mark.parametrize("system_blocks", [0, 1, 200])
 def test_sessions_that_never_overlap_use_all_caches_and_stay_with_theirs(system_blocks):
-    r = router(4)
+    """Together they are more than twice as large as one cache."""
+    r = router(4, capacity=200_000)
 
     def turn(session: int, number: int) -> int:
-        return serve(r, [*range(system_blocks), *range(1000 * (session + 1), 1000 * (session + 1) + 4 * number)])
+        return serve(r, [*range(system_blocks), *range(1000 * (session + 1), 1000 * (session + 1) + 100 + 4 * number)])
 
-    first = [turn(session, 1) for session in range(16 * BRANCHES_PER_COPY)]
+    first = [turn(session, 1) for session in range(64)]
     assert all(first.count(group) >= len(first) / 8 for group in range(4))
     assert [turn(session, 2) for session in range(len(first))] == first
+
+
+def test_a_prefix_is_copied_only_once_its_requests_have_paid_for_the_copy():
+    r = router(capacity=10**7)
+    for question in range(30):
+        assert serve(r, [*range(500), -question - 1]) == 0, "requests that never overlap need no copy"
+    for _ in range(3):
+        start(r, 0, 500 * BLOCK, range(500))
+    groups = [serve(r, [*range(500), 1000 + question]) for question in range(30)]
+    assert groups[:3] == [0, 0, 0] and groups[-10:] == [1] * 10
+
+
+def test_a_new_group_gets_its_share_although_it_lacks_the_system_prompt():
+    r = router(3, capacity=10**6)
+    running = []
+    for number in range(400):
+        if number == 200:
+            r.add(lifecycle(3, 1, "serving"), 10**6)
+        blocks = [*range(200), *range(1000 * (number + 1), 1000 * (number + 1) + 20)]
+        running.append(choose(r, blocks))
+        start(r, running[-1], 220 * BLOCK, blocks)
+        if number >= 12:
+            r.finished(running[-13], 1, 220 * BLOCK)
+    assert 40 <= running[200:].count(3) <= 70
+
+
+def test_routers_with_other_ids_for_their_workers_agree_on_each_conversation_and_use_all_workers():
+    routers = []
+    for urls in ("abcd", "dbac"):
+        r = router(0)
+        for group, url in enumerate(urls):
+            worker = type("Worker", (KnownGroup,), {"key": f"http://{url}"})(group, "active", KevlarArgs())
+            r.add(begin(worker, 1, "serving"), 10**7)
+            r.remember(r.load_of(group), prompt(40))
+        r.traffic.foreign_requests.add(2)
+        routers.append((urls, r))
+    homes = []
+    for number in range(1, 201):
+        turns = [block_hashes(tokens(40) + tokens(length, seed=10 * number)) for length in (20, 30)]
+        first, second = (urls[serve(r, turn)] for (urls, r), turn in zip(routers, turns, strict=True))
+        assert first == second
+        homes.append(first)
+    assert min(map(homes.count, "abcd")) >= 35
+
+
+def test_a_few_foreign_requests_in_outdated_reports_do_not_count_as_another_router():
+    r = router()
+    for _ in range(20):
+        start(r, 0, 1, [])
+    for foreign, expected in ((1, 0), (20, 0.5), (2000, traffic.MAX_FOREIGN_SHARE)):
+        r.groups[1].lifecycle.foreign_requests = foreign
+        for _ in range(2000):
+            r.sample_requests()
+        assert r.traffic.foreign_share == pytest.approx(expected, abs=0.01)
+
+
+def test_the_tables_of_prefixes_forget_the_least_recently_used(monkeypatch):
+    monkeypatch.setattr(traffic, "MAX_PREFIXES", 4)
+    learnt = traffic.Traffic()
+    for prefix in range(40):
+        learnt.set_credit(prefix, 1.0)
+        for continuation in range(3):
+            learnt.add_prompt([prefix, 100 + continuation])
+    assert [prefix for prefix in range(40) if learnt.credit_s(prefix)] == [36, 37, 38, 39]
+    assert [prefix for prefix in range(40) if learnt.first_own_block([prefix, 200], 1)] == [36, 37, 38, 39]
+
+
+def test_slow_steps_count_from_their_first_sample_until_the_idle_hardware_is_measured_again(monkeypatch):
+    r = router()
+
+    def measure(group: int, step_s: float) -> None:
+        r.groups[group].speed.steps.append(Sample(step_s, 1, 100, 100, 0))
+        r.groups[group].speed.fit_steps()
+        r.update_speeds()
+
+    r.groups[0].lifecycle.hardware = "H100"
+    r.groups[1].lifecycle.hardware = "L40S"
+    r.update_speeds()
+    start(r, 0, 1000, [])
+    measure(0, 0.007)
+    assert serve(r, []) == 1, "hardware without a sample counts as the fastest"
+    measure(1, 0.015)
+    assert choose(r, []) == 0
+    monkeypatch.setattr(clock, "monotonic", lambda: 1001 + routing.SPEED_LIFETIME_S)
+    r.update_speeds()
+    assert choose(r, []) == 1
+
+
+def test_short_outputs_make_a_large_batch_matter_less_than_a_prefill_ahead():
+    r = router()
+    start(r, 0, 50_000, [])
+    r.started(1, demand([], 500))
+    assert choose(r, []) == 1
+    for _ in range(100):
+        r.traffic.output_tokens.add(5)
+    assert choose(r, []) == 0
+
+
+def test_the_debug_log_has_the_terms_of_the_best_groups(caplog):
+    r = router(8)
+    start(r, 5, 10, prompt(30))
+    with caplog.at_level(logging.DEBUG, routing.__name__):
+        choose(r, prompt(31))
+    chosen, *others = caplog.messages[0].split("; ")
+    assert "1984 tokens, 1920 of them cached" in chosen and "group 5 costs" in chosen and "miss_s=0.000" in chosen
+    assert len(others) == routing.LOGGED_ALTERNATIVES and all("miss_s=0.000" not in other for other in others)
 
 
 def test_a_long_session_stays_although_each_turn_renders_the_end_of_the_last_one_anew():
@@ -488,5 +597,5 @@ def test_load_from_other_clients_counts_in_routing():
     assert choose(r, [], 1000) == 0
     start(r, 1, 10, prompt(30))
     assert choose(r, prompt(30)) == 1
-    r.groups[1].lifecycle.foreign_requests = 40
+    r.groups[1].lifecycle.foreign_requests = 60
     assert choose(r, prompt(30)) == 0
