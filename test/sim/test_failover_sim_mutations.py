@@ -143,7 +143,7 @@ def test_new_requests_that_overtake_a_mass_migration_are_noticed(monkeypatch):
 
 def test_a_placement_that_is_final_is_noticed(monkeypatch):
     monkeypatch.setattr(Rebalancer, "_any_waits", lambda self: False)
-    assert_bug_is_detected(partial(simulate, is_full=True), "queued beside a free place", first=16)
+    assert_bug_is_detected(partial(simulate, is_full=True), "queued beside a free place", first=29)
 
 
 def test_a_move_that_leaks_its_load_is_noticed(monkeypatch):

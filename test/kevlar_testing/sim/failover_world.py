@@ -53,8 +53,10 @@ from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
 
 STEPS = 500
-#: virtual seconds within which all requests must end once faults stop
+#: virtual seconds within which all requests must end once faults stop, beside the trials of suspects
 QUIET = 60.0
+#: for each held request, because suspects are tried one at a time
+TRIAL_S = 1.0
 #: virtual seconds within which a request migrates while a group serves and all groups respond
 TIMEOUT_S = 5.0
 
@@ -564,7 +566,7 @@ class Sim(ResponseSink):
         for group in self.groups:
             self.drain(group, False)
         self.failover.route()
-        end = self.loop.now + QUIET
+        end = self.loop.now + QUIET + TRIAL_S * len(self.failover.dispatcher.waiting)
         actor = self.failover
         while self.loop.now < end and (
             actor.dispatcher.in_flight
