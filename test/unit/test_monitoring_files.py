@@ -26,6 +26,12 @@ def test_every_alert_has_a_unique_name_a_severity_and_a_description() -> None:
         assert rule["annotations"]["summary"] and rule["annotations"]["description"]
 
 
+def test_the_manual_lists_every_alert_with_its_severity() -> None:
+    page = (monitoring.DIRECTORY.parents[1] / "docs/guides/monitoring.md").read_text()
+    listed = dict(re.findall(r"^\| `(Kevlar\w+)` \| (\w+) \|", page, re.MULTILINE))
+    assert listed == {rule["alert"]: rule["labels"]["severity"] for rule in monitoring.alerts()}
+
+
 def test_dashboard_ranges_cover_the_scrape_interval() -> None:
     """Grafana's `$__interval` can be shorter than the scrape interval, and then no increase is visible."""
     board = monitoring.dashboard()
