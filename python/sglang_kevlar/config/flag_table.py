@@ -216,8 +216,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "How long a request waits while no worker group is available. It then gets 503 with Retry-After, or an "
             "error event if its stream has started.",
             _non_negative_seconds,
-            default_text="2.5 times a worker group's measured start, up to --start-timeout (1800); at least 60, or "
-            "600 with a single group and no --listen",
+            default_text="2.5 times a worker group's measured start, up to --start-timeout (1800), and at least 60, "
+            "or 600 with a single group and no --listen",
             relay_mode=True,
         ),
     ] = 60.0
