@@ -477,10 +477,13 @@ class KevlarScheduler(_Base):
         if kind is ErrorKind.MEMORY:  # its traceback says nothing, but a request may reproduce it
             crash, _ = self._find_poison(error, loop)
             return crash
-        if (feature := feature_of(error)) is None:
-            crash, feature = self._find_poison(error, loop)
-        self._blame(feature, error, is_serving=True)
-        return crash if feature is None else crash._replace(verdict=Verdict.FEATURE)
+        if (feature := feature_of(error)) is not None:
+            self._blame(feature, error, is_serving=True)
+            return crash._replace(verdict=Verdict.FEATURE)
+        # A probe is a request like any other, so it leaves no more damage than a client's does.
+        crash, audit = self._find_poison(error, loop)
+        self._blame(audit, error, is_serving=True)
+        return crash
 
     def _find_poison(self, error: Exception, loop: Callable[[], None]) -> tuple[Crash, str | None]:
         """Report the request that has caused ``error``. Also returns a feature if that may be an audit's probe.
