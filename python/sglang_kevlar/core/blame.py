@@ -282,9 +282,8 @@ class Judge:
                 convictions.append(conviction)
         return convictions
 
-    def is_running_suspect(self, request: InFlight) -> bool:
-        """Whether another crash of the request's group would lengthen its streak."""
-        return request.entry.attempt is not None and bool(self._streak(request))
+    def has_streak(self, request: InFlight) -> bool:
+        return bool(self._streak(request))
 
     def longest_run_s(self, request: InFlight) -> float:
         """For how long a request that needs a trial ran before a failure, after it had resumed."""
@@ -293,7 +292,7 @@ class Judge:
     def may_be_relieved(self, request: InFlight) -> bool:
         """Whether a request may leave a stalled group. A suspect stays: it would stall the next group too."""
         is_in_prefill = request.entry.started and not request.entry.had_token
-        is_suspect = bool(self._streak(request)) or self.standing(request) is not Standing.FREE
+        is_suspect = self.has_streak(request) or self.standing(request) is not Standing.FREE
         return not is_in_prefill and not is_suspect
 
     def is_unexplained(self, incidents: Sequence[Incident], requests: Iterable[InFlight]) -> bool:

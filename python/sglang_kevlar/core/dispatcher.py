@@ -280,6 +280,11 @@ class Dispatcher(Generic[RequestT]):
         silent = (each for each in requests if each.entry.attempt is not None and not each.entry.had_token)
         return all(self.judge.standing(request) is not Standing.FREE for request in silent)
 
+    def may_run_suspect(self) -> bool:
+        """Whether a migrated request with a streak runs, or may be sent to a group at any moment."""
+        suspects = filter(self.judge.has_streak, (self.in_flight[rid] for rid in self.redirected))
+        return any(each.entry.attempt is not None or self.eligibility.candidates(each) for each in suspects)
+
     # ---- waiting requests ----------------------------------------------------------------------------------------
 
     def switch_weights(self, weights: WeightsName) -> None:

@@ -88,8 +88,7 @@ class SglangProbes(RequestHooks):
             return "generation is paused, or an admin call is in progress"
         if not self._dispatcher.all_have_resumed():
             return "migrated requests are resuming"
-        migrated = (self._dispatcher.in_flight[rid] for rid in self._dispatcher.redirected)
-        if any(map(self._dispatcher.judge.is_running_suspect, migrated)):
+        if self._dispatcher.may_run_suspect():
             return "requests are suspected of a crash"  # beside a probe, another crash would prove nothing
         return None
 

@@ -55,6 +55,26 @@ def test_crashes_during_probes_get_no_request_refused_and_the_next_crash_does(to
     play(script)
 
 
+def test_no_probe_starts_while_a_suspect_waits_for_its_trial_and_a_group_serves() -> None:
+    async def script(w: World) -> None:
+        probes = SglangProbes(w.actor, SimpleNamespace(is_idle=lambda: True), release_discards_weights=False)
+        await w.ready(0)
+        w.submit()
+        await advance(w, 1, "a")
+        await crash(w)
+        await w.ready(1)
+        w.submit("stream", prompt=2)
+        await asyncio.sleep(0.01)
+        await advance(w, 1, "a", "stream")
+        await crash(w, restarts=False)
+        assert w.actor.wait_reasons() == {"last_replica": 1}
+        assert probes.obstacle() == "requests are suspected of a crash"
+        await crash(w, "stream", restarts=False)
+        assert probes.obstacle() is None
+
+    play(script)
+
+
 @pytest.mark.parametrize(("tokens", "refusal", "crashes"), [(CLEAN_TOKENS, "poison", 3), (33, "redirect_limit", 9)])
 def test_suspicion_ends_after_32_clean_tokens(tokens: int, refusal: str, crashes: int) -> None:
     async def script(w: World) -> None:
