@@ -238,10 +238,12 @@ def test_a_doubt_of_a_rank_means_new_processes(serve, faults, models) -> None:
     assert last_recovery(server) == ("new_processes", "failure_type")
     faults.plant(IN_RESULT, damage="sticky error")
     through(server, expected, "new_processes", "device")
-    faults.plant(IN_RESULT, damage="busy device")
+    faults.plant(IN_RESULT, damage="busy device after the search")
     through(server, expected, "new_processes", "device")
     server.kill(0)
     server.wait_ready()
+    faults.plant(IN_RESULT, damage="busy device")
+    through(server, expected, "new_processes", "failure_type")  # the search for a poison request hangs
     httpx.post(f"{server.url}/kevlar/features/reset/disable").raise_for_status()
     faults.plant(IN_RESULT)
     through(server, expected, "new_processes", "feature")

@@ -41,7 +41,7 @@ class RaisedFaults:
             (folder / "no probation").touch()
 
     def plant(self, *at: str, tokens: int = 20, error: str = "planted", damage: str = "", always: bool = False) -> None:
-        """``at``: the end of a function's name, for all ranks or for each; "" spares a rank. ``damage``: see `_harm`.
+        """``at``: the end of a function's name, for all ranks or for each; "" spares a rank. ``damage``: see `harm`.
         ``always``: the fault strikes each time, and not only once.
         """
         self._count += 1
@@ -100,7 +100,7 @@ class _Rank:
             return
         if not fault["at"]:
             struck.write_text(epoch)
-            self._harm(scheduler, fault["damage"])
+            self.harm(scheduler, fault["damage"])
             return
         at = fault["at"][rank % len(fault["at"])]
 
@@ -110,7 +110,7 @@ class _Rank:
                 self._record(name, frame, rank)
             elif at and name.endswith(at):
                 struck.write_text(epoch)
-                self._harm(scheduler, fault["damage"])
+                self.harm(scheduler, fault["damage"])
                 raise _error(fault["error"])
 
         sys.settrace(on_call)
@@ -134,7 +134,7 @@ class _Rank:
             with (self._folder / f"called {rank}").open("a") as file:
                 print(name, file=file)
 
-    def _harm(self, scheduler: Any, damage: str) -> None:
+    def harm(self, scheduler: Any, damage: str) -> None:
         import torch
 
         self.damage = damage or self.damage
@@ -211,9 +211,12 @@ def install() -> None:
             file.write(".")
         return load_model(runner, *args, **kwargs)
 
-    def disarm_and_examine(*args: Any) -> Any:
+    def disarm_and_examine(scheduler: Any, *args: Any) -> Any:
         sys.settrace(None)
-        return examine(*args)
+        crash = examine(scheduler, *args)
+        if rank.damage == "busy device after the search":
+            rank.harm(scheduler, "busy device")
+        return crash
 
     def flush_and_heal(scheduler: Any, empty_cache: bool = True, *, pp_all_idle: bool = False) -> Any:
         rank.damage = "" if rank.damage == "rows" else rank.damage  # as a flush frees leaked rows
