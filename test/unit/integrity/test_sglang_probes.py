@@ -34,7 +34,7 @@ class World:
         lifecycle = SimpleNamespace(features_off=frozenset())
         self.channel = SimpleNamespace(group=0, epoch=1, closed=False, lifecycle=lifecycle)
         self.judge = Judge(KevlarArgs(), Journal(KevlarArgs(), "f"))
-        dispatcher = SimpleNamespace(all_have_resumed=lambda: True, judge=self.judge, redirected=())
+        dispatcher = SimpleNamespace(all_have_resumed=lambda: True, may_run_suspect=lambda: False, judge=self.judge)
         groups = SimpleNamespace(send=lambda _, message: self.sent.append(message))
         self.control = SimpleNamespace(is_idle=lambda: True, paused=False)
         self.probes = SglangProbes(
