@@ -219,3 +219,12 @@ def test_a_balancer_that_cannot_start_reports_why(servers: Servers) -> None:
     with pytest.raises(RuntimeError, match="70000"):
         Balancer({"a": ("127.0.0.1", 70000)}).__enter__()
     assert socket.create_connection(servers.addresses["a"], timeout=20).close() is None
+
+
+@pytest.mark.slow
+def test_a_balancer_reports_states_as_soon_as_it_has_started(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Without a pause between polls, the first connection arrives between two of HAProxy's binds in many starts.
+    monkeypatch.setattr(balancer_module, "POLL_INTERVAL_S", 0)
+    for _ in range(100):
+        with Balancer(servers.addresses) as balancer:
+            assert balancer.states().keys() == {"a", "b"}

@@ -22,10 +22,12 @@ from pathlib import Path
 from typing import IO
 
 from kevlar_testing.paths import REPOSITORY
+from kevlar_testing.ports import free_port
 
 Start = Callable[..., subprocess.Popen]
 #: Timeout in seconds for a start, an exit or a state change.
 _TIMEOUT_S = 20.0
+POLL_INTERVAL_S = 0.02
 
 _DOCUMENTED = REPOSITORY / "docker/balancers"
 _FILES = {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}
@@ -75,12 +77,6 @@ def unavailable(kind: str = "haproxy") -> str | None:
     return None if shutil.which(kind) else f"no {kind} (Debian: apt-get install {kind})"
 
 
-def _free_port(address: str) -> int:
-    with socket.socket() as probe:
-        probe.bind((address, 0))
-        return probe.getsockname()[1]
-
-
 class Balancer:
     """Context manager. To run it on a simulated host, pass ``Host.popen`` and ``Host.network``.
 
@@ -110,8 +106,7 @@ class Balancer:
         with contextlib.ExitStack() as stack:
             self._directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-balancer-")))
             self._log: IO[bytes] = stack.enter_context((self._directory / "log").open("wb"))
-            with self._network():
-                self.port = _free_port(self._address)
+            self.port = free_port()
             self.url = f"http://{self._address}:{self.port}"
             self._process = self._start(self._command(), stdout=self._log, stderr=subprocess.STDOUT)
             stack.callback(self._end)
@@ -134,7 +129,7 @@ class Balancer:
         deadline = time.monotonic() + _TIMEOUT_S
         while (states := self.states()) != dict(wanted):
             assert time.monotonic() < deadline, f"{states}, not {wanted}, for {_TIMEOUT_S:g} s"
-            time.sleep(0.02)
+            time.sleep(POLL_INTERVAL_S)
 
     def set_state(self, name: str, state: str) -> None:
         """With ``drain``, HAProxy sends this server no new requests, until ``ready``."""
@@ -165,10 +160,12 @@ class Balancer:
         while True:
             with contextlib.suppress(OSError), self._network():
                 socket.create_connection((self._address, self.port), timeout=1).close()
+                if self._kind == "haproxy":
+                    self.states()  # HAProxy opens its stats socket after its port
                 return
             if self._process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"{self._kind} does not start: {(self._directory / 'log').read_text()[-1000:]}")
-            time.sleep(0.02)
+            time.sleep(POLL_INTERVAL_S)
 
     def _end(self) -> None:
         self._process.send_signal(signal.SIGKILL)
