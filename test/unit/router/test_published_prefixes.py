@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import itertools
-import socket
 from contextlib import contextmanager
 
 import msgspec
@@ -19,6 +18,7 @@ from sglang.srt.disaggregation.kv_events import (
 )
 
 from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play
+from kevlar_testing.ports import free_port
 from sglang_kevlar.core.prefix_index import BLOCK, PrefixIndex, block_hashes
 from sglang_kevlar.router.workers import published_prefixes
 from sglang_kevlar.router.workers.kv_events import publishers_of
@@ -101,9 +101,7 @@ def test_router_subscribes_only_to_publishers_on_the_workers_host() -> None:
 
 @contextmanager
 def publishing():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     publisher = ZmqEventPublisher(0, f"tcp://*:{port}")
     try:
         yield publisher, port

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import resource
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -20,6 +19,7 @@ from kevlar_testing.fakes import child_behaviors
 from kevlar_testing.fakes.launched_server import Server, plan_json
 from kevlar_testing.fakes.supervised_group import first_free_file
 from kevlar_testing.paths import UNIT_PROGRAMS
+from kevlar_testing.ports import free_port
 from kevlar_testing.processes import alive, command_line
 from kevlar_testing.small_disk import with_small_disk
 from kevlar_testing.waiting import eventually
@@ -207,9 +207,7 @@ def test_refused_launch_starts_nothing(server: Server, status: int) -> None:
 
 
 def test_the_port_is_reserved_until_shutdown_begins(server: Server, other: Server) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     for each in (server, other):
         each.behave("prepare", child_behaviors.write_plan, plan_json(1, "127.0.0.1", port))
     server.behave("frontend", child_behaviors.serve_and_ignore_sigterm)
