@@ -55,22 +55,51 @@ def test_crashes_during_probes_get_no_request_refused_and_the_next_crash_does(to
     play(script)
 
 
+async def suspect_waits_for_a_restart(w: World) -> SglangProbes:
+    """Request "a" waits for group 0 to return, and "stream" runs on group 1. Returns the probes, which wait too."""
+    probes = SglangProbes(w.actor, SimpleNamespace(is_idle=lambda: True), release_discards_weights=False)
+    await w.ready(0)
+    w.submit()
+    await advance(w, 1, "a")
+    await crash(w)
+    await w.ready(1)
+    w.submit("stream", prompt=2)
+    await asyncio.sleep(0.01)
+    await advance(w, 1, "a", "stream")
+    await crash(w, restarts=False)
+    assert w.actor.wait_reasons() == {"last_replica": 1}
+    assert probes.obstacle() == "requests are suspected of a crash"
+    return probes
+
+
 def test_no_probe_starts_while_a_suspect_waits_for_its_trial_and_a_group_serves() -> None:
     async def script(w: World) -> None:
-        probes = SglangProbes(w.actor, SimpleNamespace(is_idle=lambda: True), release_discards_weights=False)
-        await w.ready(0)
-        w.submit()
-        await advance(w, 1, "a")
-        await crash(w)
-        await w.ready(1)
-        w.submit("stream", prompt=2)
-        await asyncio.sleep(0.01)
-        await advance(w, 1, "a", "stream")
-        await crash(w, restarts=False)
-        assert w.actor.wait_reasons() == {"last_replica": 1}
-        assert probes.obstacle() == "requests are suspected of a crash"
+        probes = await suspect_waits_for_a_restart(w)
         await crash(w, "stream", restarts=False)
         assert probes.obstacle() is None
+
+    play(script)
+
+
+def test_a_restart_that_never_ends_pauses_audits_only_for_the_hold_timeout_and_one_trial() -> None:
+    async def script(w: World) -> None:
+        probes = await suspect_waits_for_a_restart(w)
+        await asyncio.sleep(ARGS.hold_timeout - 1)
+        assert running(w) == ["stream"] and probes.obstacle() is not None
+        await asyncio.sleep(2)
+        await advance(w, CLEAN_TOKENS + 1, "a")
+        assert probes.obstacle() is None and not w.aborted
+
+    play(script)
+
+
+def test_a_suspect_does_not_wait_for_a_drained_group_whose_repair_waits_for_a_probe() -> None:
+    async def script(w: World) -> None:
+        probes = await suspect_waits_for_a_restart(w)
+        w.known[0].drains = {"audit": 0.0}
+        await asyncio.sleep(1)
+        await advance(w, CLEAN_TOKENS + 1, "a")
+        assert probes.obstacle() is None and not w.aborted
 
     play(script)
 
