@@ -539,6 +539,20 @@ def test_group_fetches_its_flags_from_a_frontend(play, monkeypatch) -> None:
     play(script)
 
 
+def test_in_a_rollout_of_sglang_each_group_takes_the_flags_of_a_frontend_with_its_release(play, monkeypatch) -> None:
+    async def script(w: World) -> None:
+        upgraded = Frontend(f"127.0.0.1:{free_port()}", "C", upstream="9")
+        upgraded.sessions.start()
+        frontends = [w.addresses[0], upgraded.plan.kevlar.listen]
+        for release in (SAME.upstream, "9"):
+            monkeypatch.setattr("sglang_kevlar.cluster.join.version", lambda _, release=release: release)
+            for order in (frontends, frontends[::-1]):
+                assert (await asyncio.to_thread(ask, order, None)).kevlar["sglang"] == release
+        upgraded.sessions.close()
+
+    play(script)
+
+
 def test_a_rank_queries_the_sources_of_its_weights(play) -> None:
     def ask_weights(address: str) -> Any:
         message = AskWeightsMessage(session=query.session(), rank=1)
