@@ -79,7 +79,8 @@ class Standing(Enum):
     NEEDS_TRIAL = auto()
     #: The same, and no other request runs on its group.
     NEEDS_ISOLATION = auto()
-    #: It does not run. It is to blame, unless another group turns out to have failed at the same time.
+    #: It does not run. It is to blame, unless another group turns out to have failed at the same time. Or it waits for
+    #: the verdict on such a request.
     ACCUSED = auto()
 
     @property
@@ -120,11 +121,11 @@ class Judge:
         #: the strikes of suspects whose clients have left, or were told to retry
         self._left_strikes: DigestCache[list[Strike]] = DigestCache(served_s)
         self._incidents: OrderedDict[EpochId, Incident] = OrderedDict()
-        #: the requests with `Standing.ACCUSED`, each with the incident that will convict it
+        #: the accused requests, each with the incident that will convict it
         self._accused: dict[InFlight, Incident] = {}
-        #: Requests that have arrived while an equal one was accused, each with that one. They wait for its verdict:
-        #: if they crashed another group meanwhile, that would look like an outage.
-        self._retries_of_accused: dict[InFlight, InFlight] = {}
+        #: The requests that wait for the verdict on an accused one, each with that one. Its retries wait, because a
+        #: crash of another group would look like an outage. Its bystanders wait if they need their failovers back.
+        self._awaiting_verdict: dict[InFlight, InFlight] = {}
         #: the incidents of the requests that have failed their trials since a request last succeeded
         self._convictions_in_a_row: list[list[Incident]] = []
         #: one entry for each audit's probe that has been sent and has not ended
@@ -171,7 +172,7 @@ class Judge:
         has_failed_in_isolation = prime_suspect is isolated and not has_untried_chunks
         has_no_failover_left = prime_suspect is on_trial and self._journal.attempts_left(prime_suspect.entry) <= 0
         if has_no_other_cause or has_failed_in_isolation or has_no_failover_left:
-            self._accused[prime_suspect] = incident
+            self._accuse(prime_suspect, incident, requests)
 
     def on_relief(self, group: int, epoch: int, requests: Iterable[InFlight], now: float) -> None:
         """These requests are about to leave a stalled group. One of them may take the stall along."""
@@ -231,7 +232,7 @@ class Judge:
             self._inherit(request, strikes)
         for accused in self._accused:
             if accused.entry.prompt_tokens == request.entry.prompt_tokens and accused.digest() == request.digest():
-                self._retries_of_accused[request] = accused
+                self._awaiting_verdict[request] = accused
 
     # ---- verdicts ------------------------------------------------------------------------------------------------
 
@@ -243,7 +244,7 @@ class Judge:
         return self._incidents[group, epoch]
 
     def standing(self, request: InFlight) -> Standing:
-        if request in self._accused or request in self._retries_of_accused:
+        if request in self._accused or request in self._awaiting_verdict:
             return Standing.ACCUSED
         if not request.entry.strikes:
             return Standing.FREE
@@ -276,8 +277,8 @@ class Judge:
             if not is_cleared and may_be_outage(now - incident.lost_at):
                 continue
             del self._accused[request]
-            retries = self._retries_of_accused.items()
-            self._retries_of_accused = {retry: accused for retry, accused in retries if accused is not request}
+            awaiting = self._awaiting_verdict.items()
+            self._awaiting_verdict = {other: accused for other, accused in awaiting if accused is not request}
             if not is_cleared and (conviction := self._convict_accused(request)) is not None:
                 convictions.append(conviction)
         return convictions
@@ -430,6 +431,12 @@ class Judge:
         # All requests that had just arrived share the suspicion of an intake crash, so that is too weak to count.
         strikes = [strike for strike in self._streak(request, 0) if strike.stage is not Stage.INTAKE]
         return request if len(strikes) >= self._poison_deaths else None
+
+    def _accuse(self, request: InFlight, incident: Incident, on_group: Sequence[InFlight]) -> None:
+        self._accused[request] = incident
+        for other in on_group:
+            if other is not request and self._journal.attempts_left(other.entry) <= 0:
+                self._awaiting_verdict[other] = request
 
     def _convict_accused(self, request: InFlight) -> Conviction | None:
         """None if outages account for too many of its strikes. It then stays singled out."""

@@ -120,6 +120,28 @@ def test_suspicion_ends_after_32_clean_tokens(tokens: int, refusal: str, crashes
     play(script)
 
 
+def test_bystander_without_a_failover_left_waits_for_the_verdict_and_gets_its_failovers_back() -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("poison", prompt=2, max_new_tokens=1000)
+        w.submit("a", prompt=3, max_new_tokens=1000)  # the longer context is tried first
+        for _ in range(ARGS.max_redirects):
+            await advance(w, CLEAN_TOKENS + 1, "a", "poison")
+            await crash(w)
+        assert running(w) == ["a"]
+        await advance(w, 3 * CLEAN_TOKENS, "a")  # it passes its trial
+        await asyncio.sleep(ARGS.hold_timeout + 1)
+        await advance(w, 1, "poison")
+        await w.ready(1)  # this group might fail too, so the verdict takes a second
+        assert w.attempt("a").group == w.attempt("poison").group
+        await crash(w)
+        assert not w.aborted and not running(w)
+        await asyncio.sleep(2 * OVERLAP_S)
+        assert w.refusals() == {"poison": "poison"} and running(w) == ["a"]
+
+    play(script)
+
+
 @pytest.mark.parametrize("after_s", [0.0001, 60.0])
 def test_crash_right_at_or_long_after_dispatch_makes_no_queued_request_a_suspect(after_s: float) -> None:
     async def script(w: World) -> None:
