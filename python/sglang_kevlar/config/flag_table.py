@@ -24,6 +24,8 @@ KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
 ADMIN_KEY_ENVIRONMENT = "SGLANG_KEVLAR_ADMIN_API_KEY"
 #: Environment variable that turns the detection of slow worker groups off.
 NO_SLOW_DETECTION_ENVIRONMENT = "SGLANG_KEVLAR_DISABLE_SLOW_DETECTION"
+#: Environment variable that gives the value of --fleet, if the flag is not given.
+FLEET_ENVIRONMENT = "SGLANG_KEVLAR_FLEET"
 #: Without --drain-timeout, a drain ends once no response has made progress for so many seconds.
 DEFAULT_DRAIN_TIMEOUT_S = 60.0
 
@@ -105,6 +107,17 @@ def _features(names: Sequence[str]) -> str | None:
 
 def _all_readable(values: Sequence[str]) -> str | None:
     return next(filter(None, map(_readable, values)), None)
+
+
+def fleet_from_environment() -> bool:
+    """Whether the environment says that this server is one of a fleet. Raises ValueError for an unknown value."""
+    text = os.environ.get(FLEET_ENVIRONMENT, "")
+    value = text.strip().strip("\"'").lower()  # `docker run --env-file` keeps quotes
+    if value in ("on", "1", "true", "yes"):
+        return True
+    if value in ("", "off", "0", "false", "no"):
+        return False
+    raise ValueError(f"environment variable {FLEET_ENVIRONMENT}: must be on or off, got {text!r}")
 
 
 def url(text: str) -> str:
@@ -229,6 +242,16 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             relay_mode=True,
         ),
     ] = 4096
+    # Read it through `in_fleet`. See `core.fleet`.
+    fleet: Annotated[
+        Literal["on", "off"] | None,
+        Flag(
+            "on: this server is one of several behind a router that retries. While none of its worker groups serves, "
+            "requests whose response has not begun get 503 after 5 s, and the platform replaces a server that cannot "
+            "restart sooner. A poison request gets 400. off: requests wait for the restart. Default: the value of "
+            f"{FLEET_ENVIRONMENT}, else off, or on if SGLANG_KEVLAR_REPLACE=auto started this server."
+        ),
+    ] = None
     max_redirects: Annotated[
         int,
         Flag(
@@ -933,6 +956,12 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     def has_only_remote_groups(self) -> bool:
         """Whether this launch is only a frontend, whose worker groups all join from other launches."""
         return self.worker_groups == 0 and self.listen is not None and not self.worker_urls
+
+    @property
+    def in_fleet(self) -> bool:
+        """Whether other servers behind the same router can take this server's requests. Never true of a router."""
+        is_told_so = fleet_from_environment() if self.fleet is None else self.fleet == "on"
+        return is_told_so and not self.only_routes
 
     @property
     def detects_slow_groups(self) -> bool:
