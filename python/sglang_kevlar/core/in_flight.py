@@ -9,6 +9,7 @@ from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.context_limits import ContextNeed, context_need
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.faults import AttemptBudget
@@ -112,8 +113,10 @@ class InFlight(ABC):
         self.ignores_eos = False
         #: whether the last output has come; from then on the client may reuse the request's id
         self.ended = False
-        #: when the client got its last token, or submitted the request (monotonic time); None for a health probe
-        self.waits_since: float | None = None
+        #: whether this is a health probe, which asks about one group and has no latency to measure
+        self.is_probe = False
+        #: when the client got its last token, or submitted the request (monotonic time)
+        self.waits_since = clock.monotonic()
         #: whether tokens may come late and together, because their text could begin a stop string
         self.has_stop_strings = False
         #: set when a group has failed this request with an internal error
@@ -136,11 +139,6 @@ class InFlight(ABC):
         """Of a request that is on a group."""
         assert self.entry.attempt is not None, f"request {self.entry.rid} is on no group"
         return self.entry.attempt
-
-    @property
-    def is_probe(self) -> bool:
-        """Whether this is a health probe, which asks about one group and has no latency to measure."""
-        return self.waits_since is None
 
     @property
     def is_on_retry(self) -> bool:

@@ -247,7 +247,7 @@ class Rebalancer:
             return []
         waiting = self._dispatcher.waiting
         requests = (self._dispatcher.in_flight[held.rid] for held in heapq.nsmallest(EXAMINED_REQUESTS, waiting))
-        return [Queued(each, None, each.waits_since or 0.0) for each in requests if waiting.yields_to_priority(each)]
+        return [Queued(each, None, each.waits_since) for each in requests if waiting.yields_to_priority(each)]
 
     def _may_leave(self, queued: Queued) -> bool:
         request = queued.request
@@ -293,7 +293,7 @@ class Rebalancer:
         due_since = clock.monotonic() - MIN_WAIT_S
         for queued in waiting:
             request = queued.request
-            is_due = (request.waits_since or 0.0) <= due_since  # the client's wait counts, which a move does not end
+            is_due = request.waits_since <= due_since  # the client's wait counts, which a move does not end
             if is_due and self._may_leave(queued) and len(self._dispatcher.eligibility.candidates(request)) > 1:
                 return request.priority
         return -math.inf
@@ -469,7 +469,7 @@ def _is_resuming(queued: Queued) -> bool:
 
 def _waits_since(request: InFlight) -> float:
     """For an unstarted request, the time in the frontend's queue counts too. Only a move begins a new wait."""
-    if request.queue_moves or request.delivered_tokens or request.waits_since is None:
+    if request.queue_moves or request.delivered_tokens or request.is_probe:
         return request.attempt.sent_at
     return request.waits_since
 

@@ -81,6 +81,7 @@ class SglangFailover(Failover[SglangRequest]):
         )
         request = SglangRequest(entry, message, outcome, self.plan.kevlar.journal_interval)
         request.call, request.attribution_line = call, self.attribution_line
+        request.is_probe = pinned_group is not None
         request.priority = self.groups.queue_rules.priority_of(message.priority)
         request.preferred_group = chosen_group.get()
         if request.preferred_group is None:
@@ -89,7 +90,7 @@ class SglangFailover(Failover[SglangRequest]):
         if outcome is not None and outcome.was_held:
             self.journal.mark_held(entry)
         self.accept(request, pinned_group)
-        if outcome is not None and request.waits_since is not None:
+        if outcome is not None:
             request.waits_since -= outcome.media_waited_s
 
     def _non_resumable_reason(self, message: TokenizedGenerateReqInput) -> str | None:

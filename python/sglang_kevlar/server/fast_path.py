@@ -225,7 +225,7 @@ class FastPathWriter:
             or entry.attempt is not self._attempt
             or len(delivered) != offset  # earlier tokens are still queued as a message
             or not new
-            or since is None
+            or request.is_probe
         ):
             return False
         if now is None:

@@ -111,7 +111,7 @@ class OutputProcessor:
             request = in_flight[entry.rid]
             try:
                 since, reason, writer = request.waits_since, batch.finished_reasons[i], request.writer
-                if since is not None and now - since > STALL_MIN_S and entry.had_token:
+                if now - since > STALL_MIN_S and entry.had_token and not request.is_probe:
                     new, retracted = len(outputs_api.tokens(batch, i)), outputs_api.was_retracted(batch, i)
                     self.stalls.detector.on_output(channel.lifecycle, entry.rid, since, now, new, retracted)
                 if (
@@ -212,7 +212,7 @@ class OutputProcessor:
             self._journal.mark_started(entry, request.recomputed_now)
         steps = len(tokens) if request.has_stop_strings else 1
         last_output_at = request.waits_since if request.is_streamed and not is_first else None
-        if request.waits_since is not None and len(tokens):
+        if len(tokens) and not request.is_probe:
             self.latency.tokens(now, now - request.waits_since, len(tokens), is_first, steps)
             request.waits_since = now
         self._journal.append_tokens(entry, tokens)

@@ -88,7 +88,7 @@ def test_client_gets_the_error_at_once_if_no_retry_is_possible(why: str) -> None
         await world.ready(*((0,) if "only" in why else (0, 1)))
         world.submit("a", return_hidden_states="cannot" in why)
         if "probe" in why:
-            world.actor.dispatcher.in_flight["a"].waits_since = None
+            world.actor.dispatcher.in_flight["a"].is_probe = True
         await world.output(world.attempt("a").group, (world.wire("a"), [5], "x", None))
         await fail(world, "a")
         assert reasons(world) == [INTERNAL] and not world.errors

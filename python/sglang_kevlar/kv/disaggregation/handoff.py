@@ -109,7 +109,7 @@ class Handoffs(RequestHooks):
         assert isinstance(request, SglangRequest)
         if request.cause is Cause.HANDOFF and request.entry.had_token:
             progress = self._progress[request]
-            pause_s = (request.waits_since or clock.monotonic()) - progress.last_token_at
+            pause_s = request.waits_since - progress.last_token_at
             self.record.resumed(progress.source, pause_s, request.recomputed_now)
         self.begin(request)
 
@@ -214,7 +214,7 @@ class Handoffs(RequestHooks):
 
     def _hand_off(self, request: SglangRequest, group: int) -> None:
         progress = self._progress[request]
-        progress.source, progress.last_token_at = request.attempt.group, request.waits_since or clock.monotonic()
+        progress.source, progress.last_token_at = request.attempt.group, request.waits_since
         self._requests.relocate(request, Cause.HANDOFF, group)
 
 

@@ -337,8 +337,7 @@ class RelayAttempt(ChannelTask):
         if self._is_on_short_worker and (why := self._why_truncated()):
             events = truncation_mark.marked(events, why)
         self._response.write(events, now)
-        if (since := request.waits_since) is None:
-            return
+        since = request.waits_since
         if entry.had_token and not entry.is_progress_presumed:
             if now - since > STALL_MIN_S:
                 self._context.stalls.on_output(self._channel.lifecycle, entry.rid, since, now, 1, False)

@@ -112,7 +112,7 @@ class DirectPath:
         A fence cancels the attempt, which calls `flush` before the next attempt reads the transcript. So a read that is
         copied in between is still recorded.
         """
-        self._copied_at = self._request.waits_since or 0.0
+        self._copied_at = self._request.waits_since
         self._waits, self._batch_end = self._latency.waits(now)
         entry = self._request.entry
         if entry.attempt is not self._attempt or not entry.had_token or self._gate.is_holding:
