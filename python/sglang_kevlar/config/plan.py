@@ -258,10 +258,16 @@ class Paths:
         self.processes = f"{run_dir}/processes"
         #: Run-time updates of weights and adapters, which a restarted frontend reads back.
         self.changes = f"{run_dir}/changes.pickle"
+        #: This file exists while that log has an update, which a new launch would lose.
+        self.has_changes = f"{self.changes}.any"
         #: Directory with copies of the LoRA adapters that this host's ranks have loaded.
         self.adapters = f"{run_dir}/adapters"
         #: Directory with the commit of each name on the Hub (`upstream.hub`).
         self.hub = f"{run_dir}/hub"
+        #: Directory with the launch's copy of the model's files, except for the weights (`upstream.model_files`).
+        self.model_files = f"{run_dir}/model_files"
+        #: Directory with what a starting rank needs to know of earlier loads (`worker.weights_id`).
+        self.loads = f"{run_dir}/loads"
         #: This file exists once a frontend has taken over the commits of its first group.
         self.adopted_commits = f"{run_dir}/commits.adopted"
         #: All weight versions so far, in order.
