@@ -508,7 +508,7 @@ def _possible_exit_s(requests: Sequence[InFlight], noticed_at: float) -> float:
         stage = _stage_of(request, noticed_at, is_crash=False)
         if stage in (Stage.PREFILL, Stage.UNSEEN):
             return 0.0
-        if stage is Stage.DECODE and request.waits_since is not None:
+        if stage is Stage.DECODE and not request.is_probe:
             exit_s = min(exit_s, noticed_at - request.waits_since)
     return max(0.0, exit_s)
 

@@ -107,10 +107,8 @@ class Dispatcher(Generic[RequestT]):
         weights = None if call is None else call.weights
         return self.journal.open(rid, prompt_tokens, max_new_tokens, non_resumable_reason, weights, bound_to)
 
-    def add(self, request: RequestT, is_probe: bool) -> None:
+    def add(self, request: RequestT) -> None:
         """Track the request of an entry that was just opened."""
-        if not is_probe:
-            request.waits_since = clock.monotonic()
         self.in_flight[request.entry.rid] = request
         if request.outcome is not None:
             request.outcome.rids[request.entry.rid] = None
@@ -365,8 +363,7 @@ class Dispatcher(Generic[RequestT]):
             return
         overdue_since = clock.monotonic() - self.args.waiting_timeout
         for request in list(self.in_flight.values()):
-            is_overdue = request.waits_since is not None and request.waits_since < overdue_since
-            if is_overdue and self._is_queued(request):
+            if request.waits_since < overdue_since and self._is_queued(request):
                 self.refuse(request, WAITING_TIMEOUT, aborts=True)
 
     def _refuse_in_portions(self, refusals: Iterable[tuple[InFlight, Failure]]) -> None:

@@ -286,7 +286,7 @@ class Failover(ABC, Generic[RequestT]):
 
         ``pinned_group``: the group that a health probe asks about. The probe goes there if that group serves.
         """
-        self.dispatcher.add(request, is_probe=pinned_group is not None)
+        self.dispatcher.add(request)
         if not any(hook.place(request) for hook in self.hooks):
             self.dispatcher.place(request, pinned_group)
 

@@ -168,7 +168,7 @@ class Relay(RequestHooks):
         request.preferred_group = job.group
         if job.group is None:
             request.preferred_group = self._failover.groups.router.of_key(routing_key.get())
-        dispatcher.add(request, is_probe=False)
+        dispatcher.add(request)
         dispatcher.place(request)
         return request
 
