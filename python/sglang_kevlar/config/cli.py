@@ -7,6 +7,7 @@ SGLang is imported only for --help-all, so that the launcher stays small. SGLang
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import sys
 from collections.abc import Collection, Mapping, Sequence
@@ -14,12 +15,16 @@ from typing import Any, Literal, NoReturn, get_args, get_origin
 
 import msgspec
 
-from sglang_kevlar.config import address_flags, command_help
-from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT
+from sglang_kevlar.config import address_flags, command_help, drop_in
+from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT, fleet_from_environment
 from sglang_kevlar.config.plan import KevlarArgs
 
 GROUP_TITLE = "SGLang-Kevlar"
 PROG = "python -m sglang_kevlar.launch_server"
+#: The fields of SGLang's ``ServerArgs`` that hold keys.
+SECRET_FIELDS = ("api_key", "admin_api_key", "ssl_keyfile_password")
+#: Passes those flags to `runtime.stock`, as JSON. Other users can read a command line, but not an environment.
+STOCK_SECRETS_ENVIRONMENT = "SGLANG_KEVLAR_STOCK_SECRETS"
 
 HELP = command_help.CommandHelp(
     usage=f"{PROG} --model-path MODEL [flags]\n       sglang-kevlar serve {{MODEL | --demo}} [flags]",
@@ -181,7 +186,7 @@ def left_open(argv: Sequence[str]) -> list[str]:
 
 def refuse(problem: str) -> NoReturn:
     """Exit with status 2 for an invalid command line. The message prefix is the same for every command."""
-    print(f"sglang-kevlar: error: {problem}", file=sys.stderr, flush=True)
+    drop_in.report_refusal(problem)
     raise SystemExit(2)
 
 
@@ -211,9 +216,11 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
         raise SystemExit(0)
     parser = FlagParser(PROG)
     add_flags(parser)
-    values = vars(parser.parse_args([*separate(in_file, known)[0], *ours]))
+    ours = [*separate(in_file, known)[0], *ours]
+    values = vars(parser.parse_args(ours))
     if values.pop("stock"):
-        _exec_stock_server(theirs)
+        _warn_of_dropped_flags(ours)
+        exec_stock_server(theirs)
     values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}
     args = KevlarArgs(**values)
     if "worker_groups" in left_open([*in_file, *argv]):
@@ -254,10 +261,19 @@ def _problem(args: KevlarArgs) -> str | None:
             f"argument --restart-backoff-max: must not be less than --restart-backoff "
             f"({args.restart_backoff:g}), got {args.restart_backoff_max:g}"
         )
-    if problem := _peers_problem(args):
+    if problem := _fleet_problem(args) or _peers_problem(args):
         return problem
     if args.listen is not None:
         return key_problem(args.cluster_key_file, "--listen", args.listen)
+    return None
+
+
+def _fleet_problem(args: KevlarArgs) -> str | None:
+    try:
+        if args.fleet is None:
+            fleet_from_environment()
+    except ValueError as error:
+        return str(error)
     return None
 
 
@@ -316,7 +332,18 @@ def _print_all_flags() -> None:
     print(theirs.format_help(), end="")
 
 
-def _exec_stock_server(argv: list[str]) -> NoReturn:
+def _warn_of_dropped_flags(ours: Sequence[str]) -> None:
+    """Names them without their values, which may be keys."""
+    known = options(KevlarArgs.__struct_fields__)
+    names = dict.fromkeys(word.partition("=")[0] for word in ours)
+    if dropped := [name for name in names if name in known]:
+        print(f"sglang-kevlar: warning: --stock drops what SGLang does not have: {', '.join(dropped)}", file=sys.stderr)
+
+
+def exec_stock_server(argv: Sequence[str]) -> NoReturn:
+    """Become `runtime.stock`. ``argv``: its arguments, with SGLang's flags under their canonical names."""
+    secrets, public = separate(argv, dict.fromkeys(map(option, SECRET_FIELDS), 1))
+    environment = {**os.environ, STOCK_SECRETS_ENVIRONMENT: json.dumps(secrets)}
     sys.stdout.flush()
     sys.stderr.flush()
-    os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar.runtime.stock", *argv])
+    os.execve(sys.executable, [sys.executable, "-m", "sglang_kevlar.runtime.stock", *public], environment)

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar.config import cli, given_flags
+from sglang_kevlar.config import cli, drop_in, given_flags
 from sglang_kevlar.config.plan import EXIT_CONFIG
 from sglang_kevlar.upstream.releases import UpstreamMismatchError, release
 from sglang_kevlar.upstream.translation import CannotTranslateError
@@ -25,7 +25,7 @@ def translated(argv: Sequence[str]) -> list[str]:
     except CannotTranslateError as error:
         cli.refuse(str(error))
     except UpstreamMismatchError as mismatch:
-        print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr)
+        drop_in.report_refusal(str(mismatch))
         raise SystemExit(EXIT_CONFIG) from None
     if not result.changes:
         return list(argv)

@@ -1,22 +1,60 @@
-"""``--stock``: runs SGLang's own server, as ``python -m sglang.launch_server`` does.
+"""``--stock``: runs SGLang's own server, as ``python -m sglang.launch_server FLAGS`` or ``sglang serve FLAGS`` does.
+
+The arguments are ``FLAGS`` or ``serve FLAGS``. `config.cli.exec_stock_server` starts this module.
 
 This module is needed because a CPU build of torch cannot import torchvision without our shim, and because SGLang does
 not find the compiler that pip brings. SGLang's child processes import the main module again, so they get the shim, too.
+SGLang also takes keys only as flags, which it gets here without their appearing on the process's command line.
 """
 
 from __future__ import annotations
 
+import json
+import logging
 import os
+import re
 import runpy
+import sys
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.config import cuda_toolkit
+from sglang_kevlar.config import cli, cuda_toolkit, flag_errors, given_flags
+from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
 
 torchvision_shim.install()
 
-if __name__ == "__main__":
-    from sglang_kevlar.config import flag_errors
+#: SGLang 0.5 logs all its arguments here, as a dictionary.
+_ARGUMENTS_LOGGER = "sglang.srt.entrypoints.engine"
+_LOGGED_SECRET = re.compile(rf"""('(?:{"|".join(cli.SECRET_FIELDS)})': )(['"])(?:\\.|(?!\2).)*\2""")
 
+
+def with_keys(argv: list[str]) -> list[str]:
+    """``argv`` with the keys from the environment. As in our server, a flag or the --config file takes precedence."""
+    argv = [*argv, *json.loads(os.environ.pop(cli.STOCK_SECRETS_ENVIRONMENT, "[]"))]
+    admin_key = os.environ.get(ADMIN_KEY_ENVIRONMENT)
+    if admin_key and not given_flags.value(argv, "--admin-api-key"):
+        argv.append(f"--admin-api-key={admin_key}")
+    return argv
+
+
+def hide_keys(record: logging.LogRecord) -> bool:
+    """A logging filter."""
+    if isinstance(record.msg, str):
+        record.msg = _LOGGED_SECRET.sub(r"\1'<redacted>'", record.msg)
+    return True
+
+
+def main() -> None:
     os.environ.update(cuda_toolkit.variables(os.environ))
+    sys.argv[1:] = with_keys(sys.argv[1:])
+    logging.getLogger(_ARGUMENTS_LOGGER).addFilter(hide_keys)
     with flag_errors.accepting_extra_flags(dropped=()):
-        runpy.run_module("sglang.launch_server", run_name="__main__")
+        if sys.argv[1:2] == ["serve"]:
+            from sglang.cli.main import main as run_command
+
+            run_command()
+        else:
+            runpy.run_module("sglang.launch_server", run_name="__main__")
+
+
+if __name__ == "__main__":
+    main()

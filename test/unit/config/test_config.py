@@ -154,8 +154,8 @@ def test_config_imports_nothing_heavy():
 
 def test_stock_execs_sglangs_own_server_with_the_remaining_flags(monkeypatch):
     became = []
-    monkeypatch.setattr(os, "execv", lambda path, argv: became.append(argv))
-    with pytest.raises(SystemExit):  # the real execv does not return, so the code after it does not matter
+    monkeypatch.setattr(os, "execve", lambda path, argv, environment: became.append(argv))
+    with pytest.raises(SystemExit):  # the real execve does not return, so the code after it does not matter
         cli.split_args(["--stock", "--model-path", "m", "--worker-groups", "-1"])
     assert became == [[sys.executable, "-m", "sglang_kevlar.runtime.stock", "--model-path", "m"]]
 
