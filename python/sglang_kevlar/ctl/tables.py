@@ -180,7 +180,8 @@ def _version(group: Json) -> str:
 def format_failovers(failovers: Sequence[Json]) -> str:
     if not failovers:
         return "none"
-    head = ["TIME", "GROUP", "CAUSE", "DETECTION", "MIGRATED", "RECOMPUTED", "REUSED", "STALL P50", "MAX", "RECOVERY"]
+    head = ["TIME", "GROUP", "CAUSE", "DETECTION", "MIGRATED", "RECOMPUTED", "REUSED", "STALL P50", "MAX"]
+    head += ["ERRORS", "ABORTED", "RECOVERY"]
     return _table(head, [_failover(failover) for failover in failovers])
 
 
@@ -191,6 +192,7 @@ def _failover(failover: Json) -> list[str]:
         _milliseconds(failover.get("detect_ms")),
         *(_cell(failover.get(name)) for name in ("redirected", "recomputed_tokens", "restored_tokens")),
         *(_milliseconds(stall.get(name)) for name in ("p50", "max")),
+        *(_cell(failover.get(name)) for name in ("refused", "aborted")),
         _recovery(failover.get("recovery") or {}),
     ]
 

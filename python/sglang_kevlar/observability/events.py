@@ -54,6 +54,8 @@ class _Failover:
     recomputed_tokens: int = 0
     restored_tokens: int = 0
     held: int = 0
+    #: requests that ended before they had resumed, because their client disconnected or aborted them
+    aborted: int = 0
     refused: list[str] = field(default_factory=list)
     #: the stall of each resumed request in seconds; emptied when the line is written
     stalls: list[float] = field(default_factory=list)
@@ -91,6 +93,7 @@ class _Failover:
             "restored_tokens": self.restored_tokens,
             "stall_ms": self.stall(),
             "held": self.held,
+            "aborted": self.aborted,
         }
 
     def status(self) -> dict[str, Any]:
@@ -273,10 +276,11 @@ class FailoverEvents:
             record.refused.append(rid)
             self._settle(rid)
 
-    def gone(self, rid: str) -> None:
-        """The request has ended in another way: it finished, was aborted, or its client left.
-        Call this for every request."""
+    def gone(self, rid: str, is_aborted: bool = False) -> None:
+        """A request has ended. Call this for every request. ``is_aborted``: its client has left, or has aborted it."""
         self._released(rid)
+        if is_aborted and (record := self._record(rid)) is not None:
+            record.aborted += 1
         self._settle(rid)
 
     def history(self) -> list[dict[str, Any]]:

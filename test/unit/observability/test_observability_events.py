@@ -68,7 +68,8 @@ def lines(caplog: pytest.LogCaptureFixture) -> Any:
 
 
 def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -> None:
-    world.lose("a", "b", "c", "d")
+    world.lose("a", "b", "c", "d", "left")
+    world.events.gone("left", is_aborted=True)
     world.events.redirected("a", group=1, epoch=7, delivered_tokens=12)
     world.events.redirected("b", group=1, epoch=7, delivered_tokens=0)
     world.events.held("c")
@@ -77,6 +78,7 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
     world.now += 0.03
     world.events.resumed("a", 500, 0)
     world.events.resumed("b", 30, 470)
+    world.events.gone("b", is_aborted=True)  # after the outage
     assert not lines("failover")
     world.events.refused("c", "no_group", "no worker group within 60 s")
     assert lines("failover") == [
@@ -92,6 +94,7 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
             "restored_tokens": 470,
             "stall_ms": {"p50": 50.0, "max": 50.0},
             "held": 1,
+            "aborted": 1,
             "refused": ["c"],
             "refused_count": 1,
             "unsettled": 0,
@@ -109,6 +112,7 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
             "recomputed_tokens": 530,
             "restored_tokens": 470,
             "held": 1,
+            "aborted": 1,
             "refused": 1,
             "pending": 0,
             "stall_ms": {"p50": 50.0, "max": 50.0},

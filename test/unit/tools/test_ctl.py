@@ -165,6 +165,8 @@ def test_status_and_failovers_print_tables_and_json(fake: Fake) -> None:
     assert json.loads(ctl(fake, "status", "--json").stdout)["groups"] == fake.groups
     failovers = tables.format_failovers(fake.status()["failovers"])
     assert "rank0 exited" in failovers and "12.3 ms" in failovers and "50.0 ms" in failovers
+    head, row = tables.format_failovers([{"refused": 5, "aborted": 7}]).splitlines()
+    assert (row[head.index("ERRORS")], row[head.index("ABORTED")]) == ("5", "7")
     assert tables.format_failovers([]) == "none"
     # An older server reports fewer fields.
     assert "rank0" in tables.format_failovers([{"cause": "rank0 exited", "group": 0}])

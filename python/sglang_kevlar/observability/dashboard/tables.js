@@ -126,6 +126,7 @@ export function drawTables(server, choose) {
     ["tokens reused", text((f) => count(f.restored_tokens)), "number"],
     ["tokens recomputed", text((f) => count(f.recomputed_tokens)), "number"],
     ["errors", text((f) => count(f.refused)), "number"],
+    ["aborted", text((f) => count(f.aborted)), "number"],
     ["recovery", text((f) => back(server, f)), "number"],
   ];
   table("failovers", "Failovers, newest first", columns, failovers.slice(-FAILOVERS_SHOWN).reverse(), failoverKey);

@@ -23,6 +23,7 @@ export function cost(failover) {
   if (failover.stall_ms) parts.push(`stalled for ${ms(failover.stall_ms.p50)} (max ${ms(failover.stall_ms.max)})`);
   if (failover.recomputed_tokens) parts.push(`${count(failover.recomputed_tokens)} tokens recomputed`);
   if (failover.refused) parts.push(`${failover.refused} ended with an error`);
+  if (failover.aborted) parts.push(`${failover.aborted} aborted by the client`);
   return parts.join(", ");
 }
 
@@ -109,6 +110,7 @@ export class Timeline {
       ["KV recomputed", `${count(failover.recomputed_tokens)} tokens`],
       ["waited for a group", count(failover.held)],
       ["ended with an error", count(failover.refused)],
+      ["aborted by the client", count(failover.aborted)],
       ["not yet resumed", count(failover.pending)],
       ["group recovered", back === undefined ? "unknown" : back === null ? "not yet" : `after ${duration(back)}`],
     ];

@@ -52,7 +52,7 @@ Json: TypeAlias = dict[str, Any]
 #: A group's merged state is the first of these that any frontend reports.
 _STATES = ("down", "starting", "draining", "suspect", "ready")
 #: the fields of a failover record that are summed over the frontends
-_COUNTS = ("redirected", "recomputed_tokens", "restored_tokens", "held", "refused", "pending")
+_COUNTS = ("redirected", "recomputed_tokens", "restored_tokens", "held", "refused", "aborted", "pending")
 
 
 def merge_status(own: Json, others: Iterable[Json]) -> Json:
