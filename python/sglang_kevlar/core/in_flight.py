@@ -17,6 +17,7 @@ from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.placement import Cause
+from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.core.weights_name import WeightsName
 
 
@@ -115,6 +116,8 @@ class InFlight(ABC):
         self.ended = False
         #: whether this is a health probe, which asks about one group and has no latency to measure
         self.is_probe = False
+        #: why the response has ended early (`server.truncation_mark`); empty if it has not
+        self.truncated = ""
         #: when the client got its last token, or submitted the request (monotonic time)
         self.waits_since = clock.monotonic()
         #: whether tokens may come late and together, because their text could begin a stop string
@@ -158,6 +161,19 @@ class InFlight(ABC):
     @property
     def delivered_tokens(self) -> int:
         return len(self.entry.delivered)
+
+    def takeover_state(self) -> TakeoverState:
+        entry = self.entry
+        return TakeoverState(
+            weights_id=entry.weights_id,
+            cached_tokens=entry.cached_tokens,
+            correct_drafts=entry.correct_drafts,
+            redirects=entry.redirects,
+            recomputed_tokens=entry.recomputed_tokens,
+            approximate=entry.approximate,
+            corruption=entry.corruption,
+            truncated=self.truncated,
+        )
 
     def context_need(self, full_tokens: int) -> ContextNeed:
         """See `context_limits.context_need`. A response that has begun resumes wherever its context fits: most end

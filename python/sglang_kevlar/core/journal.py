@@ -22,6 +22,7 @@ from sglang_kevlar.core.evidence import Strike
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName, may_be_same
 
 #: Separates the request id from the attempt in a wire id. Wire ids are looked up; only the frontend's prefix and the
@@ -300,12 +301,20 @@ class Journal:
         assert entry.attempt is None and not entry.delivered, f"request {entry.rid} has begun"
         entry.weights = weights
 
-    def take_over(
-        self, entry: Entry, tokens: Sequence[int], cached_tokens: int, correct_drafts: list[int] | None = None
-    ) -> None:
+    def take_over(self, entry: Entry, tokens: Sequence[int], state: TakeoverState) -> None:
         """Another frontend, which was lost, had given ``tokens`` to the client. The request is on no group yet."""
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
-        self.note_reported(entry, entry.cached_tokens if entry.delivered else cached_tokens, correct_drafts)
+        entry.weights_id = entry.weights_id or state.weights_id
+        if not entry.delivered:
+            entry.cached_tokens = state.cached_tokens or entry.cached_tokens
+        entry.correct_drafts = state.correct_drafts or entry.correct_drafts
+        entry.redirects = max(entry.redirects, state.redirects)
+        # The strikes that would refund these migrations are lost with their frontend.
+        entry.uncounted_migrations = entry.redirects
+        entry.recomputed_tokens = max(entry.recomputed_tokens, state.recomputed_tokens)
+        entry.approximate = state.approximate or entry.approximate
+        if state.corruption:
+            self.mark_corrupt(entry, state.corruption)
         self.append_tokens(entry, tokens, recorded=True)
 
     def end_takeover(self, entry: Entry) -> None:

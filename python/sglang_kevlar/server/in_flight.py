@@ -59,8 +59,6 @@ class SglangRequest(InFlight):
         self.has_stop_strings = bool(message.sampling_params.stop_strs or message.sampling_params.stop_regex_strs)
         #: how many tokens the current group recomputed
         self.recomputed_now = 0
-        #: why the response has ended early (`server.truncation_mark`); empty if it has not
-        self.truncated = ""
         #: fields of ``meta_info`` that only the group knows
         self.worker_meta: MetaInfoSource | None = None
         #: what `for_attempt` copies

@@ -11,6 +11,7 @@ from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.evidence import Incident, Stage, Strike
 from sglang_kevlar.core.journal import MAX_REFUNDS, RESERVE_NEW_TOKENS, Entry, Journal
+from sglang_kevlar.core.takeover_state import TakeoverState
 
 ARGS = KevlarArgs(max_redirects=3)
 
@@ -40,8 +41,8 @@ def test_wire_ids_are_never_used_twice_and_carry_the_incarnation(journal):
 
 def test_tokens_taken_over_from_a_failed_frontend_do_not_count_as_progress_of_an_attempt(journal):
     entry = journal.open("a", 10, 20)
-    journal.take_over(entry, [1, 2], cached_tokens=4)
-    journal.take_over(entry, [3], cached_tokens=0)
+    journal.take_over(entry, [1, 2], TakeoverState(cached_tokens=4))
+    journal.take_over(entry, [3], TakeoverState())
     assert entry.delivered.tolist() == [1, 2, 3] and entry.cached_tokens == 4
     assert not entry.started and not entry.had_token
 

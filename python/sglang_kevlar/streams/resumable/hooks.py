@@ -47,7 +47,7 @@ class ResumableStreamHooks(RequestHooks):
             if progress.unrecordable is None
         }
         if recorded:
-            messages.write(batch, recorded, {row: rows[row].entry.weights_id for row in recorded})
+            messages.write(batch, recorded, {row: rows[row].takeover_state() for row in recorded})
 
     async def _replay(self, request: SglangRequest, progress: Progress, recorded: Recorded) -> None:
         """Give the endpoint each recorded output when it asks for the next one. Then let a group resume the request."""
@@ -81,18 +81,20 @@ class ResumableStreamHooks(RequestHooks):
     async def _replay_message(self, request: SglangRequest, progress: Progress, message: Any) -> None:
         entry = request.entry
         try:
-            batch = messages.read(message)
+            batch, state = messages.read(message)
         except wire.NotEncodableError as problem:
             why = f"request {entry.rid}: the record from its lost frontend cannot be replayed: {problem}"
             self._dispatcher.refuse(request, Failure(500, why, "not_continuable"))
             return
-        self._failover.journal.note_weights_id(entry, entry.weights_id or messages.weights_id_of(batch))
         batch.rids[0] = entry.rid
-        cached, drafts = outputs_api.cached_tokens(batch, 0, entry.cached_tokens), batch.spec_correct_drafts_histogram
-        self._failover.journal.take_over(entry, outputs_api.tokens(batch, 0), cached, drafts[0] if drafts else None)
-        if progress.is_recorded:
-            messages.write(batch, {0: progress}, {0: entry.weights_id})
+        self._failover.journal.take_over(entry, outputs_api.tokens(batch, 0), state)
         assert request.outcome is not None
+        request.truncated = request.outcome.truncated = state.truncated  # only the last output has it
+        state = request.takeover_state()
+        if progress.is_recorded:
+            messages.write(batch, {0: progress}, {0: state})
+        if state.is_shown:
+            batch.customized_info = {}  # see `OutputMixin.deliver`
         request.outcome.first_token = True
         request.ended = batch.finished_reasons[0] is not None
         await self._failover.clients.deliver(batch)

@@ -1,4 +1,8 @@
-"""Encodes the outputs of a resumable stream, so that a peer frontend can decode them and resume the request."""
+"""Encodes the outputs of a resumable stream, so that a peer frontend can decode them and resume the request.
+
+Each output carries its request's `TakeoverState`, in two fields that a recorded output has no other use for. Older
+versions ignore them, whereas they would refuse a new field in a peer's message.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +13,21 @@ from sglang.srt.managers.io_struct import BatchStrOutput, BatchTokenIDOutput
 
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.cluster.batches import UnknownShapeError, cut
+from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.server.response_sink import BatchOutput
 from sglang_kevlar.streams.resumable.progress import Progress
+from sglang_kevlar.upstream.adapter import outputs_api
 
-#: A recorded output needs no request id, so that field has the id of its weights. Older versions ignore the field.
+#: begins the output's request id, whose rest is `TakeoverState.weights_id`
 _WEIGHTS_ID_PREFIX = "weights id "
+#: begins the output's ``http_worker_ipcs``, whose rest is the JSON of the fields that the output has nowhere else
+_STATE_PREFIX = "takeover state "
+
+_state_decoder = msgspec.json.Decoder(TakeoverState)
 
 
-def write(batch: BatchOutput, streams: Mapping[int, Progress], weights_ids: Mapping[int, str]) -> None:
-    """Record the outputs of resumable streams. ``streams`` and ``weights_ids`` are by row of ``batch``."""
+def write(batch: BatchOutput, streams: Mapping[int, Progress], states: Mapping[int, TakeoverState]) -> None:
+    """Record the outputs of resumable streams. ``streams`` and ``states`` are by row of ``batch``."""
     owners = [row if row in streams else None for row in range(len(batch.rids))]
     try:
         by_row = cut(batch, owners)
@@ -25,23 +35,43 @@ def write(batch: BatchOutput, streams: Mapping[int, Progress], weights_ids: Mapp
         for progress in streams.values():
             progress.unrecordable = f"its output cannot be recorded: {problem}"
         return
-    for row, message in by_row.items():
-        rids = [_WEIGHTS_ID_PREFIX + weights_ids[row]]
+    for row, output in by_row.items():
         try:
-            streams[row].messages.append(wire.encode(msgspec.structs.replace(message, rids=rids)))
+            streams[row].messages.append(wire.encode(_with_state(output, states[row])))
         except wire.NotEncodableError as problem:
             streams[row].unrecordable = f"its output cannot be recorded: {problem}"
 
 
-def read(message: bytes) -> BatchStrOutput | BatchTokenIDOutput:
+def read(message: bytes) -> tuple[BatchStrOutput | BatchTokenIDOutput, TakeoverState]:
     """Decode a recorded output. Raises `wire.NotEncodableError` if it is not the output of one request."""
-    batch = wire.decode_output(message)
-    if not isinstance(batch, BatchStrOutput | BatchTokenIDOutput) or len(batch.rids) != 1:
-        raise wire.NotEncodableError(f"{type(batch).__name__} is not the output of one request")
-    return batch
+    output = wire.decode_output(message)
+    if not isinstance(output, BatchStrOutput | BatchTokenIDOutput) or len(output.rids) != 1:
+        raise wire.NotEncodableError(f"{type(output).__name__} is not the output of one request")
+    return output, _state_of(output)
 
 
-def weights_id_of(batch: BatchOutput) -> str:
-    """The id of the weights that have computed an output from `read`; empty if it is unknown."""
-    rid: str = batch.rids[0]
-    return rid.removeprefix(_WEIGHTS_ID_PREFIX) if rid.startswith(_WEIGHTS_ID_PREFIX) else ""
+def _with_state(output: BatchOutput, state: TakeoverState) -> BatchOutput:
+    rest = msgspec.structs.replace(state, weights_id="", cached_tokens=0, correct_drafts=[])
+    encoded = None if rest == TakeoverState() else [_STATE_PREFIX + msgspec.json.encode(rest).decode()]
+    return msgspec.structs.replace(output, rids=[_WEIGHTS_ID_PREFIX + state.weights_id], http_worker_ipcs=encoded)
+
+
+def _state_of(output: BatchOutput) -> TakeoverState:
+    encoded = _after(_STATE_PREFIX, output.http_worker_ipcs)
+    try:
+        rest = _state_decoder.decode(encoded) if encoded else TakeoverState()
+    except msgspec.MsgspecError as error:
+        raise wire.NotEncodableError(f"cannot decode the request's state: {error}") from error
+    drafts = output.spec_correct_drafts_histogram
+    return msgspec.structs.replace(
+        rest,
+        weights_id=_after(_WEIGHTS_ID_PREFIX, output.rids),
+        cached_tokens=outputs_api.cached_tokens(output, 0, 0),
+        correct_drafts=drafts[0] if drafts else [],
+    )
+
+
+def _after(prefix: str, column: list[str | None] | None) -> str:
+    """What follows ``prefix`` in the only row of ``column``; empty if the row has something else."""
+    value = column[0] if column else None
+    return value.removeprefix(prefix) if value and value.startswith(prefix) else ""

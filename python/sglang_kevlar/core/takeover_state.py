@@ -1,0 +1,30 @@
+"""The state that travels with a request whose frontend is lost, and which another frontend takes over.
+
+The new frontend runs the HTTP request again, and replays the recorded outputs. Whatever those two do not rebuild must
+be in `TakeoverState`. test/unit/streams/test_takeover_state.py lists all state of a request, and what becomes of it.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class TakeoverState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request's state at one of its outputs. Each field is that of the same name in its `Entry` or `InFlight`.
+
+    An older frontend records fewer fields, so a default means "unknown", and never replaces an earlier value.
+    """
+
+    weights_id: str = ""
+    cached_tokens: int = 0
+    correct_drafts: list[int] = []
+    redirects: int = 0
+    recomputed_tokens: int = 0
+    approximate: str = ""
+    corruption: str = ""
+    truncated: str = ""
+
+    @property
+    def is_shown(self) -> bool:
+        """Whether the client reads any of this in ``meta_info["kevlar"]``."""
+        return bool(self.redirects or self.corruption or self.truncated)
