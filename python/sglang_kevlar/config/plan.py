@@ -81,6 +81,8 @@ class JoinArgs(msgspec.Struct, frozen=True, kw_only=True):
     spare: bool = False
     #: The commits that the frontends use (`upstream.hub`).
     commits: dict[str, str] = {}
+    #: Whether the frontend drew the random seed, which it gives to every launch that joins. False if a flag gave it.
+    has_drawn_seed: bool = False
 
 
 class DeviceArgs(msgspec.Struct, frozen=True, kw_only=True):

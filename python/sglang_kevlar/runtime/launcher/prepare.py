@@ -26,6 +26,7 @@ import msgspec
 
 from sglang_kevlar.config import (
     checks,
+    drop_in,
     flag_errors,
     frontend_count,
     given_flags,
@@ -96,7 +97,7 @@ def main(argv: Sequence[str], plugins: Sequence[PreparationPlugin] = ()) -> int:
     try:
         prepare(paths, own.launch_id, kevlar, flags, http, join, own.left_open, own.sockets, plugins)
     except LaunchRefusedError as refusal:
-        print(f"sglang-kevlar: error: {refusal}", file=sys.stderr, flush=True)
+        drop_in.report_refusal(str(refusal))
         return EXIT_CONFIG
     return 0
 
