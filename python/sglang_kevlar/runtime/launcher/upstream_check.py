@@ -23,6 +23,7 @@ _GUARDS = (
     "adapter-copies",
     "hub-pins",
     "weights-guard",
+    "update-preload",
     "probe-metrics",
     "streams-first",
     "capacity-reports",
