@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sglang_cpu import cgroups
+from sglang_kevlar.config import drop_in
 from sglang_kevlar.config.checks import LaunchRefusedError
 
 if TYPE_CHECKING:
@@ -45,7 +46,9 @@ class GroupNeeds(msgspec.Struct, frozen=True, kw_only=True):
 def needs_of(args: Any, model_config: Any, ranks: int, host_memory: int) -> GroupNeeds:
     """``args``: SGLang's resolved arguments. ``model_config``: SGLang's, or None if there is no model to load."""
     alone = ""
-    if args.device != "cpu":
+    if drop_in.is_active():
+        alone = "SGLANG_KEVLAR_REPLACE=auto takes only what SGLang would"
+    elif args.device != "cpu":
         second = args.base_gpu_id + (2 * ranks - 1) * args.gpu_id_step
         if args.weight_cache_mode != "off" and args.weight_cache_socket is not None:
             alone = "--weight-cache-socket names the daemon of one device"
@@ -192,6 +195,7 @@ def _limits(needs: GroupNeeds, host: HostCapacity, wanted: int) -> Iterator[Grou
     """Yield the limits that follow from flags, memory, cores, and from other processes on the GPUs."""
     if needs.alone:
         yield GroupCount(1, needs.alone)
+        return  # a query would create a CUDA context on a GPU that this launch never uses
     if needs.memory:
         available = max(0, host.memory - needs.kept_free)
         each, free = needs.memory / 2**30, available / 2**30

@@ -10,21 +10,16 @@ SGLang also takes keys only as flags, which it gets here without their appearing
 from __future__ import annotations
 
 import json
-import logging
 import os
-import re
 import runpy
 import sys
 
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.config import cli, cuda_toolkit, flag_errors, given_flags
 from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
+from sglang_kevlar.observability import logged_keys
 
 torchvision_shim.install()
-
-#: SGLang 0.5 logs all its arguments here, as a dictionary.
-_ARGUMENTS_LOGGER = "sglang.srt.entrypoints.engine"
-_LOGGED_SECRET = re.compile(rf"""('(?:{"|".join(cli.SECRET_FIELDS)})': )(['"])(?:\\.|(?!\2).)*\2""")
 
 
 def with_keys(argv: list[str]) -> list[str]:
@@ -36,17 +31,10 @@ def with_keys(argv: list[str]) -> list[str]:
     return argv
 
 
-def hide_keys(record: logging.LogRecord) -> bool:
-    """A logging filter."""
-    if isinstance(record.msg, str):
-        record.msg = _LOGGED_SECRET.sub(r"\1'<redacted>'", record.msg)
-    return True
-
-
 def main() -> None:
     os.environ.update(cuda_toolkit.variables(os.environ))
     sys.argv[1:] = with_keys(sys.argv[1:])
-    logging.getLogger(_ARGUMENTS_LOGGER).addFilter(hide_keys)
+    logged_keys.hide()
     with flag_errors.accepting_extra_flags(dropped=()):
         if sys.argv[1:2] == ["serve"]:
             from sglang.cli.main import main as run_command

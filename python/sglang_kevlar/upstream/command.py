@@ -1,10 +1,14 @@
 """Lets SGLang's own commands start SGLang-Kevlar: with ``--model-type kevlar``, and in our container images.
 
-In the images, ``python3 -m sglang.launch_server ...`` and ``sglang serve ...`` start SGLang's server by default. With
-``SGLANG_KEVLAR_REPLACE=1`` they start SGLang-Kevlar instead, for users who can set a container's environment but not
-its command. The variable also makes ``python3 -m sglang_router.launch_router ...`` start our router, whether or not
-sglang-router is installed. A ``.pth`` file in the image calls `replace` at every interpreter startup, before seconds
-are wasted on importing SGLang.
+In the images, ``SGLANG_KEVLAR_REPLACE`` says what ``python3 -m sglang.launch_server ...`` and ``sglang serve ...``
+start, for users who cannot change a container's command:
+
+* ``1``: SGLang-Kevlar. ``python3 -m sglang_router.launch_router ...`` then starts our router, whether or not
+  sglang-router is installed.
+* ``auto``: SGLang-Kevlar wherever that is no worse, as `sglang_kevlar.drop_in` decides.
+* ``0``: SGLang's server. So does no value, with a warning.
+
+A ``.pth`` file in the image calls `replace` at every interpreter startup, before SGLang's slow import.
 """
 
 from __future__ import annotations
@@ -18,11 +22,15 @@ from typing import Any
 REPLACE = "SGLANG_KEVLAR_REPLACE"
 #: Duplicates `config.plan.EXIT_CONFIG` to avoid an import: every Python process in the image loads this module.
 _EXIT_CONFIG = 78
+SERVER = "sglang.launch_server"
 #: Our module for each module that ``python -m`` may be given.
 _REPLACEMENTS = {
-    "sglang.launch_server": "sglang_kevlar.launch_server",
+    SERVER: "sglang_kevlar.launch_server",
     "sglang_router.launch_router": "sglang_kevlar.launch_router",
 }
+#: Modules that start SGLang's server through its Python API, where no variable replaces it.
+_EMBEDDERS = ("dynamo.sglang", "sglang_router.launch_server")
+_ONLY_PRINT = ("-h", "--help", "--version", "--dry-run")
 
 
 def flags(argv: Sequence[str], original: Sequence[str]) -> list[str] | None:
@@ -59,20 +67,51 @@ def _serve(arguments: Sequence[str]) -> None:
     os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar", "serve", *arguments])
 
 
-def replace() -> None:
-    """Exec SGLang-Kevlar if this process was started as SGLang's server or router and the variable is set."""
-    wanted = os.environ.get(REPLACE, "")
-    if wanted in ("", "0"):
+def warn_of_no_failover(what: str, reason: str, remedy: str) -> None:
+    """The one line that precedes SGLang's own ``what``: "server" or "router"."""
+    text = f"SGLang's own {what} runs, without failover: {reason}. For failover, {remedy}."
+    print(f"sglang-kevlar: warning: {text}", file=sys.stderr, flush=True)
+
+
+def _serves_with_sglang(given: Sequence[str]) -> bool:
+    """Whether SGLang's command would serve with these flags, and not only print something or start us itself."""
+    words = {part for word in given for part in (word.split("=") if word.startswith("--model-type=") else [word])}
+    asks_for_us = {"--model-type", "kevlar"} <= words
+    return not asks_for_us and words.isdisjoint(_ONLY_PRINT)
+
+
+def _start(wanted: str, module: str, given: Sequence[str]) -> None:
+    """Exec what ``wanted``, the value of the variable, asks for in place of ``module``. Returns if that is nothing."""
+    if wanted == "1":
+        if sys.argv[0] == "-m":
+            os.execv(sys.executable, [sys.executable, "-m", _REPLACEMENTS[module], *given])
+        _serve(sys.argv[2:])
+    elif wanted not in ("", "auto"):
+        raise ValueError(f"{REPLACE} must be 1 (always start SGLang-Kevlar), auto, 0 or unset, got {wanted!r}")
+    elif not _serves_with_sglang(given):
         return
-    given = flags(getattr(sys, "argv", []), sys.orig_argv)
-    if given is None:
+    elif module == SERVER and wanted == "auto":
+        os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar.drop_in", *sys.orig_argv[1:]])
+    elif module == SERVER:
+        warn_of_no_failover("server", f"{REPLACE} is not set", "set it to auto (0 hides this line)")
+    elif wanted == "auto":
+        warn_of_no_failover("router", f"{REPLACE}=auto replaces only servers", "set it to 1 in this container")
+
+
+def replace() -> None:
+    """Exec SGLang-Kevlar if this process was started as SGLang's server or router, and the variable asks for that."""
+    wanted = os.environ.get(REPLACE, "")
+    argv = getattr(sys, "argv", [])
+    if wanted == "0" or not argv:
+        return
+    module = _module(argv, sys.orig_argv) if argv[0] == "-m" else SERVER
+    if module in _EMBEDDERS and _serves_with_sglang(argv):
+        remedy = "start it with SGLang's own command, or run it behind `sglang-kevlar router`"
+        warn_of_no_failover("server", f"{module} starts it from Python", remedy)
+    if (given := flags(argv, sys.orig_argv)) is None:
         return
     try:
-        if wanted != "1":
-            raise ValueError(f"{REPLACE} must be 1 (SGLang's commands start SGLang-Kevlar), 0 or unset, got {wanted!r}")
-        if sys.argv[0] == "-m":
-            os.execv(sys.executable, [sys.executable, "-m", _REPLACEMENTS[_module(sys.argv, sys.orig_argv)], *given])
-        _serve(sys.argv[2:])
+        _start(wanted, module, given)
     except (OSError, ValueError) as error:
         # Python only prints an exception from a .pth file and continues, so SGLang's server would start after all.
         print(f"sglang-kevlar: error: {error}", file=sys.stderr, flush=True)

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.config import group_count
+from sglang_kevlar.config import drop_in, group_count
 from sglang_kevlar.config.group_count import needs_of, size_of_weights
 
 GB = 10**9
@@ -35,6 +35,12 @@ def test_flags_that_name_one_device_allow_only_one_group() -> None:
     assert needs(ranks=2, numa_node=[0, 0]).alone == "--numa-node has no entry for GPU 3"
     assert needs(ranks=2, numa_node=[0, 0, 1, 1]).alone == ""
     assert needs(device="cpu", numa_node=[0]).alone == ""
+
+
+def test_in_place_of_sglang_one_group_starts_and_no_other_gpu_is_touched(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(drop_in.ENVIRONMENT, "1")
+    host: Any = SimpleNamespace(devices=8, cores=64, memory=1000 * GB, is_free=pytest.fail)
+    assert group_count.choose(needs(ranks=2), host, standbys=0, others_join=False).groups == 1
 
 
 def test_host_memory_of_a_gpu_group_follows_its_flags() -> None:

@@ -20,7 +20,7 @@ from sglang_kevlar.kv.persistent.memory import PoolMemory
 from sglang_kevlar.kv.preparation import has_own_limit, host_budget
 from sglang_kevlar.kv.replication.connector import ReplicationConnector
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
-from sglang_kevlar.kv.replication.host_memory import GIB, INDEX_BYTES, Allowance, allowance
+from sglang_kevlar.kv.replication.host_memory import DROP_IN_MARGIN_SHARE, GIB, INDEX_BYTES, Allowance, allowance
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.protocol import ParcelMessage, Run
 from sglang_kevlar.kv.replication.rank import Place
@@ -92,6 +92,23 @@ def test_a_given_size_that_cannot_fit_is_warned_of_with_the_sums():
 def test_the_stores_under_a_limit_of_the_launchs_own(limit_gib, shm_gib, weights_gib, stores_gib):
     pod = budget(limit_gib, tp_size=1)._replace(has_own_limit=True, shared_memory=shm_gib * GIB)
     assert pod._replace(weight_files=weights_gib * GIB).for_stores == stores_gib * GIB
+
+
+@pytest.mark.parametrize(("limit_gib", "stores_gib"), [(8, 0), (11, 0), (16, 2.5), (64, 16)])
+def test_in_place_of_sglang_the_stores_take_only_what_a_pods_limit_leaves(limit_gib, stores_gib):
+    pod = budget(limit_gib, tp_size=1)._replace(has_own_limit=True)
+    assert pod.drop_in_ceiling(gpus=1) == stores_gib * GIB
+
+
+@pytest.mark.parametrize("gpus", [1, 2, 8])
+def test_in_place_of_sglang_all_pods_of_a_node_without_limits_take_a_quarter_of_it(gpus):
+    pod = budget(1024, tp_size=gpus)
+    assert pod._replace(ceiling=pod.drop_in_ceiling(gpus)).for_stores * 8 / gpus == 256 * GIB
+
+
+def test_in_place_of_sglang_the_stores_leave_a_quarter_of_the_memory_for_its_bursts():
+    assert allowance(15 * GIB, 64 * GIB).running > 0
+    assert allowance(15 * GIB, 64 * GIB, DROP_IN_MARGIN_SHARE).running == 0
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import pytest
 
 from sglang_kevlar.config import cli, flag_errors, given_flags
 from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
+from sglang_kevlar.observability import logged_keys
 from sglang_kevlar.runtime import stock
 
 
@@ -73,10 +74,10 @@ def test_dropped_flags_are_named_without_their_values(start, capsys) -> None:
 
 
 @pytest.mark.parametrize("key", ["secret", "it's a secret", "'\"\\ secret"])
-def test_the_arguments_that_sglang_0_5_logs_lack_the_keys(key: str) -> None:
+def test_the_arguments_that_sglang_0_5_logs_lack_the_keys(key: str, caplog) -> None:
     arguments = {"port": 1, "api_key": None, "admin_api_key": key, "served_model_name": "m"}
-    record = logging.makeLogRecord({"msg": f"server_args={arguments}"})
+    logged_keys.hide()
 
-    assert stock.hide_keys(record)
+    logging.getLogger(logged_keys.ARGUMENTS_LOGGER).warning(f"server_args={arguments}")
 
-    assert record.getMessage() == f"server_args={arguments | {'admin_api_key': '<redacted>'}}"
+    assert caplog.messages == [f"server_args={arguments | {'admin_api_key': '<redacted>'}}"]

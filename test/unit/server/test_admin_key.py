@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 from fastapi import FastAPI
 from starlette.middleware import Middleware
@@ -10,7 +12,7 @@ from starlette.testclient import TestClient
 
 from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.server import admin_key
+from sglang_kevlar.server import admin_key, admin_routes
 from sglang_kevlar.upstream.adapter import http_api
 
 
@@ -32,6 +34,25 @@ from sglang_kevlar.upstream.adapter import http_api
 )
 def test_admin_key_is_required_by_default_on_non_loopback_hosts(host, flags, required):
     assert admin_key.is_required(host, KevlarArgs(**flags)) is required
+
+
+def test_in_place_of_sglang_the_key_is_required_on_loopback_too():
+    assert admin_key.is_required("127.0.0.1", KevlarArgs(), is_drop_in=True)
+    assert not admin_key.is_required("127.0.0.1", KevlarArgs(admin_key_optional=True), is_drop_in=True)
+
+
+def test_closing_our_routes_leaves_those_that_only_read():
+    app, source = FastAPI(), AsyncMock(kevlar_status=dict)
+    admin_routes.install(app, source, lambda: True, http_api.add_admin_route)
+
+    admin_key.close_own_routes(app, "no key")
+
+    client = TestClient(app)
+    for action in ("drain", "undrain", "restart"):
+        response = client.post(f"/kevlar/groups/0/{action}")
+        assert (response.status_code, response.json()) == (403, {"error": "no key"})
+    assert not source.method_calls
+    assert client.get("/kevlar/status").status_code == 200
 
 
 def test_middleware_that_responds_directly_runs_after_the_key_check():

@@ -22,6 +22,7 @@ FAKES = {
     "sglang_kevlar/__init__.py": "",
     "sglang_kevlar/launch_server.py": "import sys; print('ours', sys.argv[1:])",
     "sglang_kevlar/launch_router.py": "import sys; print('our router', sys.argv[1:])",
+    "sglang_kevlar/drop_in.py": "import sys; print('drop-in', sys.argv[1:])",
     "sglang_kevlar/upstream/__init__.py": "",
 }
 
@@ -79,7 +80,30 @@ def run(tmp_path: Path):
 
 @pytest.mark.parametrize("replace", [None, "", "0"])
 def test_sglangs_command_starts_sglangs_server_by_default(run, replace: str | None) -> None:
-    assert run("-m", "sglang.launch_server", "--tp", "2", replace=replace).stdout == "upstream ['--tp', '2']\n"
+    done = run("-m", "sglang.launch_server", "--tp", "2", replace=replace)
+    assert done.stdout == "upstream ['--tp', '2']\n"
+    assert len(done.stderr.splitlines()) == done.stderr.count("without failover") == (0 if replace == "0" else 1)
+
+
+def test_auto_hands_the_whole_command_of_a_server_to_the_drop_in(run) -> None:
+    done = run("-u", "-m", "sglang.launch_server", "--tp", "2", replace="auto")
+    assert (done.stdout, done.stderr) == ("drop-in ['-u', '-m', 'sglang.launch_server', '--tp', '2']\n", "")
+
+
+@pytest.mark.parametrize("replace", [None, "auto"])
+@pytest.mark.parametrize("given", [["--help"], ["--model-type", "kevlar"], ["--model-type=kevlar"]])
+def test_a_command_that_would_not_start_sglangs_server_is_left_alone(run, replace: str | None, given) -> None:
+    done = run("-m", "sglang.launch_server", *given, replace=replace)
+    assert (done.stdout, done.stderr) == (f"upstream {given}\n", "")
+
+
+@pytest.mark.parametrize(
+    ("module", "remedy"), [("sglang_router.launch_router", "set it to 1"), ("dynamo.sglang", "sglang-kevlar router")]
+)
+def test_auto_leaves_routers_and_embedded_servers_alone_and_says_so(run, module: str, remedy: str) -> None:
+    warning, not_installed = run("-m", module, replace="auto").stderr.splitlines()
+    assert "without failover" in warning and remedy in warning
+    assert "No module named" in not_installed
 
 
 def test_sglangs_command_starts_kevlar_if_the_variable_is_set(run) -> None:

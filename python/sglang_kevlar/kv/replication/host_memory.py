@@ -22,8 +22,15 @@ RANK_BYTES, PINNED_BYTES = 4 * GIB, GIB
 #: what a store's index takes for each block
 INDEX_BYTES = 600
 
+#: A launch in place of SGLang's server assumes so many GPUs on its node, each of which may have such a launch.
+GPUS_OF_A_NODE = 8
+#: what such a launch sets aside for its frontend and the frontend's standby
+FRONTENDS_BYTES = 2 * GIB
+
 #: The thresholds of `allowance` are multiples of a margin: this share of the host's or the cgroup's memory.
 MARGIN_SHARE, MIN_MARGIN_BYTES = 0.02, 32 << 20
+#: the same where the memory was sized for SGLang alone, whose bursts may be faster than a store can shrink
+DROP_IN_MARGIN_SHARE = 0.125
 #: Between two measurements a store takes only this part of the spare memory, because other stores see the same.
 GROWTH_SHARE = 1 / 16
 
@@ -47,6 +54,8 @@ class HostBudget(NamedTuple):
     shared_memory: int = 0
     #: The files that a restart reads, from the page cache if they are still there. A rank adds this after the download.
     weight_files: int = 0
+    #: the most for all stores together (`drop_in_ceiling`); 0 for no such bound
+    ceiling: int = 0
 
     def with_pool(self, pool_bytes: int) -> HostBudget:
         return self._replace(hicache=self.hicache + int(self.hicache_pools * pool_bytes), hicache_pools=0.0)
@@ -67,7 +76,18 @@ class HostBudget(NamedTuple):
         both_fit = beside_weights >= MIN_SHARE_BESIDE_WEIGHTS * size
         if self.weight_files and both_fit:
             size = min(size, beside_weights)
-        return int(max(MIN_SHARE * self.free, size))
+        size = max(MIN_SHARE * self.free, size)
+        return int(min(size, self.ceiling or size))
+
+    def drop_in_ceiling(self, gpus: int) -> int:
+        """The most for the stores of a launch on ``gpus`` GPUs, whose pod was sized for SGLang. 0 if none is spare.
+
+        Without a limit of its own, the launch takes only its GPUs' part of what one launch on the whole node would.
+        """
+        restart_peak = self.ranks
+        spare = max(0, self.left - restart_peak - FRONTENDS_BYTES)
+        part_of_node = 1.0 if self.has_own_limit else min(1.0, gpus / GPUS_OF_A_NODE)
+        return int(part_of_node * min(MAX_SHARE * self.free, spare / 2))
 
     def warning(self, stores: int, given_gib: float) -> str:
         """For a given --shadow-memory. Empty if the stores fit."""
@@ -91,12 +111,12 @@ class Allowance(NamedTuple):
     running: int
 
 
-def allowance(available: int, total: int) -> Allowance:
+def allowance(available: int, total: int, margin_share: float = MARGIN_SHARE) -> Allowance:
     """``available`` and ``total``: bytes of the host, or of the cgroup if that has fewer.
 
     Finished requests yield first, so that the stores that came early leave memory to the running requests of others.
     """
-    margin = max(MIN_MARGIN_BYTES, int(MARGIN_SHARE * total))
+    margin = max(MIN_MARGIN_BYTES, int(margin_share * total))
 
     def change(grows_above: int, shrinks_below: int) -> int:
         spare = available - grows_above * margin

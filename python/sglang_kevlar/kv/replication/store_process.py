@@ -35,9 +35,10 @@ from pathlib import Path
 from typing import Any
 
 from sglang_cpu import cgroups
+from sglang_kevlar.config import drop_in
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.kv.replication.host_memory import GIB, allowance
+from sglang_kevlar.kv.replication.host_memory import DROP_IN_MARGIN_SHARE, GIB, MARGIN_SHARE, allowance
 from sglang_kevlar.kv.replication.store_service import StoreService, StoreSpec, record_owner
 from sglang_kevlar.runtime.processes import linux
 
@@ -78,6 +79,7 @@ class StoreProcess:
         self._epoch = 0
         self._detached_at = 0.0
         self._measure_at = self._warn_at = 0.0
+        self._margin_share = DROP_IN_MARGIN_SHARE if drop_in.is_active() else MARGIN_SHARE
 
     def run(self) -> None:
         while True:
@@ -151,7 +153,7 @@ class StoreProcess:
             service.store.hand_over()  # a rank that crashed during a promotion has left pins
             service.store.clear()
         available, total, now = cgroups.available_memory(), cgroups.total_memory(), clock.monotonic()
-        allowed = allowance(available, total)
+        allowed = allowance(available, total, self._margin_share)
         self._measure_at = now if service.store.follow_allowance(allowed) else now + MEMORY_INTERVAL_S
         if allowed.running <= 0 and now >= self._warn_at:
             self._warn_at = now + WARNING_INTERVAL_S
