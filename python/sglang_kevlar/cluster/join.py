@@ -96,6 +96,11 @@ def _commits(setup: Setup) -> dict[str, str]:
     return msgspec.convert(setup.kevlar.get(COMMITS, {}), dict[str, str])
 
 
+def has_drawn_seed(argv: Sequence[str]) -> bool:
+    """A frontend appends its seed to the operator's flags. So the flag occurs only once if the operator gave none."""
+    return [word.partition("=")[0] for word in argv].count("--random-seed") == 1
+
+
 def _setup(frame: bytes) -> Setup:
     try:
         message = decode(to_group, frame)
@@ -158,6 +163,7 @@ def run(argv: Sequence[str]) -> int:
             cloud_notices=flags.cloud_notices,
             spare=flags.spare,
             commits=_commits(setup),
+            has_drawn_seed=has_drawn_seed(upstream_argv),
         )
         return engine_commands(run_dir, kevlar, internal, upstream_argv, join)
 

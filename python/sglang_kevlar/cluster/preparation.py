@@ -90,7 +90,7 @@ def _configuration(server_args: ServerArgs, transfers_kv: bool = False) -> Confi
 
 
 def _flags_of_groups(argv: Sequence[str], server_args: ServerArgs, view: Any) -> list[str]:
-    # Unless a flag gave a seed, SGLang drew one while it resolved the arguments.
+    # Unless a flag gave a seed, SGLang drew one while it resolved the arguments. See `cluster.join.has_drawn_seed`.
     decided = ["--random-seed", str(view.random_seed)]
     if os.path.isdir(server_args.model_path):
         decided += ["--model-path", os.path.abspath(server_args.model_path)]

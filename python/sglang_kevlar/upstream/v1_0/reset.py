@@ -15,6 +15,7 @@ from sglang.srt.layers.logits_processor import LogitsProcessor
 from sglang.srt.layers.sampler import Sampler
 from sglang.srt.managers import io_struct
 from sglang.srt.mem_cache import kv_cache_builder
+from sglang.srt.runtime_context import get_device
 from sglang.srt.utils.common import DynamicGradMode, set_random_seed
 
 #: They load something, start a thread, bind a port or register metrics, and hold no state of any request.
@@ -93,7 +94,7 @@ class KeptParts:
             stack.enter_context(_replaced(kv_cache_builder, "build_kv_cache", lambda **_: self._cache))
             yield
         scheduler.kv_events_publisher.send_metrics_from_scheduler = scheduler.ipc_channels.send_metrics_from_scheduler
-        set_random_seed(scheduler.random_seed)  # the ranks sample alike only while their generators are in step
+        set_random_seed(get_device().random_seed)  # the ranks sample alike only while their generators are in step
         scheduler.device_module.synchronize()  # the loop's streams do not wait for this one
 
 
