@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from sglang_kevlar.upstream import hub
 
@@ -57,6 +57,29 @@ class WeightFiles(NamedTuple):
                     return sorted(files)
         return []
 
+    def are_complete(self) -> bool:
+        """Whether there are files, and none of those that the index names is missing."""
+        files = self.find()
+        return bool(files) and all(map(os.path.exists, files))
+
+    def tensor_names(self) -> frozenset[str]:
+        """Empty unless all files are readable safetensors."""
+        names: set[str] = set()
+        try:
+            for path in self.find():
+                if path.suffix != ".safetensors":
+                    return frozenset()
+                with path.open("rb") as file:
+                    names.update(_tensors(file))
+        except (OSError, ValueError):
+            return frozenset()
+        return frozenset(names)
+
+    def describe(self) -> str:
+        """For the operator: the path, or the name with its commit."""
+        snapshots = self._folders() if hub.is_name(self.model_path) else []
+        return f"{self.model_path} (commit {snapshots[0].name})" if snapshots else self.model_path
+
     def stamps(self) -> list[tuple[int, int]] | None:
         """The files' sizes and times, which show a write during a load. None for a commit, which cannot change."""
         if hub.is_name(self.model_path):
@@ -90,7 +113,8 @@ class WeightFiles(NamedTuple):
 
     def _configuration(self) -> str:
         """Settings such as RoPE scaling change the KV too. A folder that was saved again differs in its origin."""
-        for folder in self._folders():
+        copy = hub.copy_of_snapshot(self.model_path, self.revision) if hub.is_name(self.model_path) else None
+        for folder in filter(None, (*self._folders(), copy)):
             if (folder / "config.json").is_file():
                 settings = json.loads((folder / "config.json").read_bytes())
                 return json.dumps({**settings, "_name_or_path": None, "transformers_version": None}, sort_keys=True)
@@ -120,10 +144,16 @@ def _sample(path: Path, count: int) -> str:
 
 def _tensor_middles(file: BinaryIO) -> list[int]:
     """A fine-tune may change only small tensors, which lie between the evenly spread samples. Raises ValueError."""
+    spans = sorted(tensor["data_offsets"] for tensor in _tensors(file).values())
+    data_offset = file.tell()
+    return [data_offset + max(begin, (begin + end - SAMPLE_BYTES) // 2) for begin, end in spans]
+
+
+def _tensors(file: BinaryIO) -> dict[str, Any]:
+    """Read the header of a safetensors file. Raises ValueError."""
     header_bytes = int.from_bytes(file.read(8), "little")
     header = json.loads(file.read(min(header_bytes, _MAX_HEADER_BYTES)))
-    spans = sorted(tensor["data_offsets"] for name, tensor in header.items() if name != "__metadata__")
-    return [8 + header_bytes + max(begin, (begin + end - SAMPLE_BYTES) // 2) for begin, end in spans]
+    return {name: tensor for name, tensor in header.items() if name != "__metadata__"}
 
 
 def _digest(parts: Iterable[str]) -> str:

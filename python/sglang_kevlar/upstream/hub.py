@@ -5,7 +5,11 @@ Hub client's own functions are wrapped. The first lookup of a name records its c
 later one gets that commit. SGLang's arguments keep the name, so clients see no difference.
 
 A commit never changes, so the Hub's replies about it are recorded too. A restart repeats the lookups of the first
-start, and therefore needs the Hub only for files that have left the cache.
+start, and therefore needs the Hub only for files that have left the cache. Of those, all but the weights have a copy in
+the run directory.
+
+The client treats a commit differently from a branch: it neither moves the cache's reference, nor serves the cached
+files when the Hub refuses to list them. The wrappers do both in its place.
 """
 
 from __future__ import annotations
@@ -17,29 +21,31 @@ import inspect
 import logging
 import os
 import re
-import secrets
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 import msgspec
 
 from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.hub_cache import COMMIT, CachedModel, write
+from sglang_kevlar.upstream.wrapping import replace_everywhere
 
 logger = logging.getLogger(__name__)
 
-COMMIT = re.compile("[0-9a-f]{40}")
 _NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
 #: A start needs a few dozen replies. Beyond this number, the Hub is asked each time.
 MAX_RECORDED_REPLIES = 10_000
 #: headers that describe one transfer, and not the reply
 _TRANSFER_HEADERS = ("content-encoding", "transfer-encoding", "set-cookie")
 _API_METHODS = ("file_exists", "list_repo_tree", "model_info", "resolve_revision")
+#: how the patterns end with which SGLang downloads weights
+_WEIGHT_PATTERNS = (".safetensors", ".bin", ".pt", ".gguf")
 
-#: the launch's folder for commits and replies; None in a process that pins nothing
+#: the launch's folder for commits, marks, replies and copies; None in a process that pins nothing
 _folder: Path | None = None
 #: the references that the Hub has not resolved, for which this process does not wait again
 _unresolved: set[str] = set()
@@ -57,9 +63,12 @@ def is_name(path: str | None) -> bool:
 
 
 def commits() -> dict[str, str]:
-    """The launch's commits so far, by ``NAME@REVISION``."""
-    links = () if _folder is None else sorted((_folder / "commits").glob("*"))
-    return {unquote(link.name): os.readlink(link) for link in links}
+    """The commits that the launch uses so far, by ``NAME@REVISION``.
+
+    SGLang also asks about revisions of which it reads no file. Those are pinned too, but not listed.
+    """
+    pinned = _pinned_commits().items()
+    return {reference: commit for reference, commit in pinned if _mark_of_use(reference, commit).exists()}
 
 
 def adopt(others: Mapping[str, str]) -> None:
@@ -68,46 +77,72 @@ def adopt(others: Mapping[str, str]) -> None:
         name, has_revision, _ = reference.partition("@")
         if _folder is None or not (has_revision and is_name(name) and COMMIT.fullmatch(commit)):
             continue
-        if not _is_available(name, commit):
-            logger.warning("Cannot use the server's commit %s of %s: HF_HUB_OFFLINE is set.", commit, name)
+        if not _is_available(CachedModel(name), commit):
+            why = "HF_HUB_OFFLINE is set" if _is_offline() else "the cache is read-only"
+            logger.warning("Cannot use the server's commit %s of %s: %s.", commit, name, why)
             continue
         _link(reference).unlink(missing_ok=True)
         _link(reference).symlink_to(commit)
+        _mark_of_use(reference, commit).touch()
 
 
-def pin(name: str, revision: str | None = None) -> str | None:
-    """The launch's commit for this name. Returns ``revision`` if neither the Hub nor its cache knows a commit."""
-    # A revision that the Hub client has resolved looks like the name of a branch, and carries its commit.
-    is_resolved = revision is not None and (hasattr(revision, "resolved") or COMMIT.fullmatch(revision))
-    if _folder is None or is_resolved or not is_name(name):
-        return revision
-    of_call = _of_call.get()
-    if of_call is not None and of_call[0] == name:
-        return of_call[1]
-    reference = f"{name}@{revision or 'main'}"
+def pin(name: str, revision: str | None = None) -> None:
+    """Resolve a name of the command line, and list it among the `commits`."""
+    if _folder is not None and is_name(name) and (commit := _launch_commit(name, revision)) is not None:
+        _mark_of_use(name, commit).touch()
+
+
+def _launch_commit(name: str, revision: str | None) -> str | None:
+    """None if neither the Hub nor its cache knows a commit."""
+    reference = _reference(name, revision)
     if not _link(reference).is_symlink():
-        commit = _cached_commit(name, revision) if reference in _unresolved else resolve(name, revision)
+        commit = None if reference in _unresolved else _commit_on_hub(name, revision)
+        is_from_cache = commit is None
+        commit = _usable_commit(name, revision, commit)
         if commit is None:
             _unresolved.add(reference)
-            return revision
+            return None
+        if is_from_cache:
+            _mark("unanswered", reference).touch()
         with contextlib.suppress(FileExistsError):  # another process was first
             _link(reference).symlink_to(commit)
     return os.readlink(_link(reference))
 
 
-def _pin_in(cache: str | None, name: str, revision: str | None) -> str | None:
-    """Like `pin`, for --download-dir. Offline, SGLang serves that folder's commit if it lacks the launch's."""
-    commit = pin(name, revision)
-    if not cache or commit is None or commit is revision or _is_available(name, commit, cache):
+def _commit_in(cache: str | None, name: str, revision: str | None) -> str | None:
+    """The commit for a lookup in this cache, or None if it is unknown or names are not pinned."""
+    # A revision that the Hub client has resolved looks like the name of a branch, and carries its commit.
+    resolved = getattr(revision, "resolved", revision)
+    if resolved is not None and COMMIT.fullmatch(resolved):
+        return str(resolved)
+    if _folder is None:
+        return None
+    commit = _commit_of_call(name) or _launch_commit(name, revision)
+    if not cache or commit is None:
         return commit
-    return _cached_commit(name, revision, cache) or commit
+    # SGLang serves the commit of --download-dir, if that folder cannot get the launch's.
+    cached = CachedModel(name, cache)
+    is_hub_down = not _commit_of_call(name) and _mark("unanswered", _reference(name, revision)).exists()
+    is_available = cached.snapshot(commit).exists() if is_hub_down else _is_available(cached, commit)
+    return commit if is_available else cached.commit(revision) or commit
 
 
-def _is_available(name: str, commit: str, cache: str | None = None) -> bool:
+def _is_available(cached: CachedModel, commit: str) -> bool:
     """Whether the commit is in the cache, or may be downloaded."""
+    return cached.snapshot(commit).exists() or (not _is_offline() and cached.is_writable)
+
+
+def _is_offline() -> bool:
     from huggingface_hub import constants
 
-    return not constants.HF_HUB_OFFLINE or (_cache_of(name, cache) / "snapshots" / commit).exists()
+    return bool(constants.HF_HUB_OFFLINE)
+
+
+def cannot_download(error: BaseException) -> bool:
+    """Whether a download that has failed with ``error`` would fail at any later time too."""
+    from huggingface_hub.errors import RevisionNotFoundError
+
+    return _is_offline() or any(isinstance(each, RevisionNotFoundError) for each in (error, error.__cause__))
 
 
 @contextlib.contextmanager
@@ -118,6 +153,11 @@ def pinned_for_call(name: str, commit: str | None) -> Iterator[None]:
         yield
     finally:
         _of_call.reset(token)
+
+
+def _commit_of_call(name: str) -> str | None:
+    name_of_call, commit = _of_call.get() or (None, None)
+    return commit if name_of_call == name else None
 
 
 def resolve_for_call(request: Any, name: str, revision: str | None = None) -> None:
@@ -135,6 +175,18 @@ def commit_of(request: Any) -> str | None:
 
 def resolve(name: str, revision: str | None = None) -> str | None:
     """The commit that a new launch of SGLang would use: the Hub's, or else the one in the cache."""
+    return _usable_commit(name, revision, _commit_on_hub(name, revision))
+
+
+def _usable_commit(name: str, revision: str | None, on_hub: str | None) -> str | None:
+    cached = CachedModel(name)
+    if on_hub is not None and _is_available(cached, on_hub):
+        return on_hub
+    return cached.commit(revision) or on_hub
+
+
+def _commit_on_hub(name: str, revision: str | None) -> str | None:
+    """None if the Hub does not say."""
     from huggingface_hub import HfApi, constants, get_hf_file_metadata, hf_hub_url
     from huggingface_hub.errors import HfHubHTTPError
 
@@ -149,22 +201,35 @@ def resolve(name: str, revision: str | None = None) -> str | None:
             if error.response.status_code != 404:
                 raise
             commit = inspect.unwrap(HfApi.model_info)(HfApi(), name, revision=revision, timeout=timeout_s).sha
-        # A download by commit does not write this file, without which a later launch could not start offline.
-        if commit and commit != _cached_commit(name, revision):
-            _write(_cache_of(name) / "refs" / (revision or "main"), commit.encode())
     except Exception as error:  # the library raises its own exceptions, and those of its HTTP client
         logger.debug("The Hub has not resolved %s: %r", name, error)
-    return _cached_commit(name, revision)
+        return None
+    return commit if commit and COMMIT.fullmatch(commit) else None
 
 
 def snapshots(name: str, revision: str | None, download_dir: str | None) -> list[Path]:
-    """The folders in which SGLang looks for the files of a model from the Hub, in its order."""
-    found = []
+    """The folders in which SGLang looks for the files of a model from the Hub, in its order. They may not exist."""
+    folders = []
     for cache in dict.fromkeys((download_dir, None)):
-        pinned = _pin_in(cache, name, revision)
-        commit = _cached_commit(name, pinned, cache) or pinned or "main"
-        found.append(_cache_of(name, cache) / "snapshots" / commit)
-    return [folder for folder in found if folder.is_dir()]
+        cached = CachedModel(name, cache)
+        if (commit := _commit_in(cache, name, revision) or cached.commit(revision)) is not None:
+            folders.append(cached.snapshot(commit))
+    return folders
+
+
+def copy_of_snapshot(name: str, revision: str | None) -> Path | None:
+    """The folder with the launch's copies of the model's small files. It may not exist."""
+    commit = _commit_in(None, name, revision)
+    return None if _folder is None or commit is None else _copies(name).snapshot(commit)
+
+
+def _copies(name: str) -> CachedModel:
+    assert _folder is not None
+    return CachedModel(name, _folder / "copies")
+
+
+def _reference(name: str, revision: str | None) -> str:
+    return f"{name}@{revision or 'main'}"
 
 
 def _link(reference: str) -> Path:
@@ -173,26 +238,133 @@ def _link(reference: str) -> Path:
     return _folder / "commits" / quote(reference, safe="")
 
 
-def _cache_of(name: str, cache: str | None = None) -> Path:
-    from huggingface_hub import constants
+def _pinned_commits() -> dict[str, str]:
+    links = () if _folder is None else sorted((_folder / "commits").glob("*"))
+    return {unquote(link.name): os.readlink(link) for link in links}
 
-    return Path(cache or constants.HF_HUB_CACHE, f"models--{name.replace('/', '--')}").expanduser()
+
+def _mark(*fact: str) -> Path:
+    """An empty file, with which one process tells the others of the launch a fact."""
+    assert _folder is not None
+    return _folder / "marks" / hashlib.sha256("\n".join(fact).encode()).hexdigest()
 
 
-def _cached_commit(name: str, revision: str | None, cache: str | None = None) -> str | None:
+def _mark_of_use(name_or_reference: str, commit: str) -> Path:
+    return _mark("used", name_or_reference.partition("@")[0], commit)
+
+
+# --- files
+
+
+class _Lookup(NamedTuple):
+    """One call that looks for files of a commit."""
+
+    name: str
+    #: as the caller gave it
+    revision: str | None
+    commit: str
+    cache: str | None
+    #: the path within the repository; empty if the caller wants the folder
+    file: str
+    wants_weights: bool
+
+    @property
+    def cached(self) -> CachedModel:
+        return CachedModel(self.name, self.cache)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether nobody has used the commit. A search of the cache then gets the cache's own, as in SGLang."""
+        is_used = _commit_of_call(self.name) or _mark_of_use(self.name, self.commit).exists()
+        return not is_used and not self.cached.snapshot(self.commit).exists()
+
+    def copy_if_pruned(self) -> str | None:
+        """The launch's copy of what the caller wants, if the cache has lost it."""
+        copy = _copies(self.name).snapshot(self.commit) / self.file
+        if self.wants_weights or not copy.exists():
+            return None
+        if self.file:
+            is_pruned = not (self.cached.snapshot(self.commit) / self.file).exists()
+        else:
+            is_pruned = _copies(self.name).has_more_than(self.cached, self.commit)
+        return str(copy) if is_pruned else None
+
+    def keep_copy(self) -> None:
+        if _commit_of_call(self.name):
+            return  # a restart needs only the weights of an update, and adapters have their own copies
+        snapshot = self.cached.snapshot(self.commit)
+        with contextlib.suppress(OSError):  # without a copy, a restart needs the cache or the Hub
+            files = [snapshot / self.file, *snapshot.iterdir()]
+            _copies(self.name).add_copies(self.commit, snapshot, files)
+
+    def note_download(self) -> None:
+        """List the commit as used, and leave the cache's references as a download by branch would."""
+        with contextlib.suppress(OSError):  # the client ignores a read-only cache too
+            for revision in self._branches():
+                self._update_reference(revision)
+        if not _commit_of_call(self.name):
+            with contextlib.suppress(OSError):
+                _mark_of_use(self.name, self.commit).touch()
+
+    def _branches(self) -> list[str]:
+        """The branches and tags that mean the commit. Transformers resolves one first, and then passes the commit."""
+        if _commit_of_call(self.name):
+            # An update downloads only weights and their index, with which no program could start offline.
+            is_whole = not self.file and not self.wants_weights
+            revisions = [self.revision or "main"] if is_whole else []
+        else:
+            pinned = (each.partition("@") for each, commit in _pinned_commits().items() if commit == self.commit)
+            revisions = [revision for name, _, revision in pinned if name == self.name]
+        return [revision for revision in revisions if not COMMIT.fullmatch(revision)]
+
+    def _update_reference(self, revision: str) -> None:
+        """Once, because another program may move the reference later. And never back from a newer commit."""
+        done = _mark("reference", str(self.cached.folder), revision, self.commit)
+        if done.exists():
+            return
+        done.touch()
+        before = self.cached.commit(revision)
+        if before is None or (before != self.commit and _commit_on_hub(self.name, revision) == self.commit):
+            self.cached.set_commit(revision, self.commit)
+
+
+def _find(lookup: _Lookup, call: Callable[..., Any]) -> Any:
+    """For functions that read only the cache, and return None for what it lacks."""
+    found = call()
+    if isinstance(found, str):
+        lookup.keep_copy()
+    return lookup.copy_if_pruned() if found is None else found
+
+
+def _download(lookup: _Lookup, call: Callable[..., Any]) -> Any:
+    import httpx
+
+    # The copy of a folder may lack files that the Hub could give.
+    if lookup.file and (copy := lookup.copy_if_pruned()) is not None:
+        return copy
     try:
-        commit = (_cache_of(name, cache) / "refs" / (revision or "main")).read_text(encoding="utf-8").strip()
-    except OSError:
-        return None
-    return commit if COMMIT.fullmatch(commit) else None
+        found = call()
+    except (OSError, httpx.HTTPError) as error:  # these include the client's own errors
+        if (copy := lookup.copy_if_pruned()) is not None:
+            return copy
+        if lookup.file or not _has_hub_failed(error):
+            raise
+        try:
+            found = call(local_files_only=True)
+        except OSError:
+            raise error from error.__cause__
+    if isinstance(found, str):  # a dry run returns a description
+        lookup.keep_copy()
+        lookup.note_download()
+    return found
 
 
-def _write(file: Path, content: bytes) -> None:
-    """Atomic, also if other processes write the same file."""
-    file.parent.mkdir(parents=True, exist_ok=True)
-    temporary = file.with_name(f"{file.name}.{secrets.token_hex(4)}.tmp")
-    temporary.write_bytes(content)
-    temporary.replace(file)
+def _has_hub_failed(error: Exception) -> bool:
+    """Whether the client would have served the cached files of a branch after this error."""
+    import httpx
+    from huggingface_hub.errors import HfHubHTTPError, OfflineModeIsEnabled
+
+    return isinstance(error, httpx.TransportError | HfHubHTTPError | OfflineModeIsEnabled)
 
 
 # --- the Hub's replies
@@ -220,7 +392,7 @@ def _record(question: str, reply: _Reply) -> None:
     file = _reply_file(question)
     with contextlib.suppress(OSError):  # a full disk costs only another request to the Hub
         if len(os.listdir(file.parent)) < MAX_RECORDED_REPLIES:
-            _write(file, msgspec.msgpack.encode(reply))
+            write(file, msgspec.msgpack.encode(reply))
 
 
 def _is_permanent(response: Any) -> bool:
@@ -258,7 +430,7 @@ def install(folder: str) -> None:
         return
     is_first = _folder is None
     _folder = Path(folder)
-    for part in ("commits", "replies"):
+    for part in ("commits", "marks", "replies"):
         (_folder / part).mkdir(parents=True, exist_ok=True)
     if is_first:
         _wrap_lookups()
@@ -274,35 +446,57 @@ def _wrap_lookups() -> None:
         if hasattr(HfApi, method):
             setattr(HfApi, method, _with_commit(vars(HfApi)[method]))
     # SGLang's two functions read the cache's references themselves.
-    of_sglang = download_weights_from_hf, find_local_repo_dir
-    for function in (hf_hub_download, snapshot_download, try_to_load_from_cache, *of_sglang):
-        _replace_everywhere(function.__name__, function, _with_commit(function))
+    runners = {
+        hf_hub_download: _download,
+        snapshot_download: _download,
+        try_to_load_from_cache: _find,
+        find_local_repo_dir: _find,
+        download_weights_from_hf: None,
+    }
+    for function, run in runners.items():
+        replace_everywhere(function.__name__, function, _with_commit(function, run))
+    # It passes a commit, and no reference may move before it has all files.
+    vars(sys.modules[snapshot_download.__module__])[hf_hub_download.__name__] = hf_hub_download
     api = sys.modules[HfApi.__module__]  # it also exports the methods of one instance as functions
     for method in _API_METHODS:
         if method in vars(api):
-            _replace_everywhere(method, vars(api)[method], _with_commit(vars(api)[method]))
+            replace_everywhere(method, vars(api)[method], _with_commit(vars(api)[method]))
 
 
-def _replace_everywhere(name: str, original: object, replacement: object) -> None:
-    """Many modules have imported the function by its name already."""
-    for module in list(sys.modules.values()):
-        if inspect.ismodule(module) and vars(module).get(name) is original:
-            vars(module)[name] = replacement
-
-
-def _with_commit(function: Callable[..., Any]) -> Callable[..., Any]:
+def _with_commit(
+    function: Callable[..., Any], run: Callable[[_Lookup, Callable[..., Any]], Any] | None = None
+) -> Callable[..., Any]:
+    """``run`` makes the call, if the function returns files."""
     parameters = list(inspect.signature(function).parameters)
 
     @functools.wraps(function)
     def with_commit(*positional: Any, **named: Any) -> Any:
         arguments = dict(zip(parameters, positional, strict=False)) | named
-        name = arguments.get("repo_id") or arguments.get("model_name_or_path")
-        if isinstance(name, str) and arguments.get("repo_type") in (None, "model"):
-            arguments["revision"] = _pin_in(arguments.get("cache_dir"), name, arguments.get("revision"))
+        lookup = _lookup_of(arguments)
+        if lookup is None or (run is _find and lookup.is_unused):
+            return function(*positional, **named)
+        if not hasattr(lookup.revision, "resolved"):
+            arguments["revision"] = lookup.commit
         leading = [arguments.pop(parameter) for parameter in parameters[: len(positional)]]
-        return function(*leading, **arguments)
+        call = functools.partial(function, *leading, **arguments)
+        return call() if run is None or arguments.get("local_dir") else run(lookup, call)
 
     return with_commit
+
+
+def _lookup_of(arguments: Mapping[str, Any]) -> _Lookup | None:
+    """None unless the arguments name a model whose commit is known."""
+    name = arguments.get("repo_id") or arguments.get("model_name_or_path")
+    if not isinstance(name, str) or not is_name(name) or arguments.get("repo_type") not in (None, "model"):
+        return None
+    revision, cache = arguments.get("revision"), arguments.get("cache_dir")
+    if (commit := _commit_in(cache, name, revision)) is None:
+        return None
+    file = os.path.join(arguments.get("subfolder") or "", arguments.get("filename") or "")
+    patterns = arguments.get("allow_patterns") or ""
+    patterns = [patterns] if isinstance(patterns, str) else patterns
+    wants_weights = all(each.endswith(_WEIGHT_PATTERNS) for each in patterns)
+    return _Lookup(name, revision, commit, cache, file, wants_weights)
 
 
 def _wrap_http_client() -> None:

@@ -5,9 +5,12 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import shutil
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+
+from huggingface_hub import snapshot_download
 
 _ROUTE = re.compile(r"(?:/api/models)?/([^/]+/[^/]+)(?:/(resolve|revision|tree)/([^/]+)/?(.*))?")
 
@@ -24,6 +27,8 @@ class VersionedHub(ThreadingHTTPServer):
         #: if set, the status of every response
         self.failure: int | None = None
         self.main: dict[str, str] = {}
+        #: the commit of each tag, whatever the repository
+        self.tags: dict[str, str] = {}
         self.files: dict[str, dict[str, bytes]] = {}
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
@@ -38,6 +43,13 @@ class VersionedHub(ThreadingHTTPServer):
         )
         return commit
 
+    def download(self, name: str, cache: str | Path | None = None, is_old_client: bool = False) -> str:
+        """Fill a cache as another program would, and return the commit. Older clients saved no listing of its files."""
+        snapshot = Path(snapshot_download(name, endpoint=self.url, cache_dir=cache or self.cache))
+        if is_old_client:
+            shutil.rmtree(snapshot.parents[1] / "trees")
+        return snapshot.name
+
 
 class _Handler(BaseHTTPRequestHandler):
     server: VersionedHub
@@ -50,7 +62,7 @@ class _Handler(BaseHTTPRequestHandler):
         if route is None or route[1] not in hub.main:
             return self._send(404, headers={"X-Error-Code": "RepoNotFound"})
         name, kind, revision, path = route.groups()
-        commit = hub.main[name] if revision in (None, "main") else revision
+        commit = hub.main[name] if revision in (None, "main") else hub.tags.get(revision, revision)
         if commit not in hub.files:
             return self._send(404, headers={"X-Error-Code": "RevisionNotFound"})
         files = hub.files[commit]
