@@ -79,6 +79,8 @@ class GracefulShutdown:
     paths: Paths | None = None
     #: returns the current epoch of each group; of none in a router, which does not see the starts of its workers
     lifecycles: Callable[[], Collection[GroupLifecycle]] = tuple
+    #: whether other servers can take the requests, so that they do not wait for a replica's restart (--fleet)
+    in_fleet: bool = False
     #: for the requests that remain after `end`
     failure: Failure = field(default=SHUTTING_DOWN, init=False)
     _unread_bytes: list[int] = field(default_factory=list, init=False)

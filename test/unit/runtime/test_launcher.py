@@ -383,6 +383,14 @@ def test_a_launch_that_gives_up_cuts_the_drain_and_exits_with_status_1(server: S
     assert "(--give-up-after)" in server.stderr() and "cannot start: no GPU" in server.stderr()
 
 
+def test_in_a_fleet_the_launch_ends_without_waiting_for_give_up_after(server: Server) -> None:
+    server.settings["fleet"] = "on"
+    server.behave("supervisor", child_behaviors.serve_then_fail_starts)
+    server.start()
+    start_outage(server)
+    assert server.wait() == 1 and "2 starts have failed (--fleet)" in server.stderr()
+
+
 def test_a_follower_node_gives_up_too(server: Server) -> None:
     server.settings["give_up_after"] = 0.01
     server.behave("supervisor", child_behaviors.serve_then_fail_starts)

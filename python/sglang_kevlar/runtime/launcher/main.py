@@ -36,7 +36,7 @@ from sglang_kevlar.runtime.launcher import engine_environment, give_up, signals
 from sglang_kevlar.runtime.launcher.commands import FRONTEND, GATEWAY, Commands, Internal, engine_commands
 from sglang_kevlar.runtime.launcher.hangs import LoopWatch
 from sglang_kevlar.runtime.launcher.helpers import Helpers
-from sglang_kevlar.runtime.launcher.holds import is_any_replica_held
+from sglang_kevlar.runtime.launcher.holds import is_any_replica_held, may_have_changes
 from sglang_kevlar.runtime.launcher.janitor import Janitor
 from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners
 from sglang_kevlar.runtime.launcher.output import FrontendOutput, copied, log
@@ -135,6 +135,10 @@ class Launcher:
         self._standby = StandbyFrontend(
             lambda promotion_fd: self._spawn(self._roles[0], promotion_fd), self._watch, self._selector.unregister
         )
+        #: the replica whose start has failed last, with the cause
+        self._failed_start = ""
+        #: when to ask again whether to give up, even if no start fails
+        self._give_up_check_at = float("inf")
         self._exit_status = 0
         #: the stage of the shutdown: "frontend" (which may be a gateway), then "groups"; None while the server runs
         self._ending: str | None = None
@@ -179,6 +183,7 @@ class Launcher:
             self._start_due()
             self._step()
             self._check_health()
+            self._check_outdated()
         return self._exit_status
 
     def _roles_of(self, count: int, frontends: int) -> list[_Role]:
@@ -229,7 +234,8 @@ class Launcher:
                     role.due = now + delay
                     log(f"{role.name} cannot be started: {error}; next try in {delay:g} s")
                     if role.group is not None:
-                        self._on_group_down(role, f"its supervisor cannot be started: {error}", has_served=False)
+                        role.history.on_down(now, has_served=False, has_remedy=False)
+                        self._on_group_down(role, f"its supervisor cannot be started: {error}")
         if now >= self._standby.due:
             self._standby.spawn()
 
@@ -275,7 +281,7 @@ class Launcher:
     # -- the loop
 
     def _step(self) -> None:
-        deadlines = [self._deadline, self._progress.due, self._standby.due, self._helpers.due]
+        deadlines = [self._deadline, self._progress.due, self._standby.due, self._helpers.due, self._give_up_check_at]
         deadlines += [role.due for role in self._roles if role.due is not None]
         if self._may_hang():
             deadlines.append(self._hangs.next_poll)
@@ -339,8 +345,14 @@ class Launcher:
                     self._standby.schedule()
                 role.ready_at = role.ready_at or clock.monotonic()
             elif message["status"] == "down":
-                has_served, has_remedy = bool(message["has_served"]), bool(message["has_remedy"])
-                self._on_group_down(role, str(message["cause"]), has_served=has_served, has_remedy=has_remedy)
+                role.history.on_down(
+                    clock.monotonic(),
+                    has_served=bool(message["has_served"]),
+                    has_remedy=bool(message["has_remedy"]),
+                    needs_new_launch=bool(message.get("needs_new_launch")),
+                    next_start_in_s=float(message.get("next_start_in_s", 0.0)),
+                )
+                self._on_group_down(role, str(message["cause"]))
             elif message["status"] == "new plan":
                 role.history.has_remedy = True
                 if self._internal.front == GATEWAY and self._ending is None:
@@ -400,7 +412,8 @@ class Launcher:
             if role.group is not None:
                 cause = role.cause or f"its supervisor {describe_exit(status)}"
                 has_remedy = role.history.has_remedy and status < 0  # a kill says nothing about the next start
-                self._on_group_down(role, cause, has_served=role.history.is_serving, has_remedy=has_remedy)
+                role.history.on_down(clock.monotonic(), has_served=role.history.is_serving, has_remedy=has_remedy)
+                self._on_group_down(role, cause)
 
     def _schedule_restart(self, role: _Role) -> float:
         """Returns the delay."""
@@ -428,17 +441,38 @@ class Launcher:
             gateway.due, gateway.was_ready = 0.0, True
             self._roles.insert(0, gateway)
 
-    def _on_group_down(self, role: _Role, cause: str, *, has_served: bool, has_remedy: bool = False) -> None:
+    def _replicas(self) -> list[give_up.ReplicaHistory]:
+        return [role.history for role in self._roles if role.group is not None]
+
+    def _on_group_down(self, role: _Role, cause: str) -> None:
+        """Call this once the role's history has the event."""
+        self._give_up_check_at = give_up.outdated_deadline(self._replicas())
+        if role.history.failed_starts:
+            self._failed_start = f"worker group {role.group} cannot start: {cause}"
+            self._consider_giving_up()
+
+    def _check_outdated(self) -> None:
+        """A long backoff must not delay the end of a launch that cannot use the model's files."""
         now = clock.monotonic()
-        role.history.on_down(now, has_served=has_served, has_remedy=has_remedy)
-        if has_served or self._ending is not None:
+        if now >= self._give_up_check_at:
+            self._give_up_check_at = float("inf")
+            if give_up.are_all_in_backoff(self._replicas(), now):
+                self._consider_giving_up()
+
+    def _consider_giving_up(self) -> None:
+        if self._ending is not None:
             return
-        replicas = [each.history for each in self._roles if each.group is not None]
-        is_offline_engine = self._internal.groups_only and self._internal.front == FRONTEND
-        is_held = is_any_replica_held(self._paths, len(replicas))
-        if give_up.should_give_up(self._kevlar, replicas, now, is_offline_engine=is_offline_engine, is_held=is_held):
-            outage = f"no worker group has served for {give_up.outage_s(replicas, now):.0f} s (--give-up-after)"
-            self._give_up(f"{outage}, and worker group {role.group} cannot start: {cause}")
+        replicas = self._replicas()
+        why = give_up.why_give_up(
+            self._kevlar,
+            replicas,
+            clock.monotonic(),
+            is_offline_engine=self._internal.groups_only and self._internal.front == FRONTEND,
+            is_held=is_any_replica_held(self._paths, len(replicas)),
+            has_changes=may_have_changes(self._paths),
+        )
+        if why:
+            self._give_up(f"{why}, and {self._failed_start}")
 
     def _give_up(self, cause: str) -> None:
         """Fail the waiting requests, and exit with a status that restart policies act on."""
