@@ -154,7 +154,7 @@ def serve(
         tool_call_text.install()
     middleware.install(app, plugins)
     routing_hints.install(app, args)
-    endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT, manager.failover.worker_groups.ids)
+    endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
     endpoints.patch_server_info(app, manager.count_ranks, manager.failover.groups.limits)
     present_limits.patch_model_cards(app, manager.failover.groups.limits)
     if not args.only_routes:
