@@ -34,6 +34,7 @@ def test_a_failover_is_shown_from_crash_to_recovery(page: Page) -> None:
         assert "Group 0 failed over" in page.text("#news") and "3 migrated" in page.text("#news")
         page.js("document.querySelector('.mark').click()")
         assert "KV recomputed\n42 tokens" in page.text("#detail")
+        assert "aborted by the client\n1" in page.text("#detail") and "1 aborted" in page.text("#news")
         groups.come_back()
         page.wait("document.querySelector('#groups tbody tr td').innerText === 'ready'")
         assert page.text("#failovers tbody tr").rstrip().endswith(" s")

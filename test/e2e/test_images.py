@@ -224,6 +224,17 @@ def ask(server: Server, api: str, url: str) -> str:
     return (said["content"] if api == "/v1/messages" else said["output"][-1]["content"])[0]["text"]
 
 
+def test_a_quoted_placeholder_gets_400_and_holds_up_nobody(server: Server) -> None:
+    question = {"type": "text", "text": "What does <|image_pad|> mean?"}
+    chat = {"model": "any", "max_tokens": 4}
+    chat["messages"] = [{"role": "user", "content": [openai_part(url_of(png(56, 56, 1))), question]}]
+    with httpx.Client(base_url=server.url, timeout=60) as client:
+        for number in range(20):  # more than are preprocessed at once
+            response = client.post("/v1/chat/completions", json={**chat, "stream": number % 2 == 1})
+            assert response.status_code == 400 and "for a placeholder in the prompt" in response.text, response.text
+    assert about(png(56, 56, 1), tokens=4).run(server.url).token_ids
+
+
 def test_every_api_that_takes_images_serves_them(server: Server, picture: dict[str, str]) -> None:
     expected = about(png(140, 84, 9), tokens=12).run(server.url).texts[0]
     for api in ("/v1/chat/completions", "/v1/messages", "/v1/responses"):

@@ -5,6 +5,7 @@ Requests with an ``Idempotency-Key`` have a separate limit (``--stream-memory``)
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
@@ -30,6 +31,19 @@ BODY_COPIES = 4
 VALUE_BYTES, CONTAINER_BYTES = 64, 192
 #: A neighbour in the cgroup may leave little memory at startup, which must not make ordinary requests fail for good.
 MIN_MEMORY_BYTES = 64 << 20
+#: How long a client may send nothing in the middle of a body, whose first part takes memory that others need.
+BODY_SILENCE_TIMEOUT_S = 600.0
+
+
+async def next_piece(receive: Receive, has_begun: bool) -> Message:
+    """The next message of a body that is not complete yet. Raises RefusedError if the client has stopped sending."""
+    if not has_begun:
+        return await receive()
+    try:
+        async with asyncio.timeout(BODY_SILENCE_TIMEOUT_S):
+            return await receive()
+    except TimeoutError:
+        raise RefusedError(408, f"no more of the request's body has come for {BODY_SILENCE_TIMEOUT_S:g} s") from None
 
 
 async def pieces(receive: Receive) -> AsyncIterator[bytes]:
@@ -126,7 +140,7 @@ class BodyBudget:
         body, counted, charged = bytearray(), 0, 0
 
         async def receive_or_refuse() -> Message:
-            if (message := await receive())["type"] == "http.disconnect":
+            if (message := await next_piece(receive, has_begun=charged > 0))["type"] == "http.disconnect":
                 raise RefusedError(400, "the client disconnected before the end of the request's body")
             return message
 
@@ -168,14 +182,18 @@ class BodyLimit(BodyBudget):
             await self.app(scope, receive, send)
             return
         size = counted = 0
+        is_complete = False
 
         async def receive_counted() -> Message:
             """Raises HTTPException, which ends the endpoint."""
-            nonlocal size, counted
+            nonlocal size, counted, is_complete
+            if is_complete:  # the endpoint waits for a disconnect
+                return await receive()
             try:
                 if length and not size:  # before the first read, at which the HTTP server sends 100 Continue
                     self.check(length)
-                message = await receive()
+                message = await next_piece(receive, has_begun=size > 0)
+                is_complete = not message.get("more_body", False)
                 size += len(message.get("body", b""))
                 counted = self.take(size, counted)
             except RefusedError as refused:

@@ -25,7 +25,7 @@ from sglang.srt.observability.req_time_stats import monotonic_time
 from starlette.responses import Response
 
 from sglang_kevlar.server.large_batches import CHUNK_SIZE, batch_shape
-from sglang_kevlar.server.long_prompts import LongPrompts, busy_as_503
+from sglang_kevlar.server.long_prompts import LongPrompts, thread_errors_as_http
 from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, TokenizerThreads, finished
 from sglang_kevlar.upstream.adapter import messages_api
@@ -70,9 +70,9 @@ async def _in_thread(
 ) -> Any:
     """Run the async ``function(*args)`` in a thread, and return its result.
 
-    Raises HTTPException 503 if the threads are overloaded.
+    Raises HTTPException 503 if the threads are overloaded, and 504 if this one does not return.
     """
-    with busy_as_503(outcome_of(raw_request)):
+    with thread_errors_as_http(outcome_of(raw_request)):
         threads: TokenizerThreads = serving.tokenizer_manager.long_prompts.threads
         return await threads.run(finished, function, *args, characters=_length(raw_request), check_length=check_length)
 

@@ -15,6 +15,7 @@ import fastapi
 
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.server.preprocessing import PreprocessingTimeoutError
 from sglang_kevlar.server.tokenizer_threads import LONG_TEXT_CHARS, TokenizerBusyError, TokenizerThreads, finished
 from sglang_kevlar.upstream.adapter import frontend_api
 
@@ -59,7 +60,7 @@ class LongPrompts:
         if characters < LONG_TEXT_CHARS or batched or self._manager.tokenizer is None:
             return await original(texts, is_cross_encoder)
         check = self.check_length if _is_whole_prompt.get() else None
-        with busy_as_503(outcome):
+        with thread_errors_as_http(outcome):
             return await self.threads.run(
                 finished, original, texts, is_cross_encoder, characters=characters, check_length=check
             )
@@ -73,14 +74,18 @@ class LongPrompts:
 
 
 @contextlib.contextmanager
-def busy_as_503(outcome: RequestOutcome | None) -> Iterator[None]:
-    """Turn TokenizerBusyError into an error response with status 503, even when SGLang has begun a stream by then."""
+def thread_errors_as_http(outcome: RequestOutcome | None) -> Iterator[None]:
+    """Turn the errors of `TokenizerThreads.run` into error responses, even when SGLang has begun a stream by then."""
     try:
         yield
     except TokenizerBusyError as full:
         if outcome is not None:
             outcome.fail(Failure(503, str(full), "queue_full", RETRY_AFTER_S))
         raise fastapi.HTTPException(503, str(full), {"Retry-After": str(RETRY_AFTER_S)}) from full
+    except PreprocessingTimeoutError as late:
+        if outcome is not None:
+            outcome.fail(late.failure)
+        raise fastapi.HTTPException(late.failure.status, str(late)) from late
 
 
 def _characters(texts: Any) -> int:

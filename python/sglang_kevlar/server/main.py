@@ -24,6 +24,7 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.runtime.bootstrap import check_upstream, describe, import_upstream, name_semaphores
 from sglang_kevlar.runtime.processes.linux import raised_oom_score
 from sglang_kevlar.runtime.processes.status import StatusWriter
+from sglang_kevlar.server.thread_pools import replace_stuck_threads
 from sglang_kevlar.upstream import hub
 
 if TYPE_CHECKING:
@@ -228,7 +229,9 @@ def lifespan_with(
 
     @contextlib.asynccontextmanager
     async def lifespan(app: Any) -> AsyncIterator[Any]:
-        asyncio.get_running_loop().set_default_executor(_NonBlockingExecutor(EXECUTOR_THREADS))
+        executor = _NonBlockingExecutor(EXECUTOR_THREADS, "default")
+        replace_stuck_threads(executor)
+        asyncio.get_running_loop().set_default_executor(executor)
         # SGLang starts this loop at the first request. Ours also tracks the worker groups, so it has to start now.
         manager.auto_create_handle_loop()
         async with inner(app) as state:

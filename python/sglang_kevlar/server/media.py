@@ -37,6 +37,8 @@ from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.server.media_queue import MediaQueue
 from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.server.preprocessing import Preprocessing, PreprocessingTimeoutError
+from sglang_kevlar.server.thread_pools import replace_stuck_threads
 from sglang_kevlar.upstream import media_features
 from sglang_kevlar.upstream.adapter import flags_api
 
@@ -49,6 +51,11 @@ MAX_PREPROCESSING = 16
 #: how long memory must have been held by no running request before the budget is exceeded (`MediaMemory._is_stuck`)
 STUCK_S = 1.0
 MIB = 1 << 20
+
+_UNMATCHED_PLACEHOLDER = (
+    "the model's processor found no image, video or audio clip for a placeholder in the prompt: remove the model's "
+    "placeholder tokens from the text, or attach one item for each"
+)
 
 #: SGLang's `MultimodalProcessorOutput`, and one of its items
 Inputs: TypeAlias = Any
@@ -176,12 +183,14 @@ class MediaMemory:
         features. ``sheds``, ``waiting_timeout_s``, ``any_serves``: see `MediaQueue`."""
         # While requests are being preprocessed, the others may wait only for the CPU, which SGLang does not limit.
         self.queue = MediaQueue(
-            lambda *waiting: not self._preprocessing and sheds(*waiting), waiting_timeout_s, any_serves
+            lambda *waiting: not self._preprocessing.active and sheds(*waiting), waiting_timeout_s, any_serves
         )
         self._has_requests = has_requests
         self._in_use_at = 0.0
-        #: how many requests are being preprocessed or stored now, and the bytes that each one is expected to need
-        self._preprocessing, self._expected = 0, limit // 4
+        #: the requests that are being preprocessed or stored now
+        self._preprocessing = Preprocessing()
+        #: the bytes that each of them is expected to need
+        self._expected = limit // 4
         self._limit = limit
         self._transport = transport
         self._used = 0
@@ -190,6 +199,7 @@ class MediaMemory:
         self._prefix = f"kevlar-{launch_id}-media{owner}"
         self._numbers = itertools.count()
         self._threads = ThreadPoolExecutor(THREADS, "media")
+        replace_stuck_threads(self._threads)
         self._files: weakref.WeakSet[SharedFile] = weakref.WeakSet()
         self._has_memfds = linux.has_memfds()
 
@@ -211,21 +221,34 @@ class MediaMemory:
 
     @contextlib.asynccontextmanager
     async def preprocessing(self, outcome: RequestOutcome | None, priority: float) -> AsyncIterator[None]:
-        """Wait for free memory. Preprocess a request in this context, and `keep` its features.
+        """Wait for free memory. Preprocess a request in this context, and `keep` its features right after it.
 
-        Raises HTTPException if too many requests wait, or this one has waited for too long.
+        Raises HTTPException if too many requests wait, this one takes too long, or it has too many placeholders.
         """
         await self._wait(outcome, priority, self._may_preprocess)
-        self._preprocessing += 1
         try:
-            yield
+            async with self._working(outcome):
+                yield
+        except RuntimeError as error:
+            # Transformers takes an item for each placeholder with `next`.
+            if isinstance(error.__cause__, StopIteration):
+                raise _refusal(outcome, Failure(400, _UNMATCHED_PLACEHOLDER, "invalid")) from error
+            raise
+
+    @contextlib.asynccontextmanager
+    async def _working(self, outcome: RequestOutcome | None) -> AsyncIterator[None]:
+        try:
+            async with self._preprocessing.running():
+                yield
+        except PreprocessingTimeoutError as error:
+            raise _refusal(outcome, error.failure) from error
         finally:
-            self._preprocessing -= 1
             self._in_use_at = clock.monotonic()
 
     def _may_preprocess(self) -> bool:
-        is_free = self.used + self._preprocessing * self._expected < self._limit
-        return is_free and self._preprocessing < MAX_PREPROCESSING
+        active = self._preprocessing.active
+        is_free = self.used + active * self._expected < self._limit
+        return is_free and active < MAX_PREPROCESSING
 
     async def _wait(self, outcome: RequestOutcome | None, priority: float, fits: Callable[[], bool]) -> None:
         if not self.queue:
@@ -240,7 +263,7 @@ class MediaMemory:
     def _is_stuck(self) -> bool:
         """Whether waiting frees nothing. SGLang holds a batch's features while its next prompt waits, so batches would
         wait for each other forever. The oldest one then exceeds the budget, which it can at most double."""
-        if self._preprocessing > 0 or self._has_requests():
+        if self._preprocessing.active or self._has_requests():
             self._in_use_at = clock.monotonic()
         return clock.monotonic() - self._in_use_at > STUCK_S
 
@@ -266,15 +289,12 @@ class MediaMemory:
         if outcome is not None:
             outcome.media = whole
         self._expected = max(size, self._expected // 2)
-        self._preprocessing, self._in_use_at = self._preprocessing - 1, clock.monotonic()
-        try:
-            await self._wait(outcome, math.inf, lambda: self.used + size <= self._limit)
-        finally:
-            self._preprocessing += 1
+        await self._wait(outcome, math.inf, lambda: self.used + size <= self._limit)
         self._used += size
         retained = {key: RetainedTensor(self, tensor) for key, tensor in tensors.items()}
-        # A thread holds its arguments slightly longer than its caller waits, so it gets a list that it empties.
-        await asyncio.get_running_loop().run_in_executor(self._threads, _store, [(inputs, retained)])
+        async with self._working(outcome):
+            # A thread holds its arguments slightly longer than its caller waits, so it gets a list that it empties.
+            await asyncio.get_running_loop().run_in_executor(self._threads, _store, [(inputs, retained)])
 
 
 def _refusal(outcome: RequestOutcome | None, failure: Failure) -> fastapi.HTTPException:

@@ -54,7 +54,7 @@ from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, fo
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes.shutdown import Stage
-from sglang_kevlar.server import large_batches, schema_cache
+from sglang_kevlar.server import large_batches, schema_cache, thread_pools
 from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
 from sglang_kevlar.server.attribution_line import AttributionLine
 from sglang_kevlar.server.body_limit import body_length
@@ -132,6 +132,9 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         #: of the frontends of a launch, only the first sends control requests to the groups
         self._is_first = paths.frontend == 0
         super().__init__(server_args, port_args)
+        thread_pools.forward_stop_iteration()
+        for pool in thread_pools.pools_of(self.mm_processor):
+            thread_pools.replace_stuck_threads(pool)
         self.long_prompts = LongPrompts(self)
         self.calls = ActiveCalls(self.failover.dispatcher.in_flight)
         self.failover.model = ModelFacts(
@@ -349,8 +352,8 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         outcome, priority = _current_outcome.get(), self.failover.groups.queue_rules.priority_of(obj.priority)
         async with self._media.preprocessing(outcome, priority) if obj.contains_mm_input() else nullcontext():
             tokenized = await super()._tokenize_one_request(obj)
-            if tokenized.mm_inputs is not None:
-                await self._media.keep(tokenized.mm_inputs, outcome)
+        if tokenized.mm_inputs is not None:
+            await self._media.keep(tokenized.mm_inputs, outcome)
         return tokenized
 
     def _has_media(self) -> bool:

@@ -17,6 +17,9 @@ from typing import Any, TypeVar
 
 from transformers import PreTrainedTokenizerFast
 
+from sglang_kevlar.server import preprocessing
+from sglang_kevlar.server.thread_pools import replace_stuck_threads
+
 Result = TypeVar("Result")
 
 #: Texts with at least this many characters go to a thread. Shorter ones take up to 5 ms on the event loop, at 0.6 us a
@@ -90,7 +93,10 @@ class TokenizerThreads:
     def __init__(self, tokenizer: Any, *, settings_change: bool = False) -> None:
         """``settings_change`` says that other code uses the same tokenizer, and changes its padding or truncation."""
         self._pool = ThreadPoolExecutor(THREADS, "text")
+        replace_stuck_threads(self._pool, on_stuck=self._release)
         self._lock = threading.Lock()
+        #: the length of each text that counts for `MAX_PENDING_CHARS`, and their sum
+        self._pending: dict[Future[Any], int] = {}
         self._characters = 0
         self._original = tokenizer
         self._tokenizer = tokenizer
@@ -113,19 +119,22 @@ class TokenizerThreads:
         characters: int,
         check_length: Callable[[int], None] | None = None,
     ) -> Result:
-        """Call ``function(*args)`` in a thread, with the context variables of the caller. Raises TokenizerBusyError.
+        """Call ``function(*args)`` in a thread, with the context variables of the caller.
 
-        If the caller is cancelled, a thread that has begun still finishes its work.
+        Raises TokenizerBusyError and PreprocessingTimeoutError. If the caller is cancelled, a thread that has begun
+        still finishes its work.
         """
+        call = functools.partial(contextvars.copy_context().run, self._call, check_length, function, *args)
         with self._lock:
             if self._characters and self._characters + characters > MAX_PENDING_CHARS:
                 raise TokenizerBusyError("the server is busy with long texts: try again later")
+            future = self._pool.submit(call)
+            self._pending[future] = characters
             self._characters += characters
-        call = functools.partial(contextvars.copy_context().run, self._call, check_length, function, *args)
-        future = self._pool.submit(call)
-        future.add_done_callback(functools.partial(self._done, characters))
+        future.add_done_callback(self._release)
         try:
-            return await asyncio.wrap_future(future)
+            async with preprocessing.deadline():
+                return await asyncio.wrap_future(future)
         finally:
             del future  # its exception refers to this frame: a reference cycle that would retain the text
 
@@ -143,9 +152,10 @@ class TokenizerThreads:
         finally:
             _in_thread.tokenizer = _in_thread.check_length = None
 
-    def _done(self, characters: int, _: Future[Any]) -> None:
+    def _release(self, future: Future[Any]) -> None:
+        """The text is done, or its thread is stuck. A text that was only slow is released twice."""
         with self._lock:
-            self._characters -= characters
+            self._characters -= self._pending.pop(future, 0)
 
 
 def finished(function: Callable[..., Coroutine[Any, Any, Result]], *args: Any) -> Result:

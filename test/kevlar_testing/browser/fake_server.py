@@ -45,7 +45,8 @@ class FakeGroups:
     def lose(self) -> None:
         rids = ["a", "b", "c"]
         epoch = self.epochs[0]
-        self.events.failover(group=0, epoch=epoch, cause=self.cause, kind="exit", detect_ms=0.4, rids=rids)
+        self.events.failover(group=0, epoch=epoch, cause=self.cause, kind="exit", detect_ms=0.4, rids=[*rids, "d"])
+        self.events.gone("d", is_aborted=True)
         for rid in rids:
             self.events.redirected(rid, group=1, epoch=self.epochs[1], delivered_tokens=30)
             self.events.resumed(rid, 14, 500)

@@ -28,7 +28,7 @@ from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.relay import client_response, crash_guards, prompt_estimate
 from sglang_kevlar.router.relay.resume import routes, transcript
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
-from sglang_kevlar.router.workers import prefill_throttle
+from sglang_kevlar.router.workers import prefill_throttle, worker_channel
 from sglang_kevlar.router.workers.discovery.routes import id_of
 from sglang_kevlar.router.workers.server_info import facts_of
 from sglang_kevlar.server.body_limit import BodyBudget, again
@@ -66,6 +66,19 @@ async def test_slow_client_does_not_block_the_resume_of_other_streams(monkeypatc
         assert request.events < 30, "the slow client still holds its worker back"
         slow.read(100)
         assert tokens_of(await slow.end()) == [*range(1, 31)]
+
+
+@pytest.mark.io
+async def test_prefill_that_never_ends_does_not_block_the_resume_of_other_streams(monkeypatch):
+    monkeypatch.setattr(prefill_throttle, "MAX_PREFILL_TOKENS", 1)
+    monkeypatch.setattr(worker_channel, "MAX_PREFILL_S", 0.05)
+    async with worker(respond_json) as server, router(server) as ours, asyncio.timeout(20):
+        (channel,) = ours.relay.serving()
+        await channel.admit_migrated("never ends", 100, None)
+        await channel.admit_migrated("other", 100, None)
+        for rid in ("never ends", "other"):
+            channel.prefilled(rid)
+        assert channel._throttle._admitted_tokens == 0
 
 
 @pytest.mark.parametrize("is_incremental", [True, False])

@@ -463,6 +463,17 @@ async def test_a_known_format_does_not_wait_while_another_one_is_learned() -> No
         assert await format_probe.format_for(ScriptedWorker(), {}, shared) == OutputFormat()
 
 
+async def test_a_probe_that_never_ends_releases_the_lock_and_is_not_remembered() -> None:
+    class SilentWorker(ScriptedWorker):
+        async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
+            await asyncio.Event().wait()
+
+    shared = settings()
+    async with asyncio.timeout(format_probe.PROBE_TIMEOUT_S + 1):
+        assert await format_probe.format_for(SilentWorker(), {}, shared) is None
+    assert not shared.formats and not shared.formats_lock.locked()
+
+
 async def test_only_the_newest_formats_are_kept() -> None:
     shared = settings()
     for effort in range(10 * format_probe.MAX_FORMATS):

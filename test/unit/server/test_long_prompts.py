@@ -12,7 +12,7 @@ import pytest
 
 from kevlar_testing.fakes.tokenizer_manager import Client, run, set_context_length, until
 from kevlar_testing.release_lines import IS_0_5
-from sglang_kevlar.server import tokenizer_threads
+from sglang_kevlar.server import preprocessing, tokenizer_threads
 from sglang_kevlar.server.large_batches import MAX_SUB_REQUESTS
 from sglang_kevlar.server.long_prompts import MAX_CHARS_PER_TOKEN
 
@@ -218,5 +218,19 @@ def test_too_many_sub_requests_are_refused_before_they_are_prepared(manager: Any
         with pytest.raises(ValueError, match=r"makes \d{6}: the most for one request are 100000"):
             await Client(manager, **fields).task
         assert not manager.rid_to_state
+
+    run(manager, test)
+
+
+def test_a_text_whose_thread_never_returns_gets_504(manager: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    gate = Gate(monkeypatch)
+    monkeypatch.setattr(preprocessing, "TIMEOUT_S", 0.05)
+
+    async def test() -> None:
+        client = Client(manager, text=text_of(tokenizer_threads.LONG_TEXT_CHARS))
+        with pytest.raises(fastapi.HTTPException, match="504: the preprocessing"):
+            await client.task
+        assert client.outcome.failure.kind == "timeout"
+        gate.opened.set()
 
     run(manager, test)

@@ -12,6 +12,7 @@ import wave
 from array import array
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import fastapi
 import pytest
@@ -26,7 +27,7 @@ from kevlar_testing.release_lines import from_sglang
 from kevlar_testing.waiting import gone
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.runtime.processes import linux
-from sglang_kevlar.server import media
+from sglang_kevlar.server import media, media_queue, preprocessing, thread_pools
 from sglang_kevlar.server.body_limit import again, body_length
 from sglang_kevlar.server.media import MediaMemory, for_attempt
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -226,14 +227,16 @@ class Burst:
     def __init__(self, launch: str, rows: int, **limits: Any) -> None:
         self.running: dict[Any, Any] = {}
         self.preprocessed: list[Any] = []
+        #: of the requests whose preprocessing takes longer
+        self.seconds: dict[Any, float] = {}
         self.memory = MediaMemory(launch, rows * ROW, has_requests=lambda: bool(self.running), **limits)
         asyncio.get_running_loop().run_in_executor = in_this_thread  # type: ignore[method-assign, assignment]
 
     async def features(self, name: Any, rows: int, outcome: RequestOutcome | None, priority: int = 0) -> Any:
         async with self.memory.preprocessing(outcome, priority):
             self.preprocessed.append(name)
-            await asyncio.sleep(1)
-            await self.memory.keep(made := inputs(image(rows)), outcome)
+            await asyncio.sleep(self.seconds.get(name, 1))
+        await self.memory.keep(made := inputs(image(rows)), outcome)
         return made
 
     def send(self, name: Any, rows: int, priority: int = 0, outcome: RequestOutcome | None = None) -> asyncio.Task:
@@ -291,6 +294,38 @@ async def test_few_requests_are_preprocessed_at_once_however_small_the_last_ones
     for request in requests:
         request.cancel()
     await burst.end("large")
+
+
+async def test_requests_whose_preprocessing_never_ends_hold_up_others_only_for_a_while(launch: str) -> None:
+    burst = Burst(launch, 100)
+    burst.seconds = {"hangs": 3 * preprocessing.TIMEOUT_S, "long video": preprocessing.TIMEOUT_S - 1}
+    for _ in range(10):
+        await burst.features("small", 1, None)
+    slow = burst.send("long video", 1)
+    outcomes = [RequestOutcome() for _ in range(media.MAX_PREPROCESSING - 1)]
+    stuck = [burst.send("hangs", 1, outcome=outcome) for outcome in outcomes]
+    other = burst.send("other", 1)
+    await asyncio.sleep(thread_pools.STUCK_AFTER_S - 1)
+    assert not other.done()
+    await asyncio.sleep(3)
+    assert "other" in burst.running
+    await slow
+    errors = await asyncio.gather(*stuck, return_exceptions=True)
+    assert {error.status_code for error in errors} == {outcome.failure.status for outcome in outcomes} == {504}
+    await burst.end("other", "long video")
+
+
+async def test_a_request_may_wait_for_memory_for_longer_than_preprocessing_may_take(launch: str) -> None:
+    burst = Burst(launch, 100)
+    await burst.send("runs", 60)
+    waits = burst.send("waits", 60)
+    await asyncio.sleep(5)
+    assert "waits" in burst.preprocessed
+    with patch.object(media_queue, "POLL_INTERVAL_S", 5.0):
+        await asyncio.sleep(2 * preprocessing.TIMEOUT_S)
+        await burst.end("runs")
+    await waits
+    await burst.end("waits")
 
 
 async def test_a_request_gets_503_only_when_the_waiting_bodies_exceed_their_bound(launch: str) -> None:

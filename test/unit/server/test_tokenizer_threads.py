@@ -12,6 +12,7 @@ import pytest
 
 from kevlar_testing.event_loops import run_with_io
 from sglang_cpu import torchvision_shim
+from sglang_kevlar.server import thread_pools, tokenizer_threads
 from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer, TokenizerThreads, finished
 
 pytestmark = pytest.mark.gate
@@ -159,3 +160,23 @@ def test_a_cancelled_callers_capacity_is_freed_when_its_text_is_done(monkeypatch
         assert await threads.run(int, characters=1) == 0
 
     run(threads, test)
+
+
+def test_texts_that_never_return_hold_neither_the_threads_nor_their_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tokenizer_threads, "MAX_PENDING_CHARS", tokenizer_threads.THREADS)
+    monkeypatch.setattr(thread_pools, "STUCK_AFTER_S", 0.02)
+    threads, returns = TokenizerThreads(None), threading.Event()
+
+    async def test() -> None:
+        stuck = [asyncio.create_task(threads.run(returns.wait, characters=1)) for _ in range(tokenizer_threads.THREADS)]
+        await asyncio.sleep(0)
+        while threads._characters:
+            await asyncio.sleep(0.001)
+        assert await threads.run(int, "7", characters=1) == 7
+        returns.set()
+        assert all(await asyncio.gather(*stuck)) and threads._characters == 0
+
+    try:
+        run(threads, test)
+    finally:
+        returns.set()

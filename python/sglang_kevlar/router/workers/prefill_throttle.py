@@ -16,6 +16,8 @@ MAX_PREFILL_TOKENS = 8192
 #: After a prefill, running streams get as long to decode, up to this limit: the router cannot tell a long prefill from
 #: a long wait in the worker's queue.
 MAX_PAUSE_S = 0.25
+#: A prefill without output after this long stops counting, and runs on: its worker may keep it queued for ever.
+MAX_PREFILL_S = 600.0
 
 
 class PrefillThrottle:

@@ -28,7 +28,7 @@ from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.http import WorkerHttp, message_of
 from sglang_kevlar.router.workers.partial_events import PartialEvents
 from sglang_kevlar.router.workers.pd_pairs import PdPairs, PrefillRefusedError, prefill_crash
-from sglang_kevlar.router.workers.prefill_throttle import MAX_PAUSE_S, PrefillThrottle
+from sglang_kevlar.router.workers.prefill_throttle import MAX_PAUSE_S, MAX_PREFILL_S, PrefillThrottle
 from sglang_kevlar.router.workers.queue_signs import QueueSigns, Watch
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import RankLoad, RequestPoll
@@ -95,8 +95,8 @@ class WorkerChannel(QueuedChannel):
         #: started. None once it was called.
         self._accepted: dict[str, Callable[[], object] | None] = {}
         self._throttle = PrefillThrottle()
-        #: Migrated requests in prefill on this worker: token count and monotonic start time.
-        self._prefilling: dict[str, tuple[int, float]] = {}
+        #: Migrated requests in prefill on this worker: token count, monotonic start time, and `MAX_PREFILL_S` timer.
+        self._prefilling: dict[str, tuple[int, float, asyncio.TimerHandle]] = {}
         self._watches: set[Watch] = set()
         self._signs = QueueSigns(self.server.capacity // self.server.ranks)
         #: Requests that wait because the worker's queue is full.
@@ -212,7 +212,8 @@ class WorkerChannel(QueuedChannel):
     async def admit_migrated(self, rid: str, tokens: int, priority: Any) -> None:
         """Wait until the worker may prefill a migrated stream (`prefill_throttle`). ``priority``: as it was sent."""
         await self._throttle.begin(tokens, QueueRules.from_flags(self.server.info).priority_of(priority))
-        self._prefilling[rid] = tokens, clock.monotonic()
+        expiry = asyncio.get_running_loop().call_later(MAX_PREFILL_S, self._end_prefill, rid)
+        self._prefilling[rid] = tokens, clock.monotonic(), expiry
 
     def accepted(self, rid: str, on_started: Callable[[], object]) -> None:
         """The worker has the request. ``on_started`` is called once the worker may be prefilling it."""
@@ -238,7 +239,10 @@ class WorkerChannel(QueuedChannel):
 
     def _end_prefill(self, rid: str, pause: bool = False) -> None:
         """Release the prefill throttle. ``pause``: let the streams that this prefill stalled decode before the next."""
-        tokens, since = self._prefilling.pop(rid, (0, 0.0))
+        if rid not in self._prefilling:
+            return
+        tokens, since, expiry = self._prefilling.pop(rid)
+        expiry.cancel()
         if tokens:
             self._throttle.end(tokens, min(clock.monotonic() - since, MAX_PAUSE_S) if pause else 0.0)
 

@@ -21,6 +21,7 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.server.body_limit import next_piece
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.request_ids import RID_HEADER
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
@@ -141,11 +142,11 @@ class ResumableStreamMiddleware:
 
     async def _read(self, receive: Receive, body: _Body, keep: bool) -> bool:
         """Read the request body. Returns False if the client disconnected. Raises RefusedError if the body is too large
-        or memory is full."""
+        or stalls, or memory is full."""
         requests, reserved = self._runs.requests, 0
         try:
             while True:
-                message = await receive()
+                message = await next_piece(receive, has_begun=body.size > 0)
                 if message["type"] != "http.request":
                     return False
                 piece = message.get("body", b"")

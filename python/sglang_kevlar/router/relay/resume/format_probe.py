@@ -6,6 +6,7 @@ templates leave reasoning out. Then common markers are tried, and last the model
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
@@ -28,6 +29,8 @@ COMMON_MARKERS = (
 )
 #: Clients can send any template options, so only the formats of this many sets are kept.
 MAX_FORMATS = 64
+#: A probe holds a lock that others wait for, and a worker may keep the probe's request queued for ever.
+PROBE_TIMEOUT_S = 600.0
 #: A start marker of the generation prompt lies within this many tokens of its end.
 _PROMPT_END_TOKENS = 6
 #: A model reasons about a greeting for at most this many tokens.
@@ -46,7 +49,12 @@ async def format_for(worker: Worker, request: Mapping[str, Any], settings: Resum
     async with settings.formats_lock:  # all streams of a lost worker ask at once
         if key not in settings.formats:
             try:
-                found = await _FormatProbe(worker, options).run()
+                async with asyncio.timeout(PROBE_TIMEOUT_S) as timeout:
+                    found = await _FormatProbe(worker, options).run()
+            except TimeoutError:
+                if not timeout.expired():
+                    raise
+                return None
             except WorkerRefusedError as refused:
                 if refused.is_busy:
                     raise

@@ -6,6 +6,7 @@ text with the markers of reasoning, because only that route applies the model's 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import Any
 
@@ -39,7 +40,8 @@ async def probe(worker: Worker, settings: ResumeSettings) -> None:
         if has_parser and chat_request.can_tokenize_chats(facts):
             settings.output_format = await format_probe.format_for(worker, {}, settings)
         if facts.info.get("reasoning_parser"):
-            settings.reasoning_markers = await _find_markers(worker, settings)
+            async with asyncio.timeout(format_probe.PROBE_TIMEOUT_S):
+                settings.reasoning_markers = await _find_markers(worker, settings)
     except Exception as error:  # a worker of any release may respond with anything
         logger.warning("The probe of %s has failed, and runs again on the next worker: %r", facts.served_name, error)
         return
