@@ -539,6 +539,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             relayed,
             is_paused=lambda: self.is_pause,
             paths=self.paths,
+            in_fleet=self.plan.kevlar.in_fleet,
             lifecycles=tuple if self.plan.kevlar.only_routes else self._lifecycles,
         )
         self._is_draining = True
