@@ -28,6 +28,7 @@ from sglang_kevlar.core.group_messages import (
 from sglang_kevlar.runtime import bootstrap
 from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, describe, name_group, run_member
 from sglang_kevlar.worker.interfaces import KVConnector, RankPlugin, StandbyUnavailableError
+from sglang_kevlar.worker.seeds import assign_seed
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import PortArgs, ServerArgs
@@ -152,6 +153,7 @@ def _create_scheduler(
     try:
         incarnation.label_metrics()
         replicas.assign_gate_port(incarnation.paths, incarnation.group)
+        assign_seed(incarnation, server_args)
         construct = KevlarScheduler if reused is None else reused.construct_again
         scheduler = construct(
             server_args,
