@@ -152,6 +152,7 @@ def test_an_update_that_downloads_only_weights_moves_no_reference(mock):
         assert CachedModel(NAME).commit("main") == second
 
 
+@pytest.mark.parametrize("lose_hub", ["offline", 401], indirect=True)  # after a 429 the client retries for a minute
 def test_all_files_but_the_weights_outlast_a_pruned_cache(mock, lose_hub):
     first = pinned()
     download_folder(NAME)
