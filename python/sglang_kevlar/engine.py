@@ -8,6 +8,8 @@ import os
 import subprocess
 from typing import Any
 
+import msgspec
+
 from sglang_kevlar.config import cli
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import LaunchPlan, Paths
@@ -52,7 +54,8 @@ class Engine(GroupsEngine):
         self._start_groups(cli.engine_flags(kwargs))
         try:
             cls = type(self)
-            server_args = load_upstream(cls.plan)
+            # This process never restarts, and the program in it may read the model's folder for itself.
+            server_args = load_upstream(msgspec.structs.replace(cls.plan, model_files=""))
             cls.plugins = plugins(cls.plan, cls.paths)
             super().__init__(server_args=server_args)
         except BaseException:

@@ -6,7 +6,6 @@ import shutil
 from pathlib import Path
 
 import pytest
-from safetensors.torch import load_file, save_file
 
 from kevlar_testing import warm
 from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, scored
@@ -14,6 +13,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import flush, run_all, update
+from kevlar_testing.model_edits import fine_tune
 
 pytestmark = pytest.mark.gate
 slow = pytest.mark.slow
@@ -26,13 +26,6 @@ def model(models: Path, tmp_path: Path) -> Path:
     """A symbolic link to a copy of the model."""
     (tmp_path / "model").symlink_to(shutil.copytree(models / "llama-f32", tmp_path / "first"))
     return tmp_path / "model"
-
-
-def fine_tune(folder: Path) -> None:
-    """Change one tensor slightly. The size of the file stays the same."""
-    tensors = {name: tensor.clone() for name, tensor in load_file(folder / "model.safetensors").items()}
-    tensors["model.layers.0.self_attn.v_proj.weight"] *= 1.02
-    save_file(tensors, folder / "model.safetensors", {"format": "pt"})
 
 
 def move_link(model: Path) -> None:

@@ -132,6 +132,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     #: File with SGLang's resolved ServerArgs. `runtime.launcher.prepare` pickles them, only for the same user on the
     #: same host.
     server_args_file: str
+    #: Directory with the copies of the model's files (`upstream.model_files`). Empty if the originals are read.
+    model_files: str = ""
     #: None if this launch has its own frontend.
     join: JoinArgs | None = None
     #: Settings on which all groups that serve the same requests must agree. None if no remote group can join.

@@ -113,13 +113,14 @@ def main() -> None:
     environment, search_path = dict(os.environ), list(sys.path)
     from sglang_kevlar.devices.layout_check import LayoutCheck
     from sglang_kevlar.runtime.launcher import upstream_check
-    from sglang_kevlar.upstream import contract, hub, saved_args
+    from sglang_kevlar.upstream import contract, hub, model_files, saved_args
 
     paths = Paths(args.run_dir)
     plan = read_json(paths.plan, LaunchPlan)
     upstream_check.load()
     contract.set_switched_off(plan.kevlar.disable_features)
     hub.install(paths.hub)
+    model_files.install(paths.model_files)
     logging.disable(logging.WARNING)  # SGLang would remark on layouts that never start
     check, replies = LayoutCheck(plan), StatusWriter(args.replies_fd)
     replies.send({"refusals": {str(layout): why for layout, why in check.refusals(args.device_bytes)}})

@@ -32,7 +32,7 @@ from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 from sglang_kevlar.runtime.processes.shutdown import outlast_drain
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.orders import Order, OrderReader
-from sglang_kevlar.upstream import hub
+from sglang_kevlar.upstream import hub, model_files
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 if TYPE_CHECKING:
@@ -229,6 +229,8 @@ def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
     from sglang.srt.plugins import load_plugins
 
     load_plugins()
+    if plan.model_files:
+        model_files.install(plan.model_files)
     if plan.kevlar.has_only_remote_groups:
         without_platform.skip_checks()
     return server_args

@@ -7,6 +7,7 @@ Other packages import SGLang too: `server` and `worker` subclass it, and most fe
 * everything that differs between release lines (`adapter`, with `v1_0` and `v0_5`);
 * changes to SGLang: source `patches`, and the `hooks` that `plugin` registers, such as the guards that fail one bad
   request instead of crashing the scheduler (`sampling_guard`, `slow_requests`, `logit_processors`);
+* the pins that give every process of a launch the same model (`hub`, `model_files`);
 * the handling of SGLang's arguments and commands (`saved_args`, `server_args_flags`, `command`).
 
 Start with `contract`. README.md says how to support a new release. The package ``sglang_cpu`` has the changes that

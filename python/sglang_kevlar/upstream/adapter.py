@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.upstream.v1_0 import (
         detokenizer_api,
         dumps_api,
+        files_api,
         flags_api,
         frontend_api,
         hooks_api,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 __all__ = [
     "detokenizer_api",
     "dumps_api",
+    "files_api",
     "flags_api",
     "frontend_api",
     "hooks_api",

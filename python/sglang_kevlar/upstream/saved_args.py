@@ -13,10 +13,8 @@ from __future__ import annotations
 import io
 import os
 import pickle
-import shutil
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -28,10 +26,6 @@ if TYPE_CHECKING:
 
 #: Set separately for each process, so it must not be inherited from the process that resolved the arguments.
 _NOT_INHERITED = frozenset({"PROMETHEUS_MULTIPROC_DIR"})
-
-#: Model files up to this size are copied, except for weights.
-_MAX_COPIED_BYTES = 64 << 20
-_WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 
 #: The values of variables before the first `load`. A fork server may have loaded the arguments of another layout.
 _replaced: dict[str, str | None] = {}
@@ -65,11 +59,7 @@ def changes_since(before: Mapping[str, str], search_path: Sequence[str]) -> Proc
 
 
 def save(path: str, server_args: ServerArgs, changes: ProcessChanges) -> None:
-    """Write the arguments, and the changes to the process, to two files that only this user can read.
-
-    The model's small files are copied beside them.
-    """
-    _copy_small_files(server_args.model_path, _model_files(path))
+    """Write the arguments, and the changes to the process, to two files that only this user can read."""
     if (model_config := vars(server_args).get("_model_config")) is not None:
         # Asking whether a model has recurrent states fills this cache, for GigaChat with a lambda, which has no pickle.
         vars(model_config).pop("linear_attn_registry_result", None)
@@ -99,34 +89,10 @@ def load(path: str) -> ServerArgs:
     sys.path += [entry for entry in changes.search_path if entry not in sys.path]
     with open(path, "rb") as file:
         server_args: ServerArgs = pickle.load(file)
-    copy, model = _model_files(path), server_args.model_path
-    if os.path.isdir(copy) and not os.path.exists(model):
-        # The group can still copy its weights from a peer (`weights.rank.loader`).
-        from sglang.srt.arg_groups.overrides import declare_resolution
-
-        declare_resolution(server_args, "sglang_kevlar", model_path=copy)
-        if server_args.tokenizer_path in (None, model):
-            declare_resolution(server_args, "sglang_kevlar", tokenizer_path=copy)
     return server_args
 
 
 def remove(path: str) -> None:
     """Remove all that `save` has written, if anything."""
-    shutil.rmtree(_model_files(path), ignore_errors=True)
     for file in (_changes_file(path), Path(path)):
         file.unlink(missing_ok=True)
-
-
-def _model_files(path: str) -> str:
-    return f"{path}.model"
-
-
-def _copy_small_files(model: str, to: str) -> None:
-    """Copy configuration and tokenizer, so that processes can start when the model's directory is gone."""
-    if not os.path.isdir(model):
-        return  # a Hub model, whose files are in the Hub's cache
-    os.makedirs(to, 0o700, exist_ok=True)
-    for file in os.scandir(model):
-        if file.is_file() and file.stat().st_size <= _MAX_COPIED_BYTES and not file.name.endswith(_WEIGHT_SUFFIXES):
-            with suppress(PermissionError):  # SGLang reports the error itself if it needs this file
-                shutil.copyfile(file.path, f"{to}/{file.name}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 
 import msgspec
@@ -15,7 +14,6 @@ from kevlar_testing.paths import UNIT_PROGRAMS
 from sglang_kevlar.config import checks, keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, KevlarArgs
 from sglang_kevlar.runtime.launcher import prepare
-from sglang_kevlar.upstream import saved_args
 
 pytestmark = pytest.mark.gate
 
@@ -69,20 +67,6 @@ def test_preparation_writes_the_server_args_and_the_plan(done):
     first, second = (load.stdout.splitlines()[-1] for load in loads)
     assert first == second
     assert first.endswith("True 64 1") and "('a', '" in first
-
-
-def test_an_unreadable_model_file_is_skipped_when_copying(tmp_path, monkeypatch):
-    def copy(source, to, copyfile=shutil.copyfile):
-        if source.endswith("private"):
-            raise PermissionError
-        copyfile(source, to)
-
-    monkeypatch.setattr(shutil, "copyfile", copy)
-    (tmp_path / "model").mkdir()
-    for name in ("private", "config.json"):
-        (tmp_path / "model" / name).touch()
-    saved_args._copy_small_files(str(tmp_path / "model"), str(tmp_path / "copy"))
-    assert [file.name for file in (tmp_path / "copy").iterdir()] == ["config.json"]
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.runtime.launcher import upstream_check
 from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, LaunchRequest, PreparationPlugin, ResolvedLaunch
 from sglang_kevlar.runtime.processes import linux
-from sglang_kevlar.upstream import contract, hub, saved_args, without_platform
+from sglang_kevlar.upstream import contract, hub, model_files, saved_args, without_platform
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import is_untested
 
@@ -149,6 +149,7 @@ def prepare(
     # Resolve the flags, and decide what depends on the model and the host.
     _check_model_path(server_args)
     _pin_names(paths, kevlar, server_args, join)
+    _pin_files(paths, kevlar, server_args)
     if kevlar.has_only_remote_groups:
         resolve_here = partial(resolve_again, kevlar, argv, None)
         _resolve_like_replicas(
@@ -156,6 +157,7 @@ def prepare(
         )
     else:
         _resolve_and_check(server_args, node)
+    _pin_files(paths, kevlar, _decided(server_args))  # SGLang may have chosen a template, or downloaded the model
     used, kinds = _served(server_args)
     why_no_kv_reuse = _why_no_kv_reuse(kevlar, server_args, used, kinds)
     if why_no_kv_reuse:
@@ -295,6 +297,12 @@ def _pin_names(paths: Paths, kevlar: KevlarArgs, server_args: ServerArgs, join: 
     hub.adopt({} if join is None else join.commits)
     for name, revision in names:
         hub.pin(name, revision)
+
+
+def _pin_files(paths: Paths, kevlar: KevlarArgs, flags: Any) -> None:
+    if not kevlar.only_routes:  # a router follows the rollouts of its workers
+        model_files.install(paths.model_files)
+        model_files.keep(flags)
 
 
 def _resolve_and_check(server_args: ServerArgs, node: NodeArgs | None) -> None:
@@ -644,6 +652,7 @@ def _plan(
         host=server_args.host,
         port=server_args.port,
         server_args_file=paths.server_args,
+        model_files="" if kevlar.only_routes else paths.model_files,
     )
 
 

@@ -22,6 +22,7 @@ _GUARDS = (
     "adapter-check",
     "adapter-copies",
     "hub-pins",
+    "file-pins",
     "weights-guard",
     "update-preload",
     "probe-metrics",
