@@ -30,7 +30,8 @@ Configuration version upstream model model_digest tp pp dtype quantization kv_ca
   flags
 Flags given agreed decided commits
 GroupState epoch phase init_info cause kind primary suspicions pids role loads shadow shadow_endpoints shadow_ranks busy
-FailureFacts site is_from_outside batch
+FailureFacts site is_from_outside batch exception place exit_status diagnosis is_out_of_memory is_poison is_injected
+  has_lost_peer needs_new_launch was_reset probation_s
 BatchRecord running ran_well is_too_large
 BatchSize prefill_tokens requests
 Setup argv kevlar

@@ -29,6 +29,7 @@ from sglang_kevlar.chaos.protocol import (
     RaiseCommand,
     ReportCommand,
 )
+from sglang_kevlar.core.causes import InjectedError
 from sglang_kevlar.worker.interfaces import RankPlugin
 from sglang_kevlar.worker.kv_pools import is_plain_pool
 
@@ -43,10 +44,6 @@ _FIRST_FRAME_FAULTS = ("truncate", "drop", "double", "swap")
 _FRAME_FAULTS = (*_FIRST_FRAME_FAULTS, "replay")
 _PAYLOAD_FAULTS = ("flip",)
 _RAISED = "the scheduler's loop was ordered to raise (--allow-chaos)"
-
-
-class InjectedError(Exception):
-    """The scheduler's loop raises this on command."""
 
 
 class RaiseReq:

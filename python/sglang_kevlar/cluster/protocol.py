@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Flags, Short, Text
+from sglang_kevlar.core.causes import decode_diagnosis
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.group_messages import FAILURE_FACTS, GroupPhase, LossKind
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
@@ -88,12 +89,19 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     #: Whether a rank of this node is in a long step, for which ranks of other nodes may wait.
     busy: bool = False
 
-    def failure_facts(self) -> FailureFacts | None:
-        """None unless the group is down and its host has told why."""
+    def failure_facts(self) -> FailureFacts:
+        """The record of the epoch's end, while the group is down."""
+        reported = (self.init_info or {}).get(FAILURE_FACTS)
         try:
-            return msgspec.convert((self.init_info or {}).get(FAILURE_FACTS), FailureFacts)
+            facts = msgspec.convert(reported, FailureFacts)
         except msgspec.ValidationError:
-            return None
+            facts = FailureFacts()
+        if isinstance(reported, dict) and "exit_status" in reported:
+            return facts
+        # An older version tells of a crash only by its kind, and has the diagnosis in the text.
+        has_crashed = self.phase == "down" and self.kind in (None, "exit", "report")
+        diagnosis = decode_diagnosis(self.cause)
+        return msgspec.structs.replace(facts, exit_status=1 if has_crashed else None, diagnosis=diagnosis)
 
 
 class _Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="type"):

@@ -29,7 +29,7 @@ from enum import Enum, auto
 from itertools import pairwise
 from typing import NamedTuple
 
-from sglang_kevlar.core import clock, recovery
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_limits import BatchLimits
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord
 from sglang_kevlar.core.digest_cache import DigestCache
@@ -148,8 +148,7 @@ class Judge:
         incident = self.incident(loss.group, loss.epoch)
         incident.began_at = now - loss.certain_for_s
         incident.lost_at = now
-        incident.site = loss.facts.site
-        incident.is_worn = _is_worn(lifecycle, incident)
+        incident.facts = loss.facts
         if incident.verdict is Verdict.OPEN:
             incident.verdict = _verdict_on(loss)
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
@@ -165,7 +164,7 @@ class Judge:
         suspects = [request for request in requests if request.entry.strikes[-1].is_evidence]
         prime_suspect = None if incident.id in self._probed else self._single_out(incident, suspects, on_trial)
         _log_verdict(incident, loss, len(suspects), prime_suspect)
-        if prime_suspect is None or incident.is_worn:
+        if prime_suspect is None or incident.facts.is_worn:
             return
         has_no_other_cause = self._was_alone(prime_suspect, suspects) and not load.may_be_cause
         has_untried_chunks = load.has_untried_chunks and not self._has_failed_in_smallest_chunks(prime_suspect)
@@ -334,12 +333,14 @@ class Judge:
         if batch is None or BATCH_LIMIT in lifecycle.features_off:
             return _LoadEvidence()
         self.limits.on_record(lifecycle, batch)
-        if incident.verdict is not Verdict.OPEN or incident.site != "rank":
+        if incident.verdict is not Verdict.OPEN or incident.facts.site != "rank":
             return _LoadEvidence()
         alike = []
         for other in self._incidents.values():
             is_connected = other is previous or other.id in incident.sources
-            is_alike = other is not incident and other.verdict is Verdict.OPEN and other.site == incident.site
+            is_alike = (
+                other is not incident and other.verdict is Verdict.OPEN and other.facts.site == incident.facts.site
+            )
             calm_s = incident.began_at - max(lifecycle.connected_at, other.began_at)
             if is_connected and is_alike and calm_s <= UNRELATED_AFTER_S:
                 alike.append(other)
@@ -470,7 +471,7 @@ class Judge:
 def _evidence_against(request: InFlight) -> list[Strike]:
     """The request's strikes that are evidence, and have the site of the last such strike."""
     strikes = [strike for strike in request.entry.strikes if strike.is_evidence]
-    return [strike for strike in strikes if strike.incident.site == strikes[-1].incident.site]
+    return [strike for strike in strikes if strike.incident.facts.site == strikes[-1].incident.facts.site]
 
 
 def _is_fresh(request: InFlight) -> bool:
@@ -487,18 +488,10 @@ def _how(streak: Sequence[Strike]) -> str:
 def _verdict_on(loss: GroupLost) -> Verdict:
     if loss.is_on_purpose or loss.kind == "network":
         return Verdict.NOBODY
-    if loss.diagnosis is not None:
-        return loss.diagnosis.verdict
+    if loss.facts.diagnosis is not None:
+        return loss.facts.diagnosis.verdict
     is_signal = loss.facts.is_from_outside or loss.kind == "stopped"
     return Verdict.NOBODY if is_signal else Verdict.OPEN
-
-
-def is_on_probation(lifecycle: GroupLifecycle, now: float) -> bool:
-    return lifecycle.was_reset and now - lifecycle.connected_at < recovery.PROBATION_S
-
-
-def _is_worn(lifecycle: GroupLifecycle, incident: Incident) -> bool:
-    return is_on_probation(lifecycle, incident.began_at) and incident.site == "rank"  # the detokenizer is a new process
 
 
 def _possible_exit_s(requests: Sequence[InFlight], noticed_at: float) -> float:
@@ -534,7 +527,7 @@ def _log_verdict(incident: Incident, loss: GroupLost, suspects: int, prime_suspe
         evidence.append(str(loss.facts))
     if incident.is_common:
         evidence.append("another group failed at the same time")
-    if incident.is_worn:
+    if incident.facts.is_worn:
         evidence.append("the group had been reset shortly before")
     if suspects:
         evidence.append(f"suspected requests: {suspects}")

@@ -1,7 +1,7 @@
 """The causes of failures and suspicions, as typed values. Decisions use these values, and never the text beside them.
 
-Text is read only here, when it comes in: the errors of PyTorch, CUDA and NCCL, and the reports of other hosts. Version
-1 of the cluster's protocol carries a cause as a fixed phrase in its text, so the phrases below are a wire format.
+Text is read only here, when it comes in: the errors of PyTorch, CUDA and NCCL, and the reports of other hosts. Those
+carry a symptom, and in older versions a diagnosis, as a fixed phrase in a text, so the phrases below are a wire format.
 """
 
 from __future__ import annotations
@@ -9,10 +9,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from enum import Enum, auto
+from traceback import walk_tb
 
-import msgspec
+from msgspec.structs import replace
 
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
 
 
 class Symptom(Enum):
@@ -32,17 +33,12 @@ def decode_symptoms(suspicions: Iterable[str]) -> frozenset[Symptom]:
     return frozenset(symptom for text in suspicions for symptom in Symptom if text.endswith(symptom.value))
 
 
-class Diagnosis(msgspec.Struct, frozen=True):
-    """What a rank has found out about its own crash."""
-
-    #: `Verdict.FEATURE` or `Verdict.DEVICE`
-    verdict: Verdict
-    feature: str = ""
-
-    def encode(self, cause: str) -> str:
-        """The cause of the epoch's end, for operators and for frontends on other hosts."""
-        culprit = f"the feature {self.feature}" if self.verdict is Verdict.FEATURE else "a GPU"
-        return cause if decode_diagnosis(cause) else f"{culprit} has failed: {cause}"
+def encode_diagnosis(diagnosis: Diagnosis | None, cause: str) -> str:
+    """The cause of an epoch's end, for operators and for frontends of older versions."""
+    if diagnosis is None or decode_diagnosis(cause):
+        return cause
+    culprit = f"the feature {diagnosis.feature}" if diagnosis.verdict is Verdict.FEATURE else "a GPU"
+    return f"{culprit} has failed: {cause}"
 
 
 _DIAGNOSIS = re.compile(r"(?:node \d+[^:]*: )?(?:the feature ([a-z-]+)|a GPU) has failed: ")
@@ -95,6 +91,43 @@ def is_out_of_memory(error: str) -> bool:
     return re.search(_FROM_GPU + r"(?:out of memory|ALLOC_FAILED)", error) is not None
 
 
-def quotes_device_error(cause: str) -> bool:
-    """``cause``: of an epoch's end. It has a rank's last words, also if that rank could leave no `Diagnosis`."""
-    return re.search(_DEVICE_ERROR, cause) is not None
+class InjectedError(Exception):
+    """The scheduler's loop raises this on command (--allow-chaos)."""
+
+
+class OutdatedLaunchError(Exception):
+    """A rank cannot start because the model's files are no longer those of the launch. A new launch would help."""
+
+
+def facts_of(error: BaseException, text: str) -> FailureFacts:
+    """What a rank's exception says about the end of its epoch. ``text``: as for `kind_of_error`."""
+    kind = kind_of_error(text)
+    if kind is ErrorKind.PEER_LOSS:
+        return FailureFacts(has_lost_peer=True)
+    places = [f"{frame.f_globals.get('__name__')}:{line}" for frame, line in walk_tb(error.__traceback__)]
+    return FailureFacts(
+        exception=type(error).__name__,
+        place="" if is_gpu_error(text) or not places else places[-1],
+        diagnosis=Diagnosis(Verdict.DEVICE) if kind is ErrorKind.DEVICE else None,
+        is_out_of_memory=is_out_of_memory(text),
+        is_injected=isinstance(error, InjectedError),
+        needs_new_launch=any(isinstance(each, OutdatedLaunchError) for each in _with_causes(error)),
+    )
+
+
+def _with_causes(error: BaseException) -> list[BaseException]:
+    """SGLang and Transformers wrap the errors of a start in their own."""
+    chain = [error]
+    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
+        chain.append(cause)
+    return chain
+
+
+def with_last_words(facts: FailureFacts, last_words: str, has_served: bool) -> FailureFacts:
+    """Add what a library has logged. That is all there is if it has aborted the process, or its error was wrapped."""
+    may_quote_client = has_served and bool(facts.exception)
+    if may_quote_client:
+        return facts
+    if re.search(_DEVICE_ERROR, last_words):
+        return replace(facts, diagnosis=Diagnosis(Verdict.DEVICE), has_lost_peer=False)
+    return replace(facts, has_lost_peer=facts.has_lost_peer or kind_of_error(last_words) is ErrorKind.PEER_LOSS)

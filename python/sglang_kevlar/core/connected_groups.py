@@ -86,7 +86,6 @@ class ConnectedGroups:
             self.queue_rules = QueueRules(*rules)
         ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
         ready.lifecycle.connected_at = clock.monotonic()
-        ready.lifecycle.was_reset = ready.recovery is not None and ready.recovery.method == "reset"
         switches = ready.init_info.get(SWITCHES)
         ready.lifecycle.knows_reset = isinstance(switches, dict) and RESET in switches
         with contextlib.suppress(msgspec.ValidationError):

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.blame import OVERLAP_S, Conviction, Judge, Standing, is_on_probation
+from sglang_kevlar.core.blame import OVERLAP_S, Conviction, Judge, Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import with_context
 from sglang_kevlar.core.eligibility import Eligibility
@@ -263,7 +263,7 @@ class Dispatcher(Generic[RequestT]):
         """Take the other requests off the group on which this suspect disturbs the fewest. Returns that group."""
         candidates = list(self.eligibility.candidates(request).values())
         # A crash during the probation after a reset convicts nobody, so the trial would have to be repeated.
-        conclusive = [load for load in candidates if not is_on_probation(load.lifecycle, clock.monotonic())]
+        conclusive = [load for load in candidates if not load.lifecycle.worn_s(clock.monotonic())]
         load = min(conclusive or candidates, key=lambda load: load.all_requests)
         for other in self.requests_on(load.lifecycle.group, load.lifecycle.epoch):
             has_output = bool(other.delivered_tokens) or other.entry.had_token
@@ -648,7 +648,7 @@ class Dispatcher(Generic[RequestT]):
         if request.outcome is not None:
             request.outcome.rids.pop(entry.rid, None)
         self.redirected.discard(entry.rid)
-        self.events.gone(entry.rid)
+        self.events.gone(entry.rid, is_aborted=request.abort_requested)
 
     def _pass_on_strikes(self, request: RequestT) -> None:
         retry = self.judge.on_unfinished(request, self.in_flight.values())

@@ -5,8 +5,9 @@
 
 from __future__ import annotations
 
+import signal
 from dataclasses import dataclass, field
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
 from typing import Literal
 
 import msgspec
@@ -24,27 +25,7 @@ def site_of(process: str) -> Site:
     return "detokenizer" if process == "detokenizer" else "rank"
 
 
-class FailureFacts(msgspec.Struct, frozen=True):
-    """What a group's host has seen of a failure. The defaults stand for a host that tells nothing."""
-
-    site: Site = "rank"
-    #: whether the cause is certainly outside the group: a signal that is not the OOM killer's, or the network
-    is_from_outside: bool = False
-    batch: BatchRecord | None = None
-
-    def __str__(self) -> str:
-        if self.is_from_outside:
-            return "the cause is outside the group"
-        if self.site != "rank" or self.batch is None:
-            return f"a {self.site} failed"
-        if self.batch.is_too_large:
-            return f"a rank ran out of memory with {self.batch.running}, and not with smaller batches"
-        if not self.batch.ran_well:
-            return f"a rank failed with {self.batch.running}, before any batch had finished"
-        return f"a rank failed with {self.batch.running}, after it had run up to {self.batch.ran_well}"
-
-
-class Verdict(Enum):
+class Verdict(StrEnum):
     """Who is to blame for an incident."""
 
     #: not known yet, so the requests that the group ran are suspects
@@ -61,6 +42,80 @@ class Verdict(Enum):
     NOBODY = auto()
 
 
+class Diagnosis(msgspec.Struct, frozen=True):
+    """The part of a group that has certainly failed."""
+
+    #: `Verdict.FEATURE` or `Verdict.DEVICE`
+    verdict: Verdict
+    feature: str = ""
+
+
+class FailureFacts(msgspec.Struct, frozen=True):
+    """The record of an epoch's end. Blame, the reset and device failover decide by it, and read no text.
+
+    The group's supervisor assembles it once (`runtime.monitor.failure_watch`). The defaults stand for a host that
+    tells nothing.
+    """
+
+    site: Site = "rank"
+    #: whether the cause is certainly outside the group: a signal that is not the OOM killer's, or the network
+    is_from_outside: bool = False
+    batch: BatchRecord | None = None
+    #: the type of a rank's exception; empty if no rank has raised one of its own
+    exception: str = ""
+    #: The module and line that have raised it. Empty for a GPU's error, which surfaces in whichever code runs next.
+    place: str = ""
+    #: of a process that has exited; negative for a signal. None if all processes still ran, as in a hang.
+    exit_status: int | None = None
+    diagnosis: Diagnosis | None = None
+    is_out_of_memory: bool = False
+    #: whether the bisection has identified a request as the cause (`worker.poison_bisect`)
+    is_poison: bool = False
+    #: whether an operator has ordered the exception (--allow-chaos)
+    is_injected: bool = False
+    #: whether a rank has failed only because another one had gone
+    has_lost_peer: bool = False
+    #: whether every start of this launch will fail, but a new launch may not (`core.causes.OutdatedLaunchError`)
+    needs_new_launch: bool = False
+    #: whether the epoch ran in the processes of the last one
+    was_reset: bool = False
+    #: what was left of the last reset's probation (`core.recovery.PROBATION_S`); None if the host has not told
+    probation_s: float | None = None
+
+    @property
+    def signature(self) -> str:
+        """Equal for repetitions of the same crash. Empty if nothing has crashed."""
+        if self.is_out_of_memory:
+            return "out of memory"
+        if self.exception and self.place:
+            return f"{self.exception} in {self.place}"
+        # A GPU's error aborts the process if one of PyTorch's own threads sees it first.
+        if self.exception or self.exit_status == -signal.SIGABRT:
+            return "an abort or a GPU's error"
+        return "" if self.exit_status is None else f"exit status {self.exit_status}"
+
+    @property
+    def is_hardware(self) -> bool:
+        return self.diagnosis is not None and self.diagnosis.verdict is Verdict.DEVICE
+
+    @property
+    def is_worn(self) -> bool:
+        """Whether a rank has failed so soon after a reset that the reset may be the cause."""
+        return self.was_reset and bool(self.probation_s) and self.site == "rank"  # the detokenizer is a new process
+
+    def __str__(self) -> str:
+        if self.is_from_outside:
+            return "the cause is outside the group"
+        if self.site != "rank" or self.batch is None:
+            return f"a {self.site} failed"
+        if self.batch.is_too_large:
+            return f"a rank ran out of memory with {self.batch.running}, and not with smaller batches"
+        failed = f"a rank failed ({self.signature})" if self.signature else "a rank failed"
+        if not self.batch.ran_well:
+            return f"{failed} with {self.batch.running}, before any batch had finished"
+        return f"{failed} with {self.batch.running}, after it had run up to {self.batch.ran_well}"
+
+
 @dataclass(eq=False, slots=True)
 class Incident:
     """The stall or the loss of one epoch. Later evidence may change the verdict."""
@@ -68,15 +123,13 @@ class Incident:
     group: int
     epoch: int
     verdict: Verdict = Verdict.OPEN
-    site: Site = "rank"
+    facts: FailureFacts = field(default_factory=FailureFacts)
     #: monotonic time by which the failure had certainly begun
     began_at: float = 0.0
     #: when the group was declared lost; None while it only stalls
     lost_at: float | None = None
     #: whether another group failed at the same time, and no request can have carried the failure between them
     is_common: bool = False
-    #: whether a rank failed so soon after a reset that the reset may be the cause (`core.recovery.PROBATION_S`)
-    is_worn: bool = False
     #: whether a batch limit had made the chunks of its prefills as small as they can be
     had_smallest_chunks: bool = False
     #: earlier incidents whose requests had reached this group before it failed
@@ -133,4 +186,4 @@ class Strike:
     def is_refunded(self) -> bool:
         """Whether the request gets this failover back."""
         is_explained = self.incident.verdict in (Verdict.REQUEST, Verdict.LOAD)
-        return self.is_counted and (is_explained or self.incident.is_common or self.incident.is_worn)
+        return self.is_counted and (is_explained or self.incident.is_common or self.incident.facts.is_worn)

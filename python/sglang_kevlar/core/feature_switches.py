@@ -13,7 +13,6 @@ from typing import Literal
 import msgspec
 
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
-from sglang_kevlar.core.causes import Diagnosis
 from sglang_kevlar.core.evidence import Incident, Verdict
 from sglang_kevlar.core.recovery import RESET
 
@@ -92,8 +91,9 @@ class SwitchBoard:
         for feature in switches:
             self._confirm(feature)
 
-    def on_lost(self, incident: Incident, diagnosis: Diagnosis | None, cause: str, served_s: float) -> None:
+    def on_lost(self, incident: Incident, cause: str, served_s: float) -> None:
         group = incident.group
+        diagnosis = incident.facts.diagnosis
         if served_s > UNRELATED_AFTER_S:
             self._crashes[group].clear()
         if diagnosis is not None and (feature := diagnosis.feature):

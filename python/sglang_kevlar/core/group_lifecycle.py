@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core.batch_sizes import BatchRules
-from sglang_kevlar.core.causes import Diagnosis, Symptom
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.layout import Layout, ReducedLayout
@@ -57,8 +57,6 @@ class GroupLifecycle:
         self.cause = cause
         #: whether the group has said that no next epoch follows by itself, as when it has no devices
         self.stays_down = False
-        #: what a rank has found out about the crash that ended this epoch
-        self.diagnosis: Diagnosis | None = None
         #: evidence about the processes
         self.watch = watch
         #: whether the frontend was told that the group is suspect, and that it is held up
@@ -92,8 +90,8 @@ class GroupLifecycle:
         self.batch_rules: BatchRules | None = None
         #: when the frontend connected to it (monotonic time)
         self.connected_at = 0.0
-        #: whether the epoch runs in the processes of the last one (`core.recovery`)
-        self.was_reset = False
+        #: when the probation of its reset ends, as its supervisor has said (monotonic time; `core.recovery`)
+        self.worn_until = -math.inf
         #: whether the group has a switch for the reset; one of an older version has none
         self.knows_reset = False
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
@@ -126,6 +124,10 @@ class GroupLifecycle:
         if self.weights == CHANGING or self.awaits_weights_id:
             return CHANGING
         return WeightsName(f"{self.weights} {self.weights_id}".rstrip())
+
+    def worn_s(self, now: float) -> float:
+        """For how much longer a failure of its ranks may be due to their reset."""
+        return max(0.0, self.worn_until - now)
 
     def __str__(self) -> str:
         return f"worker group {self.group} (epoch {self.epoch})"

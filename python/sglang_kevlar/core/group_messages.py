@@ -63,6 +63,8 @@ WEIGHTS_NAME = "weights_name"
 WEIGHTS_ID = "weights_id"
 #: the `core.recovery.Recovery` by which the group has returned; absent after a supervisor's first start
 RECOVERY = "recovery"
+#: for how many more seconds the ranks are worn after their reset; absent in older versions
+WORN_S = "worn_s"
 #: The only key while a group on another host is down: its `core.evidence.FailureFacts`. Older versions ignore it.
 FAILURE_FACTS = "failure_facts"
 

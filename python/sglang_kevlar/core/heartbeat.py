@@ -21,6 +21,8 @@ MAGIC = 0x4B45564C
 LAYOUT = struct.Struct("<IIIIQQQd?")
 #: The `BatchRecord` of a rank: whether there is one, and its five values. It is read only when the rank has failed.
 BATCHES_LAYOUT, BATCHES_OFFSET = struct.Struct("<?IIII?"), 256
+#: The `FailureFacts` of a rank's exception: their length in bytes, and then the facts as msgpack.
+FACTS_LAYOUT, FACTS_OFFSET = struct.Struct("<H"), 512
 
 
 class Phase(IntEnum):

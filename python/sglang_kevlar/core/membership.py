@@ -14,12 +14,14 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from sglang_kevlar.core.causes import Diagnosis, decode_diagnosis
+from sglang_kevlar.core import recovery
+from sglang_kevlar.core.causes import encode_diagnosis
 from sglang_kevlar.core.evidence import FailureFacts, site_of
 from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_TIMEOUT_S, EpochWatch, Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import (
     RECOVERY,
+    WORN_S,
     GroupFormed,
     GroupPhase,
     GroupReportMessage,
@@ -59,6 +61,14 @@ class GroupReady:
         except msgspec.ValidationError:
             return None
 
+    @property
+    def worn_s(self) -> float:
+        """See `WORN_S`. The probation of an older version's group begins now."""
+        if isinstance(reported := self.init_info.get(WORN_S), int | float):
+            return reported
+        was_reset = self.recovery is not None and self.recovery.method == "reset"
+        return recovery.PROBATION_S if was_reset else 0.0
+
 
 class GroupLost(msgspec.Struct, frozen=True):
     """An epoch that was ready is lost. There is exactly one such event for it."""
@@ -71,7 +81,6 @@ class GroupLost(msgspec.Struct, frozen=True):
     detect_s: float
     #: seconds for which the failure had certainly lasted, so that no request that was sent since can have caused it
     certain_for_s: float = 0.0
-    diagnosis: Diagnosis | None = None
     facts: FailureFacts = FailureFacts()
 
     @property
@@ -128,8 +137,7 @@ class GroupTable(Generic[G]):
         """The next epoch of a group has begun, and is ready. ``init_info``: see `GroupReady`."""
         events = self.ends(g, g.epoch, Loss("report", f"superseded by epoch {g.epoch + 1}", now), now)
         self._begin(g, g.epoch + 1, now)
-        g.lifecycle.become_ready()
-        return [*events, GroupReady(g.lifecycle, init_info)]
+        return [*events, self._become_ready(GroupReady(g.lifecycle, init_info), now)]
 
     def ends(self, g: G, epoch: int, loss: Loss, now: float) -> list[Event]:
         """An epoch has ended by itself. Nothing happens if it was declared lost before."""
@@ -158,6 +166,11 @@ class GroupTable(Generic[G]):
         assert not g.lifecycle.is_ready, f"{g.lifecycle} has not ended"
         g.lifecycle = GroupLifecycle(g, epoch, EpochWatch(self._args, now), cause)
 
+    def _become_ready(self, ready: GroupReady, now: float) -> GroupReady:
+        ready.lifecycle.become_ready()
+        ready.lifecycle.worn_until = now + ready.worn_s
+        return ready
+
     def _on_phase(
         self, g: G, phase: GroupPhase, cause: str, kind: LossKind | None, now: float, facts: FailureFacts | None = None
     ) -> list[Event]:
@@ -171,10 +184,6 @@ class GroupTable(Generic[G]):
             return [g.lifecycle.kill or KillGroupMessage(g.id, g.epoch, g.lifecycle.cause, "report")]
         return []
 
-    def diagnose(self, group: int, epoch: int) -> Diagnosis | None:
-        """What the ranks of a lost epoch have left behind. Those of other hosts put it into the reported cause."""
-        return None
-
     def examine(self, group: int, epoch: int, loss: Loss) -> FailureFacts:
         """``loss.facts``, with what the host can tell besides. Called once, for an epoch that was ready."""
         return loss.facts
@@ -182,13 +191,15 @@ class GroupTable(Generic[G]):
     def _lose(self, g: G, loss: Loss, now: float, *, planned: bool = False, kill: bool = True) -> list[Event]:
         """``kill``: the group does not know yet that this epoch is over."""
         events: list[Event] = []
-        if (diagnosis := self.diagnose(g.id, g.epoch) or decode_diagnosis(loss.cause)) is not None:
-            g.lifecycle.diagnosis, loss = diagnosis, msgspec.structs.replace(loss, cause=diagnosis.encode(loss.cause))
         if g.lifecycle.is_ready:
+            facts = self.examine(g.id, g.epoch, loss)
+            if facts.probation_s is None:  # the record is not the supervisor's, or that is of an older version
+                worn_s = g.lifecycle.worn_s(now)
+                facts = msgspec.structs.replace(facts, was_reset=worn_s > 0, probation_s=worn_s)
+            loss = msgspec.structs.replace(loss, cause=encode_diagnosis(facts.diagnosis, loss.cause))
             certain_since = loss.since if loss.certain_since is None else loss.certain_since
             detect_s, certain_for_s = max(0.0, now - loss.since), max(0.0, now - certain_since)
-            facts = self.examine(g.id, g.epoch, loss)
-            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s, diagnosis, facts))
+            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s, facts))
         g.lifecycle.end(loss.cause)
         if kill:
             g.lifecycle.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned, site=loss.facts.site)
@@ -247,9 +258,9 @@ class GroupMembership(GroupTable[Group]):
         elif not g.lifecycle.is_over and gone:
             events += self._lose(g, Loss("exit", f"{', '.join(sorted(gone))} exited", now), now)
         elif g.lifecycle.state == "starting" and report.phase == "ready":
-            g.lifecycle.become_ready()
-            init_info, endpoints = report.init_info or {}, report.shadow_endpoints
-            events.append(GroupReady(g.lifecycle, init_info, endpoints, report.formed, report.formed_s))
+            init_info = report.init_info or {}
+            ready = GroupReady(g.lifecycle, init_info, report.shadow_endpoints, report.formed, report.formed_s)
+            events.append(self._become_ready(ready, now))
         return events
 
     def on_process_exit(self, group: int, epoch: int, name: str, now: float) -> list[Event]:

@@ -6,7 +6,7 @@ and the choice is made again. New processes have none.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -42,6 +42,18 @@ METHOD_NAMES: dict[Method, str] = {
     "reform": "re-forming",
     "new_processes": "new processes",
 }
+
+
+class Probation(NamedTuple):
+    """Where an epoch stands in the probation of its group's last reset. Only the supervisor counts that down."""
+
+    remaining_s: float = 0.0
+    #: whether the epoch runs in the processes that were reset
+    was_reset: bool = False
+
+    @property
+    def worn_s(self) -> float:
+        return self.remaining_s if self.was_reset else 0.0
 
 
 class Obstacle(msgspec.Struct, frozen=True):

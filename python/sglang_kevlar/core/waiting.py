@@ -9,7 +9,7 @@ from functools import cache
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import Held, HoldQueue
-from sglang_kevlar.core.blame import Standing, is_on_probation
+from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.eligibility import Eligibility
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
@@ -191,7 +191,7 @@ class WaitingRequests:
         incident = request.entry.strikes[-1].incident
         loads = self._eligibility.candidates(request).values()
         # A worn group returns with new processes. A crash of another worn one would again convict nobody.
-        is_futile = incident.is_worn and all(is_on_probation(load.lifecycle, now) for load in loads)
+        is_futile = incident.facts.is_worn and all(load.lifecycle.worn_s(now) for load in loads)
         if not is_futile and not self._risks_last_group(request):
             return False
         is_overdue = now - (incident.lost_at or now) >= self.queue.timeout_s

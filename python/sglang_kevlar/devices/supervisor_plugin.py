@@ -9,7 +9,6 @@ import msgspec
 from sglang_kevlar.config.files import read_json, read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.causes import ErrorKind, kind_of_error, quotes_device_error
 from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
 from sglang_kevlar.devices.protocol import MAX_FAULTS, Faults, GroupHealth, Orders
 from sglang_kevlar.runtime.processes import persistent_memory
@@ -96,11 +95,12 @@ def _cause_of(end: EpochEnd) -> str:
 
 
 def _faults_after(end: EpochEnd, health: GroupHealth, now: float) -> Faults:
-    earlier, is_hardware = health.faults, quotes_device_error(end.cause)
+    earlier = health.faults
+    is_hardware = end.facts.is_hardware
     related_for_s = HARDWARE_UNRELATED_AFTER_S if is_hardware and earlier.is_hardware else UNRELATED_AFTER_S
     if end.planned or (health.is_ready and now - health.since > related_for_s):
         earlier = Faults()
-    if not end.by_itself or (kind_of_error(end.cause) is ErrorKind.PEER_LOSS and not is_hardware):
+    if not end.by_itself or end.facts.has_lost_peer:
         return earlier
     return Faults(
         count=earlier.count + 1,

@@ -14,7 +14,7 @@ import msgspec
 
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.group_messages import GroupFormed
-from sglang_kevlar.core.recovery import OFF, Obstacle, Obstacles
+from sglang_kevlar.core.recovery import OFF, Obstacle, Obstacles, Probation
 from sglang_kevlar.reform.policy import (
     CRASH_VISIBLE_S,
     HEALTHY_AFTER_S,
@@ -142,8 +142,8 @@ class ReformingGroup(EpochController[L]):
     # -- an epoch begins
 
     def _start_new_processes(self, now: float) -> None:
-        self._epoch = self._begin_epoch()
         self._resetting.begin(is_reset=bool(self._held))
+        self._epoch = self._begin_epoch()
         if self._held:
             self._reset(now)
         else:
@@ -191,6 +191,9 @@ class ReformingGroup(EpochController[L]):
         if self._resetting.is_reset or self._reforming.reformed:
             self._log(f"epoch {self._epoch} is ready, {now - self._started_at:.2f} s after it was begun")
         super()._become_ready(now)
+
+    def _probation(self) -> Probation:
+        return self._resetting.probation(0.0 if self._ready_at is None else self._clock() - self._ready_at)
 
     def _how_formed(self) -> GroupFormed:
         if self._resetting.is_reset:
@@ -271,7 +274,7 @@ class ReformingGroup(EpochController[L]):
         self._failed_loops = {}
 
     def _record_outcome(self, end: EpochEnd, now: float) -> list[str]:
-        self._resetting.ended(self._served_for(), end.by_itself, now)
+        self._resetting.ended(end.facts, self._served_for(), end.by_itself, now)
         if self._reforms and not self._resetting.is_reset:
             self._reforming.ended(self._served_for(), end.by_itself, now)
         notes = super()._record_outcome(end, now)
@@ -300,7 +303,7 @@ class ReformingGroup(EpochController[L]):
     def _reset_obstacle(self, end: EpochEnd) -> Obstacle | None:
         exiting = [name for name, member in self._members.items() if member.process.ending()]
         lost = [*exiting, *self._failed_loops]
-        return self._fixed_reset_obstacle() or self._resetting.obstacle(end.planned, lost, end.site, self._clock())
+        return self._fixed_reset_obstacle() or self._resetting.obstacle(end.planned, end.facts, lost, self._clock())
 
     def _reform_obstacle(self) -> Obstacle | None:
         if not self._reforms:

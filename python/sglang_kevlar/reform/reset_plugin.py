@@ -201,7 +201,7 @@ class ResetPlugin(RankPlugin):
                 if not self._is_serving or kind_of_error(describe(error)) is ErrorKind.PEER_LOSS:
                     raise
                 crash = self._crash or Crash([Trace.of(error)])
-                report = RankReport(describe(error), crash.verdict, _doubt_about(crash) or self._doubt_about_process())
+                report = RankReport(describe(error), _doubt_about(crash) or self._doubt_about_process())
                 if report.doubt is not None:
                     self._send(report)
                     raise
@@ -234,7 +234,8 @@ class ResetPlugin(RankPlugin):
         self._scheduler.close_epoch()
         traces = [] if self._crash is None else self._crash.traces
         paths = [(trace.kind.__name__, [(frame.file, frame.line) for frame in trace.frames]) for trace in traces]
-        place = self._scheduler.forward_ct, self._messages, self._report.verdict.name, paths
+        verdict = Verdict.OPEN if self._crash is None else self._crash.verdict
+        place = self._scheduler.forward_ct, self._messages, verdict.name, paths
         self._send(msgspec.structs.replace(self._report, place=hashlib.sha256(repr(place).encode()).hexdigest()))
 
     def _send(self, report: RankReport) -> None:

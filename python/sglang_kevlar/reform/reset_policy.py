@@ -15,8 +15,8 @@ import msgspec
 
 from sglang_kevlar.core import recovery
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
-from sglang_kevlar.core.evidence import Site, Verdict
-from sglang_kevlar.core.recovery import OPERATOR, Obstacle
+from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.recovery import OPERATOR, Obstacle, Probation
 from sglang_kevlar.reform.policy import HEALTHY_AFTER_S
 
 #: the signal that asks the first rank to end the loops of all ranks in the same step
@@ -34,8 +34,6 @@ class RankReport(msgspec.Struct, frozen=True, tag_field="status", tag="reset"):
 
     #: the rank's exception; empty if it was asked to leave
     error: str = ""
-    #: what its bisection has found
-    verdict: Verdict = Verdict.OPEN
     #: If this is set, the rank does not wait for a reset.
     doubt: Obstacle | None = None
     #: a digest of where it has left its loop; empty until its device is idle
@@ -55,21 +53,28 @@ class Resetting:
         #: For how many more seconds of service the last reset is under suspicion. New processes do not end that: a
         #: fault that recurs would otherwise cost each restart a second failure.
         self._probation_s = 0.0
+        #: the resets of this probation that have followed a batch that was too large, and whether one is due
         self._load_resets = 0
+        self._was_too_large = False
         self._breaker = CircuitBreaker()
 
     def begin(self, is_reset: bool) -> None:
         """An epoch begins."""
         if is_reset:
-            if Verdict.LOAD in self._verdicts:
+            if self._was_too_large:
                 self._load_resets += 1
             self._probation_s = recovery.PROBATION_S
         self.is_reset = is_reset
         self.reports = {}
 
-    def ended(self, served_for: float | None, by_itself: bool, now: float) -> None:
+    def probation(self, served_s: float) -> Probation:
+        """Of the epoch that began last, when it has served for so long."""
+        return Probation(max(0.0, self._probation_s - served_s), self.is_reset)
+
+    def ended(self, facts: FailureFacts, served_for: float | None, by_itself: bool, now: float) -> None:
         """See `policy.Reforming.ended`."""
-        self._probation_s = max(0.0, self._probation_s - (served_for or 0.0))
+        self._probation_s = self.probation(served_for or 0.0).remaining_s
+        self._was_too_large = facts.batch is not None and facts.batch.is_too_large
         if not self._probation_s:
             self._load_resets = 0
         if self.is_reset and served_for is None and by_itself:
@@ -84,23 +89,24 @@ class Resetting:
         self._probation_s = 0.0
         return was_open
 
-    def obstacle(self, is_planned: bool, exiting: Collection[str], hung: Site, now: float) -> Obstacle | None:
+    def obstacle(self, is_planned: bool, facts: FailureFacts, exiting: Collection[str], now: float) -> Obstacle | None:
         """Why no reset may follow the epoch, as far as is known yet.
 
-        ``exiting``: the slots whose processes are exiting. ``hung``: see `EpochEnd.site`.
+        ``exiting``: the slots whose processes are exiting.
         """
         if is_planned:
             return OPERATOR
         if (doubt := self.doubt) is not None:
             return doubt
-        has_exception = any(report.error for report in self.reports.values())
-        has_lost_detokenizer = hung == "detokenizer" or "detokenizer" in exiting
+        # A rank that has raised an exception and not reported it is still in its bisection, or hangs there.
+        has_exception = bool(facts.exception) and bool(self.reports)
         has_lost_rank = any(rank in exiting for rank in self._ranks)
-        if has_lost_rank or not (has_exception or has_lost_detokenizer):
+        if has_lost_rank or not (has_exception or facts.site == "detokenizer"):
             return Obstacle("failure_type", "the failure was neither an exception nor the detokenizer's")
         if self._breaker.is_open(now):
             return Obstacle("circuit_breaker", f"{self._breaker.failures} resets in a row failed")
-        if has_exception and self._probation_s and not self._is_explained:
+        is_explained = facts.is_poison or (self._was_too_large and self._load_resets < MAX_LOAD_RESETS)
+        if has_exception and facts.probation_s and not is_explained:
             soon = f"within {recovery.PROBATION_S / 60:g} minutes of a reset"
             return Obstacle("probation", f"the exception came {soon}, and neither a request nor the load explains it")
         return None
@@ -127,12 +133,3 @@ class Resetting:
     def spent_ranks(self) -> set[str]:
         """The ranks that cannot re-form the group: they have raised an exception, or wait for a reset."""
         return {rank for rank, report in self.reports.items() if report.error or report.doubt is None}
-
-    @property
-    def _verdicts(self) -> list[Verdict]:
-        return [report.verdict for report in self.reports.values()]
-
-    @property
-    def _is_explained(self) -> bool:
-        explanations = {Verdict.REQUEST, Verdict.LOAD} if self._load_resets < MAX_LOAD_RESETS else {Verdict.REQUEST}
-        return explanations.issuperset(self._verdicts)

@@ -1,7 +1,7 @@
 """Keeps a worker group's feature switches in the run directory, where its later epochs find them.
 
-Each feature has its own file, so that ranks and supervisor need no lock. Beside them, a rank notes an error of its GPU,
-and the supervisor how an epoch has ended.
+Each feature has its own file, so that ranks and supervisor need no lock. Beside them, the supervisor keeps the record
+of the last epoch's end.
 """
 
 from __future__ import annotations
@@ -13,12 +13,9 @@ from pathlib import Path
 import msgspec
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.causes import Diagnosis
-from sglang_kevlar.core.evidence import FailureFacts, Verdict
+from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
 from sglang_kevlar.core.feature_switches import Switch
 
-#: holds the last epoch that an error of a GPU has ended
-_DEVICE_ERROR = "device-error"
 #: holds the last epoch that has ended, with its `FailureFacts`
 _FACTS = "failure-facts"
 
@@ -63,16 +60,7 @@ class SwitchFiles:
             for feature in switches:
                 self.write(feature, Switch("off", "self-check", cause, epoch))
 
-    def blame_device(self, epoch: int) -> None:
-        """An error of a GPU is about to end this epoch."""
-        with contextlib.suppress(OSError):
-            self._directory.mkdir(exist_ok=True)
-            (self._directory / _DEVICE_ERROR).write_text(str(epoch), encoding="ascii")
-
     def diagnose(self, epoch: int) -> Diagnosis | None:
-        """What the ranks have blamed for the end of this epoch."""
-        with contextlib.suppress(OSError):
-            if (self._directory / _DEVICE_ERROR).read_text(encoding="ascii") == str(epoch):
-                return Diagnosis(Verdict.DEVICE)
+        """The feature that was switched off for ending this epoch."""
         blamed = (feature for feature, switch in self.read().items() if switch.is_off and switch.epoch == epoch)
         return None if (feature := next(blamed, None)) is None else Diagnosis(Verdict.FEATURE, feature)

@@ -133,7 +133,7 @@ class _Hooks(RequestHooks):
         for entry in entries:
             self._mark_approximate(entry, lifecycle, KV_REUSE)
         incident = self._failover.dispatcher.judge.incident(group, epoch)
-        self._board.on_lost(incident, lifecycle.diagnosis, lifecycle.cause, clock.monotonic() - since)
+        self._board.on_lost(incident, lifecycle.cause, clock.monotonic() - since)
         self._follow(lifecycle)
         self.send_all_orders()  # ahead of the requests that migrate
 

@@ -35,8 +35,8 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord, BatchSize
-from sglang_kevlar.core.causes import ErrorKind, kind_of_error
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.causes import ErrorKind, facts_of, kind_of_error
+from sglang_kevlar.core.evidence import FailureFacts, Verdict
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.group_messages import (
     BATCH_RULES,
@@ -108,6 +108,8 @@ class _NoHeartbeat:
     def wait_for_device(self, is_waiting: bool) -> None: ...
 
     def batches(self, record: BatchRecord | None) -> None: ...
+
+    def crash(self, facts: FailureFacts) -> None: ...
 
     def control(self) -> None: ...
 
@@ -454,7 +456,10 @@ class KevlarScheduler(_Base):
         try:
             loop()
         except Exception as error:
+            facts = facts_of(error, describe(error))
+            self.heartbeat.crash(facts)  # at once, because the process may not survive the bisection
             crash = self._examine(error, loop)
+            self.heartbeat.crash(msgspec.structs.replace(facts, is_poison=crash.verdict is Verdict.REQUEST))
             for plugin in self._plugins:
                 plugin.after_crash(crash)
             raise error
@@ -472,7 +477,6 @@ class KevlarScheduler(_Base):
             self._blame(checked if "kernel" in checked else feature_of(error) or checked, error, is_serving=False)
             return crash
         if kind is ErrorKind.DEVICE:
-            self._blame(None, error, is_serving=True)
             return crash._replace(verdict=Verdict.DEVICE)
         if kind is ErrorKind.MEMORY:  # its traceback says nothing, but a request may reproduce it
             crash, _ = self._find_poison(error, loop)
@@ -505,11 +509,8 @@ class KevlarScheduler(_Base):
         return Crash([Trace.of(error), *bisect.traces], bisect.verdict), feature
 
     def _blame(self, feature: str | None, error: Exception, is_serving: bool) -> None:
-        if self._switches is None or (kind := kind_of_error(describe(error))) is ErrorKind.PEER_LOSS:
-            return
-        if kind is ErrorKind.DEVICE:
-            self._switches.blame_device()
-        elif feature:
+        has_other_cause = kind_of_error(describe(error)) in (ErrorKind.PEER_LOSS, ErrorKind.DEVICE)
+        if feature and self._switches is not None and not has_other_cause:
             self._switches.blame(feature, describe(error), is_serving)
 
     def stop_exposing_kv(self) -> None:

@@ -80,9 +80,6 @@ class RankSwitches:
         logger.error("The feature %s has crashed this rank, so the worker group restarts without it.", feature)
         self.set(feature, Switch("off", "crash" if is_serving else "self-check", reason[:300], self.epoch))
 
-    def blame_device(self) -> None:
-        self._files.blame_device(self.epoch)
-
     @contextmanager
     def suspended(self, feature: str) -> Iterator[None]:
         self._suspended = [feature]

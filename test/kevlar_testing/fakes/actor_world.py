@@ -21,6 +21,7 @@ from kevlar_testing.fakes.frontend_fakes import (
 from kevlar_testing.fakes.lifecycles import begin
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, KV_SOURCE, REQUEST_PLACES
 from sglang_kevlar.core.journal import Attempt
@@ -131,7 +132,9 @@ class World(ResponseSink):
             said[KV_REUSE_TOKENS] = {"kv-replication": capacity} if self.replicates else {}
             if self.transfers:
                 said[KV_SOURCE] = "" if group else "host:1"
-            self.actor.on_event(GroupReady(begin(self.known[group], epoch), said | more))
+            ready = GroupReady(begin(self.known[group], epoch), said | more)
+            ready.lifecycle.worn_until = self.loop.now + ready.worn_s
+            self.actor.on_event(ready)
         await asyncio.sleep(0.5)
 
     def kill(self, group: int, epoch: int, cause: str) -> None:
@@ -156,7 +159,9 @@ class World(ResponseSink):
     def lose(self, group: int, epoch: int = 1, kind: Any = "exit") -> None:
         if self.known[group].epoch == epoch:
             self.known[group].lifecycle.end("cause")
-        self.actor.on_event(GroupLost(group, epoch, "cause", kind, 0.0))
+        worn_s = self.known[group].lifecycle.worn_s(self.loop.now)
+        facts = FailureFacts(was_reset=worn_s > 0, probation_s=worn_s)
+        self.actor.on_event(GroupLost(group, epoch, "cause", kind, 0.0, facts=facts))
 
     def submit(self, rid: str = "a", prompt: int = 3, outcome: RequestOutcome | None = None, **fields: Any) -> None:
         self.actor.submit(tokenized(rid, [1] * prompt, **fields), outcome)

@@ -25,8 +25,7 @@ from kevlar_testing.sim.controllers_replica import RULES, STEP_S, LoadFault, Poi
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
-from sglang_kevlar.core.causes import Diagnosis
-from sglang_kevlar.core.evidence import FailureFacts, Verdict
+from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.group_messages import BATCH_RULES, HAD_CRASHED, HARDWARE, SWITCHES
@@ -134,6 +133,8 @@ class ControllersWorld(World):
     def end(self, group: int, kind: Any, cause: str = "sim", since: float | None = None, **facts: Any) -> None:
         """``facts``: fields of `FailureFacts`."""
         known, now = self.known[group], self.loop.now
+        if kind == "exit":
+            facts.setdefault("exit_status", 1)
         loss = Loss(kind, cause, now if since is None else since, facts=FailureFacts(**facts))
         self.report(self.table.ends(known, known.epoch, loss, now))
 
@@ -142,9 +143,9 @@ class ControllersWorld(World):
         is_current = replica is not None and replica.channel.epoch == epoch
         return msgspec.structs.replace(loss.facts, batch=replica.record if is_current else None)
 
-    def crash(self, group: int, diagnosis: Diagnosis | None = None) -> None:
+    def crash(self, group: int, diagnosis: Diagnosis | None = None, **facts: Any) -> None:
         self._had_crashed.add(group)
-        self.end(group, "exit", "rank0 exited" if diagnosis is None else diagnosis.encode("rank0 exited"))
+        self.end(group, "exit", "rank0 exited", diagnosis=diagnosis, **facts)
 
     def observe(self, replica: Replica, observation: Observation) -> None:
         replica.channel.lifecycle.watch.on_report()

@@ -16,6 +16,8 @@ import pytest
 from sglang_kevlar.config.files import read_json, write_atomically
 from sglang_kevlar.config.plan import DeviceArgs, KevlarArgs, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.causes import with_last_words
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.devices import agent, faults
 from sglang_kevlar.devices.device_check import Result, examine
@@ -29,6 +31,11 @@ from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext
 GPUS = 8
 #: how long it takes to start, to fail a start, to test a device, and to check the smaller layouts
 START_S, FAILED_START_S, TEST_S, LAYOUT_CHECK_S = 60.0, 20.0, 8.0, 16.0
+
+
+def ended_with(last_words: str) -> EpochEnd:
+    """As the supervisor completes the end of an epoch whose rank has aborted."""
+    return EpochEnd(last_words, facts=with_last_words(FailureFacts(), last_words, has_served=True))
 
 
 @dataclass
@@ -86,7 +93,7 @@ class GpuHost:
         faults.inject(self._faults, index, fault)
         for number, group in enumerate(self.groups):
             if index in group.serves_on:
-                self.end_epoch(number, EpochEnd(error))
+                self.end_epoch(number, ended_with(error))
 
     def repair(self, index: int) -> None:
         faults.repair(self._faults, index)
@@ -129,7 +136,7 @@ class GpuHost:
             self.groups[number] = self._supervisor(number)
         elif group.serves_on:
             if any(self.now - group.since > self.crashes_after_s.get(index, 1e9) for index in group.serves_on):
-                self.end_epoch(number, EpochEnd("CUDA error: uncorrectable ECC error encountered"))
+                self.end_epoch(number, ended_with("CUDA error: uncorrectable ECC error encountered"))
         elif not group.reporter.context.plan.why_idle and self.now - group.since >= FAILED_START_S:
             self._start_ranks(number, group, group.reporter.context.plan)
 
@@ -140,7 +147,7 @@ class GpuHost:
             ordinals = [self._driver.bind_rank(index, plan.layout.ranks) for index in plan.devices.indices[number]]
         except RuntimeError as error:
             self.failed_starts.append(str(plan.layout))
-            self.end_epoch(number, EpochEnd(f"rank0 failed to start: RuntimeError: {error}"))
+            self.end_epoch(number, ended_with(f"rank0 failed to start: RuntimeError: {error}"))
             self.was_worth_waiting.append(group.reporter.is_worth_waiting())
             return
         reached = [self._driver.listed()[ordinal] for ordinal in ordinals]

@@ -47,7 +47,7 @@ class Clients:
         return lambda rid, kind, why: (record(rid, kind, why), self._ends.pop(rid).set_result(kind))
 
     def _on_gone(self, record: Callable[[str], None]) -> Callable[[str], None]:
-        return lambda rid: (record(rid), rid in self._ends and self._ends.pop(rid).set_result(""))
+        return lambda rid, **how: (record(rid, **how), rid in self._ends and self._ends.pop(rid).set_result(""))
 
     def start(self, tokens: int, prompt: int | None = None) -> None:
         self._tasks.append(asyncio.ensure_future(self._ask_ordinary(tokens, prompt or self._w.random.choice(PROMPTS))))

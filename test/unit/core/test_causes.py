@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.core.causes import Diagnosis, ErrorKind, Symptom, decode_diagnosis, decode_symptoms, kind_of_error
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.causes import (
+    ErrorKind,
+    Symptom,
+    decode_diagnosis,
+    decode_symptoms,
+    encode_diagnosis,
+    kind_of_error,
+)
+from sglang_kevlar.core.evidence import Diagnosis, Verdict
 
 WATCHDOG = "[PG ID 2 PG GUID 3 Rank 1] Process group watchdog thread terminated with exception"
 
@@ -38,5 +45,5 @@ def test_the_phrases_that_hosts_exchange_stay_as_they_are() -> None:
         (Diagnosis(Verdict.FEATURE, "kv-audit"), "the feature kv-audit has failed: rank0 exited"),
         (Diagnosis(Verdict.DEVICE), "a GPU has failed: rank0 exited"),
     ):
-        assert diagnosis.encode("rank0 exited") == diagnosis.encode(cause) == cause
+        assert encode_diagnosis(diagnosis, "rank0 exited") == encode_diagnosis(diagnosis, cause) == cause
         assert decode_diagnosis(f"node 1 (b): {cause}") == diagnosis

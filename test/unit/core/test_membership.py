@@ -6,6 +6,7 @@ import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import (
     HELD_UP_EXTENSION_S,
     MAX_TICK_S,
@@ -132,7 +133,7 @@ def test_lost_epoch_that_reports_ready_stays_down_and_is_killed_again():
 @pytest.mark.parametrize("phase", ["down", "stopped"])
 def test_down_or_stopped_report_is_a_loss(phase):
     events = ready().on_report(report(1, phase, cause="rank0: signal 11"), 101)
-    assert events == [GroupLost(0, 1, "rank0: signal 11", "report", 0.0)]
+    assert events == [GroupLost(0, 1, "rank0: signal 11", "report", 0.0, facts=FailureFacts(probation_s=0.0))]
 
 
 def test_report_of_a_later_epoch_ends_the_current_one():

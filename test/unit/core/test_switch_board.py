@@ -6,8 +6,8 @@ import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.blame import Judge
-from sglang_kevlar.core.causes import Diagnosis, decode_diagnosis
-from sglang_kevlar.core.evidence import Incident, Verdict
+from sglang_kevlar.core.causes import decode_diagnosis, encode_diagnosis
+from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Incident, Verdict
 from sglang_kevlar.core.feature_switches import (
     PENDING,
     RECHECK_AFTER_S,
@@ -19,12 +19,13 @@ from sglang_kevlar.core.feature_switches import (
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.runtime.switch_files import SwitchFiles
 
-CRASH = Diagnosis(Verdict.FEATURE, "kv-promotion").encode("rank0 exited")
+CRASH = encode_diagnosis(Diagnosis(Verdict.FEATURE, "kv-promotion"), "rank0 exited")
 
 
 def lose(board: SwitchBoard, group: int, cause: str, served_s: float = 1.0, verdict: Verdict = Verdict.OPEN) -> None:
     diagnosis = decode_diagnosis(cause)
-    board.on_lost(Incident(group, 1, diagnosis.verdict if diagnosis else verdict), diagnosis, cause, served_s)
+    incident = Incident(group, 1, diagnosis.verdict if diagnosis else verdict, FailureFacts(diagnosis=diagnosis))
+    board.on_lost(incident, cause, served_s)
 
 
 @pytest.fixture
@@ -83,15 +84,6 @@ def test_a_check_that_its_rank_does_not_survive_is_blamed_for_that_epoch_only(tm
     assert not files.read()["kv-audit"].is_off
     files.blame_unfinished_check(3, "SIGSEGV")
     assert [files.diagnose(epoch) for epoch in (3, 4)] == [Diagnosis(Verdict.FEATURE, "kv-audit"), None]
-
-
-def test_a_check_that_a_gpu_error_ends_is_not_blamed(tmp_path):
-    files = SwitchFiles(Paths(str(tmp_path)), 0)
-    files.write("kv-audit", Switch("checking", epoch=3))
-    files.blame_device(3)
-    files.blame_unfinished_check(3, "rank0 exited")
-    assert not files.read()["kv-audit"].is_off
-    assert [files.diagnose(epoch) for epoch in (3, 4)] == [Diagnosis(Verdict.DEVICE), None]
 
 
 def test_a_feature_that_crashes_have_switched_off_is_checked_again_ever_more_seldom(board):

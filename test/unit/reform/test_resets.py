@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import random
 from typing import Any
@@ -11,11 +12,13 @@ import msgspec
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.batch_sizes import BatchRecord
 from sglang_kevlar.core.circuit_breaker import LONGEST
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import FailureFacts, Verdict
 from sglang_kevlar.core.recovery import PROBATION_S, Obstacle
 from sglang_kevlar.reform.controller import ReformingGroup
 from sglang_kevlar.reform.reset_policy import IDLE_TIMEOUT_S, MAX_LOAD_RESETS, READY_TIMEOUT_S, RankReport
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 RANKS = ("rank0", "rank1")
 SLOTS = (*RANKS, "detokenizer")
@@ -50,6 +53,8 @@ class Group(ReformingGroup[Any]):
 
     def __init__(self, reforms: bool = False) -> None:
         self.now, self._reforms = 0.0, reforms
+        #: what the ranks have left in their heartbeat pages
+        self.raised: FailureFacts | None = None
         #: the members of the epoch that began last
         self.everybody: dict[str, Member] = {}
         forks = Mock(importing=False, warm=True, suspect=False)
@@ -60,7 +65,15 @@ class Group(ReformingGroup[Any]):
     def _fixed_reset_obstacle(self) -> None:
         return None
 
+    def _end_epoch(self, end: EpochEnd) -> None:
+        """Complete the facts, as the supervisor does."""
+        has_lost_detokenizer = [slot for slot in SLOTS if self.everybody[slot].is_dead] == ["detokenizer"]
+        facts = self.raised or (FailureFacts("detokenizer") if has_lost_detokenizer else end.facts)
+        facts = msgspec.structs.replace(facts, probation_s=self._probation().remaining_s)
+        super()._end_epoch(dataclasses.replace(end, facts=facts))
+
     def _begin_epoch(self, ahead: bool = False) -> int:
+        self.raised = None
         return self._epoch + 1
 
     def _new_member(self, slot: str) -> Member:
@@ -98,8 +111,11 @@ class Group(ReformingGroup[Any]):
         self._ready_if_all()
         return self._recovery.method, self._recovery.reason
 
-    def report(self, rank: str, **fields: Any) -> None:
+    def report(self, rank: str, verdict: Verdict = Verdict.OPEN, **fields: Any) -> None:
         if not self.everybody[rank].is_dead:
+            if error := fields.get("error"):
+                batch = BatchRecord(is_too_large=verdict is Verdict.LOAD)
+                self.raised = FailureFacts(batch=batch, exception=error, is_poison=verdict is Verdict.REQUEST)
             self._on_status(self.everybody[rank], msgspec.to_builtins(RankReport(**fields)))
 
     def raise_on_all(self, places: tuple[str, str] = ("here", "here"), verdict: Verdict = Verdict.OPEN) -> None:

@@ -7,6 +7,7 @@ import signal
 import subprocess
 
 import pytest
+from msgspec.structs import replace
 
 from sglang_cpu import cgroups
 from sglang_kevlar.core.evidence import FailureFacts
@@ -34,7 +35,7 @@ def test_facts_of_an_exit(monkeypatch, tmp_path, victim, number, oom_kills, expe
         watch = ExitWatch({name: process.pid for name, process in processes.items()})
         processes[victim].send_signal(number)
         os.waitid(os.P_PID, processes[victim].pid, os.WEXITED | os.WNOWAIT)
-        assert watch.examine() == expected
+        assert watch.examine() == replace(expected, exit_status=-number)
     finally:
         for process in processes.values():
             process.kill()

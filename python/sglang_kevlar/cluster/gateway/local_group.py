@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Callable
 from typing import Any
@@ -14,8 +15,9 @@ from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchS
 
 from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
-from sglang_kevlar.core.group_messages import FAILURE_FACTS, KV_SOURCE, GroupPhase, LossKind
+from sglang_kevlar.core.group_messages import FAILURE_FACTS, KV_SOURCE, WORN_S, GroupPhase, LossKind
 from sglang_kevlar.core.group_source import ChannelFullError
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady
 from sglang_kevlar.kv.replication.status import ShadowReader
@@ -90,8 +92,10 @@ class LocalGroup:
         load = self._channel.load() if ready and self._channel is not None else None
         join = self._plan.join
         assert join is not None
-        info = ready.init_info if ready else None
-        if phase == "down":
+        info = None
+        if ready:
+            info = {**ready.init_info, WORN_S: math.ceil(lifecycle.worn_s(clock.monotonic()))}
+        elif phase == "down":
             info = {FAILURE_FACTS: msgspec.to_builtins(self._facts)}
         return GroupState(
             epoch=lifecycle.epoch,

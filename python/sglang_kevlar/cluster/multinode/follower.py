@@ -149,7 +149,7 @@ class Follower(NodeSupervisor):
         """End an epoch that is lost here, and tell the first node what its ranks may have to wait for."""
         before = self._local_status()
         if (loss := self._poll_local_ranks(self._held_up_elsewhere)) is not None:
-            self._end_epoch(EpochEnd(loss.cause, by_itself=False, kind=loss.kind))
+            self._end_epoch(EpochEnd(loss.cause, by_itself=False, kind=loss.kind, facts=loss.facts))
         elif self._phase == "ready" and before != self._local_status():
             self._report()
 

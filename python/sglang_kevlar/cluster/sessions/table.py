@@ -138,8 +138,8 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         if g.lifecycle.state == "starting":
             g.lifecycle.cause = state.cause
             if state.phase == "ready":
-                g.lifecycle.become_ready()
-                events.append(GroupReady(g.lifecycle, state.init_info or {}, state.shadow_endpoints))
+                ready = GroupReady(g.lifecycle, state.init_info or {}, state.shadow_endpoints)
+                events.append(self._become_ready(ready, now))
         elif g.lifecycle.is_ready and was_primary != g.is_primary():
             events.append(GroupChanged(g.id, g.epoch))
         return events + self._update_suspicions(g)

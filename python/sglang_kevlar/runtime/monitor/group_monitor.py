@@ -19,7 +19,6 @@ import zmq.asyncio
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.causes import Diagnosis
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, SUPERVISOR, SUSPECT_POLL_INTERVAL_S, Loss
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
@@ -71,7 +70,8 @@ class _Membership(GroupMembership):
     def on_report(self, report: GroupReportMessage, now: float, gone: frozenset[str] = frozenset()) -> list[Event]:
         events = super().on_report(report, now, gone)
         if any(isinstance(event, GroupReady) for event in events):
-            self._failure_watches[report.group] = FailureWatch(self._paths, report)
+            pids = {process.name: process.pid for process in (report.supervisor, *report.members)}
+            self._failure_watches[report.group] = FailureWatch(self._paths, report.group, report.epoch, pids)
         return events
 
     def on_process_exit(self, group: int, epoch: int, name: str, now: float) -> list[Event]:
@@ -80,12 +80,11 @@ class _Membership(GroupMembership):
             return []  # the supervisor has killed it because of a rank, and its report names the cause
         return super().on_process_exit(group, epoch, name, now)
 
-    def diagnose(self, group: int, epoch: int) -> Diagnosis | None:
-        return SwitchFiles(self._paths, group).diagnose(epoch)
-
     def examine(self, group: int, epoch: int, loss: Loss) -> FailureFacts:
-        with contextlib.closing(self._failure_watches.pop(group)) as watch:
-            return watch.examine(loss)
+        # The supervisor saves its record before it reaps or kills a member. If that is missing after we have examined
+        # the processes, it had done neither.
+        own = self._failure_watches.pop(group).examine(loss.facts)
+        return SwitchFiles(self._paths, group).read_facts(epoch) or own
 
 
 class GroupMonitor(GroupSource):

@@ -14,11 +14,16 @@ import struct
 import time
 from functools import lru_cache
 
+import msgspec
+
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
+from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.heartbeat import (
     BATCHES_LAYOUT,
     BATCHES_OFFSET,
+    FACTS_LAYOUT,
+    FACTS_OFFSET,
     LAYOUT,
     MAGIC,
     PAGE_SIZE,
@@ -33,6 +38,7 @@ _SEQUENCE_OFFSET = 4
 #: what follows the magic and the sequence number
 _BEAT, _BEAT_OFFSET = struct.Struct("<" + LAYOUT.format.removeprefix("<II")), 8
 _WAITS_OFFSET = LAYOUT.size - 1
+_FACTS_START = FACTS_OFFSET + FACTS_LAYOUT.size
 _READ_ATTEMPTS = 50
 _MAX_TOKENS = 2**32 - 1
 #: the time between two heartbeats of an idle loop
@@ -82,6 +88,12 @@ class HeartbeatWriter:
         running, ran_well = record.running, record.ran_well
         sizes = running.prefill_tokens, running.requests, ran_well.prefill_tokens, ran_well.requests
         BATCHES_LAYOUT.pack_into(self._page, BATCHES_OFFSET, True, *sizes, record.is_too_large)
+
+    def crash(self, facts: FailureFacts) -> None:
+        """The loop has raised an exception. A later call replaces the facts."""
+        encoded = msgspec.msgpack.encode(facts)[: PAGE_SIZE - _FACTS_START]
+        self._page[_FACTS_START : _FACTS_START + len(encoded)] = encoded
+        FACTS_LAYOUT.pack_into(self._page, FACTS_OFFSET, len(encoded))
 
     def control(self) -> None:
         """A control request begins."""
@@ -161,6 +173,16 @@ class HeartbeatReader:
         )
         record = BatchRecord(BatchSize(tokens, requests), BatchSize(good_tokens, good_requests), is_too_large)
         return record if exists else None
+
+    def read_crash(self) -> FailureFacts | None:
+        """None if the rank has raised no exception, or was killed as it wrote. Otherwise as `read_batches`."""
+        if self._page is None:
+            return None
+        (length,) = FACTS_LAYOUT.unpack_from(self._page, FACTS_OFFSET)
+        try:
+            return msgspec.msgpack.decode(self._page[_FACTS_START : _FACTS_START + length], type=FailureFacts)
+        except msgspec.DecodeError:
+            return None
 
     def close(self) -> None:
         if self._page is not None:

@@ -30,7 +30,9 @@ class ExitWatch:
         is_killed = signal.SIGKILL in signals and not self._may_be_oom_kill()
         has_lost_supervisor = "supervisor" in statuses  # which kills the members
         site: Site = "detokenizer" if [*statuses] == ["detokenizer"] else "rank"
-        return FailureFacts(site, is_from_outside=is_signalled or is_killed or has_lost_supervisor)
+        is_from_outside = is_signalled or is_killed or has_lost_supervisor
+        # A signal comes first, because the other ranks exit when they lose that process.
+        return FailureFacts(site, is_from_outside, exit_status=min(statuses.values(), default=None))
 
     def _may_be_oom_kill(self) -> bool:
         return self._oom_kills is None or cgroups.count_oom_kills() != self._oom_kills

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import Generic, Protocol, TypeVar
+
+import msgspec
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
@@ -29,6 +31,7 @@ from sglang_kevlar.core.recovery import (
     Method,
     Obstacle,
     Obstacles,
+    Probation,
     Recovery,
     after_failed_start,
     choose_recovery,
@@ -103,10 +106,8 @@ class EpochEnd:
     kind: LossKind | None = None
     #: whether the cause may be transient, so that even a failed first start is retried
     passing: bool = False
-    #: what another node has seen, if the epoch has failed there
-    facts: FailureFacts | None = None
-    #: which process hangs or is stopped, if the frontend has found one
-    site: Site = "rank"
+    #: At first what the frontend, a member or another node has reported. The supervisor completes it.
+    facts: FailureFacts = field(default_factory=FailureFacts)
 
 
 class EpochController(ABC, Generic[M]):
@@ -418,7 +419,8 @@ class EpochController(ABC, Generic[M]):
         ours = self._members.get(member.name) is member
         status = message.get("status")
         if status in ("error", "not now") and ours and not self._ending:
-            self._end_epoch(EpochEnd(f"{member.name} failed to start: {message.get('error', 'unknown error')}"))
+            cause = f"{member.name} failed to start: {message.get('error', 'unknown error')}"
+            self._end_epoch(EpochEnd(cause, facts=msgspec.convert(message.get("facts", {}), FailureFacts)))
         elif status == "error" and not ours:
             who = f"{member.name} (pid {member.process.pid}), which does not serve"
             self._log(f"{who}: {message.get('error', 'unknown error')}")
@@ -578,6 +580,10 @@ class EpochController(ABC, Generic[M]):
         """For how many seconds the last epoch served; None if it never became ready."""
         return None if self._ready_at is None else self._ended_at - self._ready_at
 
+    def _probation(self) -> Probation:
+        """Of the current epoch."""
+        return Probation()
+
     def _was_refused_early(self) -> bool:
         """Whether the frontend refused the last epoch soon after its start, and so may refuse the next one too."""
         return self._epoch == self._refused_epoch and (self._served_for() or 0.0) < self._kevlar.restart_backoff_max
@@ -614,7 +620,7 @@ class EpochController(ABC, Generic[M]):
             self._end_epoch(EpochEnd(cause, planned=True, by_itself=False))
         else:
             # The frontend often reacts to a crash that the supervisor sees a little later, with a more precise cause.
-            self._end_soon("order", _EXIT_VISIBLE_S, lambda: replace(self._given_up(cause), site=site))
+            self._end_soon("order", _EXIT_VISIBLE_S, lambda: replace(self._given_up(cause), facts=FailureFacts(site)))
 
     def _on_refused(self, epoch: int) -> None:
         """The frontend cannot use ``epoch``, although its processes are ready. A kill order follows."""

@@ -26,10 +26,11 @@ from typing import Any
 
 import msgspec
 import zmq
+from msgspec.structs import replace
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, EXIT_WEIGHTS_GONE, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.causes import ErrorKind, decode_diagnosis, kind_of_error
+from sglang_kevlar.core.causes import encode_diagnosis, with_last_words
 from sglang_kevlar.core.evidence import FailureFacts, Site
 from sglang_kevlar.core.group_messages import (
     HAD_CRASHED,
@@ -40,12 +41,13 @@ from sglang_kevlar.core.group_messages import (
     SWITCHES,
     WEIGHTS_AT,
     WEIGHTS_FROM,
+    WORN_S,
     GroupReportMessage,
     KillGroupMessage,
     ProcessRef,
 )
 from sglang_kevlar.core.recovery import OFF, Obstacle
-from sglang_kevlar.runtime.processes.exit_watch import ExitWatch
+from sglang_kevlar.runtime.monitor.failure_watch import FailureWatch
 from sglang_kevlar.runtime.processes.linux import adopt_orphans, identify
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS, forget, reap_adopted, record
 from sglang_kevlar.runtime.processes.run_dir import end_recorded
@@ -120,8 +122,8 @@ class Supervisor(EpochController[Member]):
         #: whether the last epoch that served has failed by itself
         self._had_crashed = False
         #: not None while an epoch serves
-        self._exit_watch: ExitWatch | None = None
-        #: of the last epoch that served
+        self._failure_watch: FailureWatch | None = None
+        #: of the last epoch that has ended
         self._facts = FailureFacts()
         self._slowest_start_s = 0.0
         # At the first start, a rank may wait for the download or the compiler of another group.
@@ -236,7 +238,8 @@ class Supervisor(EpochController[Member]):
         epoch = group_files.next_epoch(self._paths, self._group)
         meeting = self._meet()
         afresh = self._was_planned and not ahead
-        self._order = Order(epoch, meeting.port, meeting.host, afresh=afresh, ahead=ahead)
+        worn_s = self._probation().worn_s
+        self._order = Order(epoch, meeting.port, meeting.host, afresh=afresh, ahead=ahead, worn_s=worn_s)
         return epoch
 
     def _why_no_standby(self) -> str:
@@ -249,7 +252,7 @@ class Supervisor(EpochController[Member]):
         member.join(self._order)
 
     def _promote_member(self, member: Member) -> None:
-        member.promote(msgspec.structs.replace(self._order, ahead=False))
+        member.promote(replace(self._order, ahead=False))
 
     def _start_process(self, slot: str) -> Member:
         return Member(slot, self._commands[slot], self._forks)
@@ -270,7 +273,8 @@ class Supervisor(EpochController[Member]):
 
     def _become_ready(self, now: float) -> None:
         self._slowest_start_s = max(self._slowest_start_s, now - self._started_at)
-        self._exit_watch = ExitWatch({name: member.process.pid for name, member in self._members.items()})
+        pids = {name: member.process.pid for name, member in self._members.items()}
+        self._failure_watch = FailureWatch(self._paths, self._group, self._epoch, pids)
         super()._become_ready(now)
 
     def _on_ready(self) -> None:
@@ -299,24 +303,32 @@ class Supervisor(EpochController[Member]):
     def _is_start_progressing(self) -> bool:
         return self._progress.has_progressed()
 
-    def _save_facts(self, elsewhere: FailureFacts | None = None) -> None:
-        """Tell the frontends how a serving epoch has ended. Call this before any member is reaped or killed."""
-        if self._exit_watch is not None:
-            self._facts = elsewhere or self._exit_watch.examine()
-            self._exit_watch = None
+    def _examine(self, end: EpochEnd) -> FailureFacts:
+        """Assemble the record of this epoch's end, once. If it serves, no member may have been reaped or killed yet."""
+        if self._failure_watch is not None:
+            facts = with_last_words(self._failure_watch.examine(end.facts), end.cause, has_served=True)
+            self._failure_watch = None
+            probation = self._probation()
+            self._facts = replace(facts, was_reset=probation.was_reset, probation_s=probation.remaining_s)
             self._switches.save_facts(self._epoch, self._facts)
+        elif self._phase != "ready":
+            self._facts = self._examine_failed_start(end)
+        return self._facts
+
+    def _examine_failed_start(self, end: EpochEnd) -> FailureFacts:
+        facts = with_last_words(end.facts, end.cause, has_served=False)
+        if end.by_itself and not facts.has_lost_peer and not facts.is_hardware:
+            self._switches.blame_unfinished_check(self._epoch, end.cause)
+        return replace(facts, diagnosis=facts.diagnosis or self._switches.diagnose(self._epoch))
 
     def _end_epoch(self, end: EpochEnd) -> None:
-        self._save_facts(end.facts)
-        is_own_fault = end.by_itself and kind_of_error(end.cause) is not ErrorKind.PEER_LOSS
+        facts = self._examine(end)
         if self._phase == "ready":
-            self._had_crashed = is_own_fault and "--allow-chaos" not in end.cause
-        elif is_own_fault:
-            self._switches.blame_unfinished_check(self._epoch, end.cause)
-        if (diagnosis := self._switches.diagnose(self._epoch) or decode_diagnosis(end.cause)) is not None:
-            end = dataclasses.replace(end, cause=diagnosis.encode(end.cause))
-            if diagnosis.feature:  # the next epoch lacks that feature, and the restart method is not to blame
-                end = dataclasses.replace(end, by_itself=False, passing=True)
+            self._had_crashed = end.by_itself and not facts.has_lost_peer and not facts.is_injected
+        end = dataclasses.replace(end, cause=encode_diagnosis(facts.diagnosis, end.cause), facts=facts)
+        if facts.diagnosis is not None and facts.diagnosis.feature:
+            # The next epoch lacks that feature, and the restart method is not to blame.
+            end = dataclasses.replace(end, by_itself=False, passing=True)
         self._tell_plugins_of(end)
         super()._end_epoch(end)
         self._tell_launcher_of(end)
@@ -327,7 +339,16 @@ class Supervisor(EpochController[Member]):
             return
         has_served = self._served_for() is not None and not self._was_refused_early()
         has_remedy = end.planned or end.passing or any(plugin.is_worth_waiting() for plugin in self._plugins)
-        self._status.send({"status": "down", "cause": end.cause, "has_served": has_served, "has_remedy": has_remedy})
+        self._status.send(
+            {
+                "status": "down",
+                "cause": end.cause,
+                "has_served": has_served,
+                "has_remedy": has_remedy,
+                "needs_new_launch": end.facts.needs_new_launch,
+                "next_start_in_s": max(0.0, self._next_start - clock.monotonic()),
+            }
+        )
 
     def _has_fallback(self, end: EpochEnd) -> bool:
         return super()._has_fallback(end) or any(plugin.may_fix_failed_start() for plugin in self._plugins)
@@ -348,13 +369,13 @@ class Supervisor(EpochController[Member]):
 
     def _on_exit(self, member: Member) -> None:
         self._unwatch(member.process.exit_fd)
-        if self._members.get(member.name) is member:
-            self._save_facts()
-        status = member.process.reap()
-        assert status is not None
         self._read_status(member)  # its last message may say more than its exit status
         while data := member.stderr.read():
             self._terminal.write(data)
+        if self._members.get(member.name) is member and self._failure_watch is not None:
+            self._examine(EpochEnd(member.describe_exit(member.process.early_status())))
+        status = member.process.reap()
+        assert status is not None
         # A warm standby cannot write to shared memory before its promotion (`kv.persistent.standby_memory`).
         if -status in _FAULT_SIGNALS and not self._is_standby(member):
             for plugin in self._plugins:
@@ -469,7 +490,8 @@ class Supervisor(EpochController[Member]):
         self._log(f"epoch {self._epoch} hangs; the Python stacks of {pids} follow")
         for member in self._members.values():
             member.process.signal(DUMP_STACKS)
-        self._end_soon("order", _STACKS_WITHIN_S, lambda: dataclasses.replace(self._given_up(cause), site=site))
+        facts = FailureFacts(site)
+        self._end_soon("order", _STACKS_WITHIN_S, lambda: dataclasses.replace(self._given_up(cause), facts=facts))
 
     def _report(self) -> None:
         now = clock.monotonic()
@@ -519,6 +541,7 @@ class Supervisor(EpochController[Member]):
             info[START_S] = self._slowest_start_s
         if self._obstacles:
             info[RECOVERY] = msgspec.to_builtins(self._recovery)
+            info[WORN_S] = self._probation().worn_s
         return info
 
     def _rank_infos(self) -> list[dict[str, object]]:

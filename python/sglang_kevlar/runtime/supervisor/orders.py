@@ -31,6 +31,8 @@ class Order(msgspec.Struct, frozen=True):
     afresh: bool = False
     #: Whether the epoch is a warm standby. A rank then waits for a second order before it touches shared memory.
     ahead: bool = False
+    #: for how long the ranks are worn once the epoch is ready (`core.recovery.Probation`)
+    worn_s: float = 0.0
 
 
 class OrderReader:
