@@ -317,7 +317,8 @@ class Supervisor(EpochController[Member]):
 
     def _examine_failed_start(self, end: EpochEnd) -> FailureFacts:
         facts = with_last_words(end.facts, end.cause, has_served=False)
-        if end.by_itself and not facts.has_lost_peer and not facts.is_hardware:
+        has_other_cause = facts.has_lost_peer or facts.is_hardware or facts.needs_new_launch
+        if end.by_itself and not has_other_cause:
             self._switches.blame_unfinished_check(self._epoch, end.cause)
         return replace(facts, diagnosis=facts.diagnosis or self._switches.diagnose(self._epoch))
 
