@@ -20,10 +20,12 @@ from functools import cache, partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import psutil
 import zmq
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, group_plan, instance_id, process_name
+from sglang_kevlar.core.causes import facts_of
 from sglang_kevlar.runtime import local_address
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.runtime.processes import full_disks
@@ -92,6 +94,8 @@ class Incarnation:
         self.afresh = order.afresh
         #: whether this epoch is a warm standby that has not been promoted yet
         self.ahead = order.ahead
+        #: for how long this process is worn once the epoch is ready (`core.recovery.Probation`)
+        self.worn_s = order.worn_s
         self._dist_port = order.dist_port
         if order.dist_host is not None:
             # A multi-node group has a new rendezvous port in each epoch. SGLang would always use the port of
@@ -229,10 +233,10 @@ def import_upstream(plan: LaunchPlan, computes: bool = True) -> ServerArgs:
     from sglang.srt.plugins import load_plugins
 
     load_plugins()
-    if plan.model_files:
-        model_files.install(plan.model_files)
     if plan.kevlar.has_only_remote_groups:
         without_platform.skip_checks()
+    if plan.model_files:
+        model_files.install(plan.model_files)
     return server_args
 
 
@@ -299,17 +303,23 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
     except UpstreamMismatchError as mismatch:
         print(f"sglang-kevlar: error: {mismatch}", file=sys.stderr)
         status = EXIT_CONFIG  # no restart, since the installed SGLang will not change
-        membership.status.send({"status": "error", "error": describe(mismatch)})
+        membership.status.send(error_status(mismatch))
     except BaseException as error:
         if isinstance(error, SystemExit) and isinstance(error.code, int):
             status = error.code  # SGLang has logged the exception, which the supervisor quotes
         else:
             traceback.print_exc()
-            membership.status.send({"status": "error", "error": describe(error)})
+            membership.status.send(error_status(error))
     finally:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(status)
+
+
+def error_status(error: BaseException) -> dict[str, object]:
+    """The status message about an exception that ends a start."""
+    text = describe(error)
+    return {"status": "error", "error": text, "facts": msgspec.to_builtins(facts_of(error, text))}
 
 
 def describe(error: BaseException) -> str:
