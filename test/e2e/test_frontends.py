@@ -138,6 +138,28 @@ def test_a_stream_resumes_on_the_other_frontend(whole: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+def test_a_takeover_keeps_the_marks_of_an_earlier_failover(whole: Cluster) -> None:
+    urls, first = [whole.frontends[name].url for name in NAMES], whole.frontends["a"]
+    marks: list[dict[str, Any]] = []
+    killed = threading.Event()
+
+    def on_event(output: dict[str, Any]) -> None:
+        if not killed.is_set():
+            killed.set()
+            whole.kill_group(next(group["name"] for group in first.status()["groups"] if group["running"]))
+        elif not marks and "kevlar" in output["meta_info"]:
+            marks.append(output["meta_info"]["kevlar"])
+            whole.kill_frontend("a")
+
+    with resuming(base_urls=urls) as client:
+        last = outputs(client, urls[0], greedy(0, 600), on_event)
+    (before,), after = marks, last["meta_info"]["kevlar"]
+    assert (before["redirects"], after["redirects"], len(last["output_ids"])) == (1, 2, 600)
+    assert after["recomputed_tokens"] >= before["recomputed_tokens"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
 def test_every_feature_survives_a_frontend_crash(whole: Cluster, balancer: Balancer) -> None:
     balancer.wait({"a": "UP", "b": "UP"})
     cases = [case for case in catalogue(balancer.url, seeded=True) if continued(case)]
