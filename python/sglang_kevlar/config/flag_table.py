@@ -393,7 +393,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Flag(
             "Once no worker group of this launch has served for this long, the next failed start ends the launch with "
-            "exit status 1, so that a restart policy replaces it. Waiting requests get 503. The launch keeps retrying "
+            "exit status 1, so that a restart policy replaces it. Waiting requests get 503. It ends after 60 s if only "
+            "a new launch can load the model's files and nothing was changed at run time, and with --fleet on at each "
+            "group's second failed start. The launch keeps retrying "
             "while other GPUs or layouts are left to try, a node is awaited, or a drain or a quarantine holds a group. "
             "A server with --listen or --worker-urls and the offline engine never give up. 0 retries forever.",
             _non_negative_seconds,
@@ -519,7 +521,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Also send keep-alives before a stream's first token. Status 200 is then sent after --stream-keep-alive, "
             "so a later rejection is an error event, which SDKs do not retry, instead of 503 with Retry-After. Always "
-            "on for the Codex client. Does not apply to streams with an Idempotency-Key.",
+            "on for the Codex client. Does not apply to streams with an Idempotency-Key, or with --fleet on.",
             relay_mode=True,
         ),
     ] = False

@@ -8,6 +8,7 @@ import itertools
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import HoldQueue
 from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.interfaces import RequestEvents
 from sglang_kevlar.core.settings import FailoverSettings
 
@@ -18,12 +19,13 @@ class RequestSlots:
         #: 0 whenever a request waits
         self.free = settings.max_concurrent_requests
         self.queue = HoldQueue(settings)
-        #: by name in the queue: True once the request has a slot, False if it is displaced
-        self._results: dict[str, asyncio.Future[bool]] = {}
+        #: by name in the queue: what `acquire` returns
+        self._results: dict[str, asyncio.Future[bool | Failure]] = {}
         self._numbers = itertools.count()
 
-    async def acquire(self, priority: float) -> bool:
-        """Wait for a slot. False: the queue is full, or a request of higher priority has displaced this one."""
+    async def acquire(self, priority: float) -> bool | Failure:
+        """Wait for a slot. False: the queue is full, or a request of higher priority has displaced this one. A
+        failure comes from `refuse_waiting`."""
         if self.free:
             self.free -= 1
             return True
@@ -36,11 +38,11 @@ class RequestSlots:
         self.queue.hold(name, clock.monotonic(), redirected=False, priority=priority)
         self._events.held(name)
         try:
-            return bool(await asyncio.shield(result))
+            return await asyncio.shield(result)
         except asyncio.CancelledError:
             if not result.done():
                 self._settle(name, False)
-            elif result.result():
+            elif result.result() is True:
                 self.release()
             raise
 
@@ -50,7 +52,11 @@ class RequestSlots:
         else:
             self._settle(first.rid, True)
 
-    def _settle(self, name: str, has_slot: bool) -> None:
+    def refuse_waiting(self, failure: Failure) -> None:
+        for held in list(self.queue):
+            self._settle(held.rid, failure)
+
+    def _settle(self, name: str, result: bool | Failure) -> None:
         self.queue.remove(name)
         self._events.gone(name)
-        self._results.pop(name).set_result(has_slot)
+        self._results.pop(name).set_result(result)

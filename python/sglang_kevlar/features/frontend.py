@@ -59,8 +59,11 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
             cluster.on_devices = devices.on_remote_report
     if not args.only_routes:
         from sglang_kevlar.server.feature_switches import SwitchesPlugin
+        from sglang_kevlar.server.fleet import FleetPlugin, OutagePlugin
 
         found.append(SwitchesPlugin(paths) if devices is None else SwitchesPlugin(paths, devices.has_doubtful_device))
+        # First, so that it marks a call before another plugin lets the call wait.
+        found.insert(0, FleetPlugin(args) if args.in_fleet else OutagePlugin())
     return found
 
 

@@ -1,7 +1,8 @@
 """Starts the response of a stream that is still silent after --stream-keep-alive, so that it can get keep-alives.
 
 That fixes the status at 200, so a later refusal comes as an error event, which SDKs do not retry. It is therefore done
-only with --early-keep-alive, and for Codex, which retries a turn whose stream has failed.
+only with --early-keep-alive, and for Codex, which retries a turn whose stream has failed. It is never done in a fleet,
+whose router retries a request only if it gets a status for it.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ class EarlyKeepAlive:
 
     def __init__(self, app: ASGIApp, args: KevlarArgs) -> None:
         self.app = app
-        self._interval_s, self._for_all = args.stream_keep_alive, args.early_keep_alive
+        self._interval_s = 0.0 if args.in_fleet else args.stream_keep_alive
+        self._for_all = args.early_keep_alive
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if (framing := self._framing(scope)) is None:

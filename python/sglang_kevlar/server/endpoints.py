@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sized
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
 from fastapi import FastAPI, Request
@@ -16,7 +16,6 @@ from sglang.srt.managers.tokenizer_manager import ServerStatus
 from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.server import admin_routes
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
 from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
@@ -103,28 +102,17 @@ class HealthCheck:
         return True
 
 
-def install(app: FastAPI, source: HealthApi, health_timeout: float, groups: Callable[[], Sized] = list) -> None:
+def install(app: FastAPI, source: HealthApi, health_timeout: float) -> None:
     """Add our routes to SGLang's app, and replace its health routes.
 
-    ``health_timeout`` is SGLang's ``HEALTH_CHECK_TIMEOUT``. ``groups`` lists the worker groups. Raises RuntimeError
-    if SGLang's health routes are not the expected ones.
+    ``health_timeout`` is SGLang's ``HEALTH_CHECK_TIMEOUT``. Raises RuntimeError if SGLang's health routes are not the
+    expected ones.
     """
     remove_routes(app, HEALTH_ROUTES)
     check = HealthCheck(source, health_timeout)
     admin_routes.install(app, source, check.takes_requests, http_api.add_admin_route)
 
-    @functools.cache
-    def warn_of_liveness_probe(path: str) -> None:
-        logger.warning(
-            "Kubernetes probes %s, which answers 503 while this server's only replica restarts. If that is a liveness "
-            "probe, Kubernetes then kills the pod with all requests that wait for the replica. Probe %s instead.",
-            path,
-            FRONTEND_READY,
-        )
-
     async def health(request: Request) -> Response:
-        if request.headers.get("user-agent", "").startswith("kube-probe/") and len(groups()) == 1:
-            warn_of_liveness_probe(request.url.path)
         generate = request.url.path.endswith("/health_generate") or envs.SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION.get()
         generate = generate and not envs.SGLANG_DIAG_BYPASS_HEALTH_GENERATE.get()
         serves = check.takes_requests() and source.serves()

@@ -75,14 +75,17 @@ class Limits:
         return path in self._operators or path.startswith("/kevlar/")
 
     async def _wait_for_slot(self, request: _QueuedRequest) -> Failure | None:
-        """Returns the failure if the queue is full, the wait times out, or the client leaves."""
+        """Returns the failure if the request is refused, the wait times out, or the client leaves."""
         args = self._args
         try:
             async with asyncio.timeout(args.queue_timeout_secs) as deadline:
                 priority = await self._priority_of(request)
                 watch = asyncio.create_task(request.watch(deadline))
                 try:
-                    if await self._slots.acquire(priority):
+                    result = await self._slots.acquire(priority)
+                    if isinstance(result, Failure):
+                        return result
+                    if result:
                         return None
                 finally:
                     watch.cancel()

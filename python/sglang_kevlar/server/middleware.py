@@ -5,8 +5,8 @@ thus get status 200, or a response that looks complete. This middleware wraps th
 middleware:
 
 * It buffers a stream, up to a limit, until its request goes to a group, so that an invalid or held request gets a real
-  error response. A resumable stream is buffered until ``RequestOutcome.first_token``, because until then a peer can
-  run it from its start.
+  error response. A resumable stream, and any stream in a fleet, is buffered until ``RequestOutcome.first_token``,
+  because until then another frontend or server can run it from its start.
 * It turns an error caused by a request value into a 400 (`server.client_errors`).
 * If a stream fails later, it sends one error event in place of the rest, and no normal terminator (``[DONE]``,
   ``message_stop``, ``done``).
@@ -62,14 +62,19 @@ CLIENT_LEFT = 499
 _running: dict[asyncio.Timeout, RequestOutcome] = {}
 
 
-def fail_unstarted_responses(failure: Failure) -> None:
-    """Fail the endpoints that have not started their response.
+def fail_unstarted_responses(
+    failure: Failure, which: Callable[[RequestOutcome], bool] = lambda outcome: outcome.kept is None
+) -> int:
+    """Fail the endpoints that have not started their response, and that ``which`` selects. Returns how many.
 
-    Call once the groups no longer reply to this process, because a control call would keep waiting for them.
+    The default includes control calls, which would keep waiting for groups that no longer reply to this process.
     """
+    failed = 0
     for limit, outcome in _running.items():
-        if not outcome.delivered and outcome.kept is None and outcome.fail(failure):
+        if not outcome.delivered and which(outcome) and outcome.fail(failure):
             limit.reschedule(0.0)
+            failed += 1
+    return failed
 
 
 class OutcomeMiddleware:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.fleet import as_told_to_routers
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.fast_path import FastPathStream
@@ -63,6 +64,10 @@ class RequestOutcome:
     left: bool = False
     #: whether the response has started, so that the status code is fixed
     delivered: bool = False
+    #: whether this is a request for the model, to a server with --fleet on
+    in_fleet: bool = False
+    #: whether another server gets it after a 503, as long as it is not ``delivered`` (`server.fleet`)
+    is_retried_by_router: bool = False
     #: whether a sub-request was given to `Failover`
     submitted: bool = False
     #: whether the request was rejected as harmful to workers, so that it must not be relayed to one either
@@ -95,7 +100,7 @@ class RequestOutcome:
         """
         if self.failure is not None:
             return False
-        self.failure = failure
+        self.failure = as_told_to_routers(failure) if self.in_fleet else failure
         return True
 
 

@@ -154,22 +154,6 @@ def test_health_reports_whether_a_group_is_ready(path: str, states: tuple[str, .
     assert status(serve(Source(*states)), path) == expected
 
 
-@pytest.mark.parametrize(
-    ("replicas", "agent", "warnings"), [(1, "kube-probe/1.34", 1), (2, "kube-probe/1.34", 0), (1, "curl/8", 0)]
-)
-def test_kubernetes_first_probe_of_a_lone_replicas_health_is_warned_of(replicas, agent, warnings, caplog) -> None:
-    app = upstream_app()
-    install(app, Source(), TIMEOUT, lambda: range(replicas))
-
-    async def probe() -> None:
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
-            for path in ("/health", "/health", FRONTEND_READY):
-                assert (await client.get(path, headers={"user-agent": agent})).status_code == 200
-
-    asyncio.run(probe())
-    assert caplog.text.count(f"Probe {FRONTEND_READY} instead") == warnings
-
-
 def test_a_paused_server_is_unready_but_alive() -> None:
     source = Source()
     source.is_pause = True
