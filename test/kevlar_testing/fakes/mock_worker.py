@@ -18,6 +18,7 @@ from typing import Any
 
 from aiohttp import web
 
+from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
 from sglang_kevlar.router.workers.source import PROBE_RID_PREFIX
 
 VOCABULARY = 200
@@ -126,6 +127,8 @@ class StandIn:
         self.differs = False
         #: whether the server reports not ready, and whether it is shutting down; it still accepts requests
         self.unready = self.ends = False
+        #: see `lose_replica`; the loop's time
+        self._replica_lost_at: float | None = None
         #: whether the server rejects requests because its queue is full
         self.full = False
         #: whether generation is paused: requests and health checks wait
@@ -253,7 +256,17 @@ class StandIn:
         is_stuck = self.detokenizer_stopped and not any(job.state == "running" for job in self.jobs)
         return web.Response(status=503 if self.hangs or self.ends or is_stuck else 200)
 
+    def lose_replica(self) -> None:
+        """Behave as a server of SGLang-Kevlar whose only replica restarts: hold all requests, and say so."""
+        self.hangs, self._replica_lost_at = True, asyncio.get_running_loop().time()
+
+    def regain_replica(self) -> None:
+        self.hangs, self._replica_lost_at = False, None
+
     async def _is_ready(self, _: web.Request) -> web.Response:
+        if self._replica_lost_at is not None:
+            lost_for_s = asyncio.get_running_loop().time() - self._replica_lost_at
+            return web.json_response({NO_REPLICA_FIELD: lost_for_s}, status=503)
         return web.Response(status=503 if self.unready or self.ends or self.paused else 200)
 
     async def _abort(self, request: web.Request) -> web.Response:

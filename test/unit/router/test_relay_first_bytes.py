@@ -49,6 +49,28 @@ async def test_a_queued_stream_gets_headers_and_keep_alives_and_survives_its_wor
             assert (error_of(response)["code"], error_of(response)["message"]) == (400, "too long")
 
 
+@pytest.mark.parametrize("keep_alive", [b"\n\n", b":\n", b": ping\n\n", b'data: {"type":"keepalive"}\n\n'])
+async def test_a_workers_keep_alive_is_no_token(keep_alive: bytes) -> None:
+    crashes, asked = asyncio.Event(), []
+
+    async def script(request, write) -> None:
+        asked.append(request)
+        if len(asked) > 1:
+            return await counting()(request, write)
+        await write(CHUNKED + b"%x\r\n%b\r\n" % (len(keep_alive), keep_alive))
+        await crashes.wait()
+        raise CrashError
+
+    async with worker(script) as one, worker(script) as two, router(one, two) as ours:
+        response = await ours.begin("/generate", count_to(3)).until(lambda r: r.sent)
+        await asyncio.sleep(0.02)
+        failover = ours.core.failover
+        (request,) = failover.dispatcher.in_flight.values()
+        assert not (request.delivered_tokens or any(each.tokens for each in failover.groups.channels.values()))
+        crashes.set()
+        assert tokens_of(await response.end()) == [1, 2, 3]
+
+
 @pytest.mark.parametrize("early", [False, True])
 async def test_a_held_stream_gets_503_or_with_the_flag_keep_alives_and_an_error_event(early: bool) -> None:
     flags = {"stream_keep_alive": 0.01, "hold_timeout": 0.3, "early_keep_alive": early}

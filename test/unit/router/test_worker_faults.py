@@ -367,6 +367,32 @@ async def test_request_that_waits_for_a_reason_stays(fleet, why: str, monkeypatc
             result.cancel()
 
 
+async def test_requests_leave_a_server_without_a_replica_which_returns_with_its_replica(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(source, "NO_REPLICA_GRACE_S", 0.1)
+    monkeypatch.setattr(source, "PROBE_INTERVAL_S", 0.01)
+    async with fleet() as ours:
+        result = await ours.begin()
+        ours.workers[0].lose_replica()
+        assert await result == RIGHT and ours.tries == [1, 1]
+        assert (ours.failovers, ours.serving) == (["report"], [1])
+        ours.workers[0].regain_replica()
+        await eventually(lambda: ours.serving == [0, 1])
+
+
+@pytest.mark.parametrize("first_back", [0, 1])
+async def test_requests_stay_with_their_kv_while_no_other_server_has_a_replica(fleet, monkeypatch, first_back) -> None:
+    monkeypatch.setattr(source, "NO_REPLICA_GRACE_S", 0.1)
+    async with fleet(hang_timeout=0.2) as ours:
+        ours.workers[1].lose_replica()
+        await eventually(lambda: ours.failovers == ["report"])
+        result = await ours.begin()
+        ours.workers[0].lose_replica()
+        await asyncio.sleep(0.6)
+        assert ours.serving == [0] and not result.done()
+        ours.workers[first_back].regain_replica()
+        assert await result == RIGHT and ours.tries == [1, first_back]
+
+
 @pytest.mark.parametrize("fleet", ["relay"], indirect=True)  # token mode sends ids, and relays a text that it refuses
 async def test_long_text_that_blocks_the_worker_causes_no_failover(fleet) -> None:
     async with fleet(**SHORT_LEASE) as ours:

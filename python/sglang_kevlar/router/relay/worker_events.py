@@ -27,6 +27,9 @@ _TIDYING = re.compile(
     rb"event: (?:content_block_stop\n|response\.[\w.]+\.done\n"
     rb'|message_start\n.*"input_tokens": ?0[,}](?!.*"cache_read))'
 )
+#: Keep-alives between two events (`server.keep_alive`), and the comments that proxies send as such. They are dropped,
+#: because each event counts as output. The router sends keep-alives of its own.
+_KEEP_ALIVES = re.compile(rb'(?:[ \r\n]|:[^\n]*\n|data: \{"type":"keepalive"\}\n\n)+')
 #: The Messages API has no status in its errors (ERROR_TYPE_MAP in SGLang's entrypoints/anthropic/serving.py).
 _STATUS_OF_ERROR_TYPE = {"rate_limit_error": 429, "api_error": 500, "overloaded_error": 503}
 #: The Responses API reports each error as ``server_error``, so only the message shows what happened.
@@ -47,6 +50,8 @@ class WholeEvents:
 
     def feed(self, chunk: bytes) -> bool | None:
         """Returns what ``take`` returns. Raises FaultError for an event that never ends."""
+        if not self._partial and (keep_alives := _KEEP_ALIVES.match(chunk)) is not None:
+            chunk = chunk[keep_alives.end() :]
         if not self._partial and chunk.endswith(self._event_end):  # SGLang writes one event per chunk
             return self._take(chunk)
         searched = max(0, len(self._partial) - len(self._event_end))

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import httptools
 import msgspec
 
+from sglang_kevlar.core.fleet import ROUTER_HEADER
 from sglang_kevlar.router.workers import tls
 from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_itself
 
@@ -345,7 +346,7 @@ class WorkerHttp:
 
 def _head(host: str, key: str | None) -> bytes:
     authorization = "" if key is None else f"Authorization: Bearer {key}\r\n"
-    return f"Host: {host}\r\n{authorization}".encode()
+    return f"Host: {host}\r\n{authorization}".encode() + ROUTER_HEADER + b": 1\r\n"
 
 
 async def _status(connection: ServerConnection, request: bytes) -> int:

@@ -3,6 +3,9 @@
 There are three failure detectors. An idle connection closes when the worker's process exits. A cheap request every
 second shows that its HTTP server responds. The tokens of its requests show that its scheduler makes progress
 (`silence`). A worker that comes back at the same address begins a new epoch.
+
+A worker that runs SGLang-Kevlar outlives its replicas, and says in ``/ready`` that it has none. It is then lost as soon
+as another worker serves. Until then its requests stay, because it has their KV.
 """
 
 from __future__ import annotations
@@ -11,11 +14,11 @@ import asyncio
 import logging
 import uuid
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -25,7 +28,8 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
-from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
@@ -80,6 +84,9 @@ ENCODE_POLLS = 3
 PROBE_RID_PREFIX = "kevlar-probe-"
 #: SGLang's health check takes a second on an idle worker.
 PAUSE_PROBE_S = 3.0
+#: A worker that runs SGLang-Kevlar is lost when it has had no replica for this long. A warm standby takes less. It
+#: exceeds `POLL_INTERVAL_S`, so that workers which fail together are not given each other's requests.
+NO_REPLICA_GRACE_S = 1.5
 #: Names of the same route, newest first.
 _LIVENESS_PATHS = ("/model_info", "/get_model_info")
 
@@ -98,6 +105,8 @@ class _EpochState:
     unready: str = ""
     #: Monotonic time since which generation is paused; None if it is not.
     paused_since: float | None = None
+    #: Whether the worker says that it has no replica.
+    lacks_replica: bool = False
     #: Asks the worker for a token while `WorkerSilence.needs_probe`.
     probe: asyncio.Task[None] | None = None
     passed_probes: int = 0
@@ -134,6 +143,8 @@ class ExternalWorkers(GroupSource):
         self.on_join: Callable[[WorkerAddress, ServerInfo], Awaitable[object]] = _ignore
         #: Called when a worker begins or ceases to serve.
         self.on_change: Callable[[], None] = lambda: None
+        #: Returns all groups that the frontend knows, which may include worker groups of its own.
+        self.all_known: Callable[[], Iterable[KnownGroup]] = self.table.groups.values
 
     def start(self) -> None:
         for g in self.table.groups.values():
@@ -289,7 +300,7 @@ class ExternalWorkers(GroupSource):
             wait_for_exit(http, idle),
             wait_for_other_server(http, facts),
             self._poll_until_lost(g),
-            _poll_readiness(state),
+            self._poll_readiness(g),
         )
         watches = [asyncio.ensure_future(watch) for watch in detectors]
         subscriptions = self._subscribe_to_kv_events(g, lifecycle)
@@ -304,6 +315,8 @@ class ExternalWorkers(GroupSource):
             _stop_probe(state)
         if lifecycle.kill is not None:  # the worker is alive, but was fenced
             await asyncio.sleep(g.backoff.failed(clock.monotonic() - began))
+        if state.lacks_replica:
+            await _wait_for_replica(http)
 
     def _subscribe_to_kv_events(self, g: ExternalWorker, lifecycle: GroupLifecycle) -> list[asyncio.Task[None]]:
         """Subscribe to the worker's KV events, which correct the routing's estimate of its cached prefixes."""
@@ -334,8 +347,9 @@ class ExternalWorkers(GroupSource):
             silent_for = silent_for + elapsed if silent and poll.tokens == tokens else 0.0
             if poll.tokens != tokens:
                 state.paused_since = None
-            elif state.paused_since is not None and now - state.paused_since < self._args.hold_timeout:
-                state.silence = WorkerSilence(self._args)  # a paused worker is silent without hanging
+            is_paused = state.paused_since is not None and now - state.paused_since < self._args.hold_timeout
+            if is_paused or state.lacks_replica:  # the worker's own --hold-timeout bounds the wait for its replica
+                state.silence = WorkerSilence(self._args)  # it is silent without hanging
             tokens = poll.tokens
             just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
             if silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6:
@@ -349,6 +363,32 @@ class ExternalWorkers(GroupSource):
                 if (loss := self._judge_scheduler(g, channel, poll, now)) is not None:
                     return loss
             self.act(self.table.suspect(g, silent or state.silence.suspicion or state.unready))
+
+    async def _poll_readiness(self, g: ExternalWorker) -> Loss:
+        """Follow the worker's ``/ready``. Returns when the worker has no replica, and another one serves."""
+        state = self._states[g.id]
+        interval_s = POLL_INTERVAL_S
+        while True:
+            await asyncio.sleep(interval_s)
+            interval_s = POLL_INTERVAL_S
+            try:
+                status, lost_for_s = await _readiness(state.http)
+            except OSError:
+                continue
+            state.lacks_replica = lost_for_s is not None
+            if lost_for_s is None:
+                await _explain_readiness(state, status)
+                continue
+            state.unready = f"{g.url} has no replica"
+            if lost_for_s < NO_REPLICA_GRACE_S:
+                interval_s = min(POLL_INTERVAL_S, max(FAST_POLL_INTERVAL_S, NO_REPLICA_GRACE_S - lost_for_s))
+            elif self._another_serves(g):
+                return Loss("report", state.unready, clock.monotonic() - lost_for_s)
+            self.act(self.table.suspect(g, state.unready))
+
+    def _another_serves(self, g: ExternalWorker) -> bool:
+        others = (other for other in self.all_known() if other is not g and other.worker_type != "prefill")
+        return any(other.lifecycle.serves and not other.lifecycle.suspicions for other in others)
 
     async def _why_silent(self, g: ExternalWorker) -> str:
         """Empty if the worker's HTTP server responds. The response also updates the worker's weight version."""
@@ -464,26 +504,40 @@ async def _is_paused(http: WorkerHttp) -> bool:
     SGLang reports a pause nowhere. A worker that is shutting down fails the health check immediately, and
     ``/server_info`` needs the scheduler.
     """
-    try:
-        await http.ask("/health_generate", seconds=PAUSE_PROBE_S)
-    except TimeoutError:
-        with suppress(OSError):
+    with suppress(OSError):
+        try:
+            await http.ask("/health_generate", seconds=PAUSE_PROBE_S)
+        except TimeoutError:
             return (await http.ask(*SERVER_INFO_PATHS, seconds=PAUSE_PROBE_S))[0] == 200
     return False
 
 
-async def _poll_readiness(worker: _EpochState) -> NoReturn:
-    """Detect a graceful shutdown, during which SGLang waits to become idle but still accepts new requests.
+async def _readiness(http: WorkerHttp) -> tuple[int, float | None]:
+    """The status of ``/ready``, and for how long the worker has had no replica, if it says so. Raises OSError."""
+    status, content = await http.ask("/ready", seconds=POLL_TIMEOUT_S)  # older releases lack this route
+    lost_for_s = content.get(NO_REPLICA_FIELD) if status == 503 and isinstance(content, dict) else None
+    return status, lost_for_s if isinstance(lost_for_s, int | float) else None
 
-    SGLang also reports itself unready after a single failed health check, and only another health check clears that.
+
+async def _wait_for_replica(http: WorkerHttp) -> None:
+    """Returns when the worker has a replica again, or does not respond."""
+    with suppress(OSError):
+        while True:
+            _, lost_for_s = await _readiness(http)
+            if lost_for_s is None:
+                return
+            await asyncio.sleep(PROBE_INTERVAL_S)
+
+
+async def _explain_readiness(worker: _EpochState, status: int) -> None:
+    """Detect a pause, or a graceful shutdown, during which SGLang waits to become idle but still accepts new requests.
+
+    ``status``: of ``/ready``. SGLang also reports itself unready after a single failed health check, and only another
+    health check clears that.
     """
-    while True:
-        await asyncio.sleep(POLL_INTERVAL_S)
-        with suppress(OSError):
-            status, _ = await worker.http.ask("/ready", seconds=POLL_TIMEOUT_S)  # older releases lack this route
-            if status == 503 and worker.paused_since is None and await _is_paused(worker.http):
-                worker.paused_since, worker.unready = clock.monotonic(), f"{worker.http.url} is paused"
-            if status != 503 or await _is_healthy(worker.http):
-                worker.paused_since, worker.unready = None, ""
-            elif worker.paused_since is None:
-                worker.unready = f"{worker.http.url} is warming up, is shutting down, or fails its health check"
+    if status == 503 and worker.paused_since is None and await _is_paused(worker.http):
+        worker.paused_since, worker.unready = clock.monotonic(), f"{worker.http.url} is paused"
+    if status != 503 or await _is_healthy(worker.http):
+        worker.paused_since, worker.unready = None, ""
+    elif worker.paused_since is None:
+        worker.unready = f"{worker.http.url} is warming up, is shutting down, or fails its health check"
