@@ -13,6 +13,7 @@ import json
 import os
 import runpy
 import sys
+from importlib.metadata import entry_points
 
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.config import cli, cuda_toolkit, flag_errors, given_flags
@@ -37,9 +38,7 @@ def main() -> None:
     logged_keys.hide()
     with flag_errors.accepting_extra_flags(dropped=()):
         if sys.argv[1:2] == ["serve"]:
-            from sglang.cli.main import main as run_command
-
-            run_command()
+            entry_points(group="console_scripts")["sglang"].load()()
         else:
             runpy.run_module("sglang.launch_server", run_name="__main__")
 
