@@ -3,13 +3,14 @@
 #   version=$(scripts/project_version.py)
 #   docker build -f docker/Dockerfile --build-arg KEVLAR_VERSION=$version -t sglang-kevlar:$version-sglang1.0 .
 #
+# With --target drop-in, tag it sglang-kevlar:$version-sglang1.0-drop-in.
 # docs/getting-started/docker.md says how to run it, and why it is as it is.
 
 # the SGLang release
 ARG UPSTREAM=1.0.1
 ARG BASE=lmsysorg/sglang:v${UPSTREAM}
 # hadolint ignore=DL3006
-FROM ${BASE}
+FROM ${BASE} AS installed
 
 # hadolint ignore=DL3002
 USER 0
@@ -25,6 +26,14 @@ LABEL org.opencontainers.image.title="SGLang-Kevlar" \
       org.opencontainers.image.version="${KEVLAR_VERSION}" \
       org.opencontainers.image.licenses="Apache-2.0" \
       sglang.version="${UPSTREAM}"
+
+# `--target drop-in`, for manifests and commands that were written for SGLang's image. Like that image, it runs as root,
+# with root's home and the base's working directory, and has no health check.
+FROM installed AS drop-in
+ENV SGLANG_KEVLAR_REPLACE=auto
+
+# The default target.
+FROM installed AS server
 # USER, for what asks for a name (torch's caches) under a uid that has none.
 ENV HOME=/home/kevlar \
     USER=kevlar

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Build the CPU image with docker, podman or buildah, whichever is there.
 #
-#   docker/build_cpu.sh [arguments of `build`]        such as -t NAME, --build-arg BASE=...
+#   docker/build_cpu.sh [arguments of `build`]        such as -t NAME, --build-arg BASE=..., --target drop-in
 #
 #   SGLANG_VERSION=...  a supported SGLang release instead of the default one
 #   PIP_CONF=FILE       this configuration of pip while it is built, and not in the image
@@ -13,6 +13,10 @@ set -eu
 here=$(dirname "$0")
 default=$(sed -n 's/^ARG UPSTREAM=//p' "$here/Dockerfile.cpu")
 sglang=${SGLANG_VERSION:-$default}
-suffixes=sglang${sglang%.*}-cpu
-if [ "$sglang" = "$default" ]; then suffixes="cpu $suffixes"; fi
+case " $* " in
+*" --target drop-in "* | *" --target=drop-in "*) kind=cpu-drop-in ;;
+*) kind=cpu ;;
+esac
+suffixes=sglang${sglang%.*}-$kind
+if [ "$sglang" = "$default" ]; then suffixes="$kind $suffixes"; fi
 exec "$here/build_image.sh" Dockerfile.cpu "$suffixes" --build-arg "UPSTREAM=$sglang" "$@"

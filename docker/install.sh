@@ -23,7 +23,7 @@ print(pathlib.Path(importlib.util.find_spec("sglang").origin).parents[1])')
 python3 "$sources/scripts/check_upstream.py" --installed
 python3 -m sglang_kevlar.upstream.patches apply "$upstream"
 
-# SGLANG_KEVLAR_REPLACE=1: upstream's commands start our server. (Python runs those lines of such files that begin with
+# With SGLANG_KEVLAR_REPLACE, upstream's commands start our server. (Python runs those lines of such files that begin with
 # "import", and takes others for directories.)
 echo 'import sglang_kevlar.upstream.command as command; command.replace()' >"$packages/sglang_kevlar_command.pth"
 python3 -c 'import sglang.launch_server'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -33,6 +34,24 @@ def common(dockerfile: Path) -> str:
 def test_both_images_are_built_by_the_same_steps() -> None:
     assert common(CUDA) == common(CPU)
     assert "RUN /opt/sglang-kevlar/docker/install.sh /opt/sglang-kevlar\n" in common(CUDA)
+
+
+def test_the_drop_in_target_only_sets_the_variable_and_is_not_the_default() -> None:
+    installed, drop_in, server = re.split(r"^FROM ", re.sub(r"(?m)^#.*\n", "", common(CUDA)), flags=re.MULTILINE)
+    assert not re.search(r"^(USER|WORKDIR|ENV|VOLUME|HEALTHCHECK) ", installed, re.MULTILINE)
+    assert drop_in.split() == ["installed", "AS", "drop-in", "ENV", "SGLANG_KEVLAR_REPLACE=auto"]
+    assert server.startswith("installed AS server\n") and "SGLANG_KEVLAR_REPLACE" not in server
+
+
+@pytest.mark.parametrize(
+    ("arguments", "kind"), [("", "cpu"), ("--target drop-in", "cpu-drop-in"), ("--target=drop-in", "cpu-drop-in")]
+)
+def test_each_target_of_the_cpu_image_has_its_own_tags(arguments: str, kind: str) -> None:
+    command = [REPOSITORY / "docker/build_cpu.sh", *arguments.split()]
+    environment = {"PATH": os.defpath, "BUILDER": "echo"}
+    line = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=60).stdout
+    tags = re.findall(r"--tag (\S+)", line)
+    assert len(tags) == 2 and all(tag.endswith(f"-{kind}") for tag in tags)
 
 
 def test_images_contain_a_supported_sglang_release() -> None:
