@@ -17,6 +17,7 @@ from sglang_kevlar.core.finish_reasons import Reason
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.placement import Cause
+from sglang_kevlar.core.queue_report import Precedence
 from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.core.weights_name import WeightsName
 
@@ -161,6 +162,11 @@ class InFlight(ABC):
     @property
     def delivered_tokens(self) -> int:
         return len(self.entry.delivered)
+
+    @property
+    def precedence(self) -> Precedence:
+        """Its priority, and whether it is a stream, which goes before unstarted requests of that priority."""
+        return self.priority, bool(self.delivered_tokens)
 
     def takeover_state(self) -> TakeoverState:
         entry = self.entry

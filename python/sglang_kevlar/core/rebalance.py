@@ -88,7 +88,7 @@ class Targets:
 
     def open_to(self, request: InFlight) -> list[GroupLoad]:
         """The groups in whose queue the request would be first."""
-        precedence = _precedence(request)
+        precedence = request.precedence
         if precedence not in self._open:
             self._open[precedence] = [load for load in self._loads.values() if self._is_open(load, precedence)]
         return self._open[precedence]
@@ -121,7 +121,7 @@ class Targets:
 
     def enqueue(self, load: GroupLoad, request: InFlight) -> None:
         """The request will wait on that group."""
-        self._heads[load.lifecycle.group] = max(self._heads[load.lifecycle.group], _precedence(request))
+        self._heads[load.lifecycle.group] = max(self._heads[load.lifecycle.group], request.precedence)
         self._open.clear()
 
     def capacity(self, load: GroupLoad) -> Capacity:
@@ -216,7 +216,9 @@ class Rebalancer:
                 silent = silent or self._without_output()
                 known = {each.request.entry.rid for each in queue}
                 requests = [self._dispatcher.in_flight[each.rid] for each in silent[group] if each.rid not in known]
-                first = heapq.nlargest(examined, infer_queue(load, requests, len(queue)), key=_precedence)
+                first = heapq.nlargest(
+                    examined, infer_queue(load, requests, len(queue)), key=lambda each: each.precedence
+                )
                 queue += (Queued(each, load, each.attempt.sent_at) for each in first)
             queue.sort(key=_start_order)
             with_place = max(0, len(queue) - load.requests_without_place)
@@ -452,10 +454,6 @@ def _head_of(load: GroupLoad, queue: list[Queued]) -> Precedence:
     if load.lifecycle.queued_requests > len(queue):
         return math.inf, True
     return max(((each.request.priority, _is_resuming(each)) for each in queue), default=(-math.inf, False))
-
-
-def _precedence(request: InFlight) -> Precedence:
-    return request.priority, bool(request.delivered_tokens)
 
 
 def _start_order(queued: Queued) -> tuple[float, bool, float]:
