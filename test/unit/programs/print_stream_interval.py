@@ -10,7 +10,7 @@ from sglang_kevlar.runtime import bootstrap
 from sglang_kevlar.upstream import saved_args
 
 saved_args.load = lambda path: None
-bootstrap.import_upstream(SimpleNamespace(server_args_file="", kevlar=KevlarArgs()))
+bootstrap.import_upstream(SimpleNamespace(server_args_file="", model_files="", kevlar=KevlarArgs()))
 from sglang.srt.managers.scheduler_components import output_streamer
 
 print(output_streamer.DEFAULT_FORCE_STREAM_INTERVAL)
