@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
@@ -14,7 +15,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kevlar_testing.e2e.batch_faults import ILLEGAL_ACCESS, OUT_OF_MEMORY, BatchFaults
+from kevlar_testing.e2e.batch_faults import HANG, ILLEGAL_ACCESS, OUT_OF_MEMORY, BatchFaults
 from kevlar_testing.e2e.cases import Case
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.server import Server
@@ -124,6 +125,74 @@ def test_a_kernel_that_fails_above_eight_requests_costs_no_stream(serve, faults:
     server.wait_ready()
     assert_nothing_is_off(server)
     assert all(limit["requests"] <= 8 for limit in server.status()["batch_limits"])
+
+
+@slow
+def test_stray_exceptions_on_a_quiet_server_set_no_limit(serve, faults: BatchFaults) -> None:
+    server = serve(1)
+    quiet = Streams(server, [request(tokens(20, seed), 1000) for seed in range(2)], TIMEOUT_S)
+    quiet.wait(2)
+    faults.raise_strays(2)
+    server.wait(lambda status: len(status["failovers"]) == 2, "two crashes")
+    busy = Streams(server, [request(tokens(20, seed), 300) for seed in range(2, 26)], TIMEOUT_S)
+    eventually(lambda: min(busy.token_counts()) > 50, TIMEOUT_S)
+    assert server.status()["batch_limits"] == [] and max(busy.token_counts()) < 300, "all 24 run together"
+    assert all(answer.done for answer in (*quiet.answers(), *busy.answers()))
+
+
+@slow
+def test_memory_that_runs_out_on_a_new_server_leaves_a_quarter_of_the_prefill(serve, faults: BatchFaults) -> None:
+    server = serve(1, "--chunked-prefill-size", "8192", "--context-length", "8192")
+    faults.plant(OUT_OF_MEMORY, prefill_tokens=4096)
+    assert request(tokens(6000, 1), 2).run(server.url, TIMEOUT_S).done
+    assert [limit["flags"] for limit in server.status()["batch_limits"]] == ["--chunked-prefill-size 1536"]
+    assert faults.crashes == 1
+
+
+@slow
+def test_a_stream_that_hangs_each_replica_sets_no_limit(serve, faults: BatchFaults) -> None:
+    server = serve(2, "--hang-timeout", "4")
+    others = Streams(server, [request(tokens(20, seed), 400) for seed in range(6)], TIMEOUT_S)
+    faults.plant(HANG, context=810)
+    others.wait(1)
+    answer = request(tokens(800, 99), 50, stream=False).run(server.url, TIMEOUT_S)
+    assert answer.status == 500 and "died one after the other" in answer.error
+    assert all(answer.done for answer in others.answers())
+    assert "Load may have caused crashes" not in server.log.read_text()
+
+
+@slow
+def test_a_prompt_that_fails_only_when_whole_is_served_in_its_trial_without_a_limit(serve, faults) -> None:
+    server = serve(1)
+    assert request(tokens(1000, 0), 2).run(server.url, TIMEOUT_S).done
+    faults.plant(ILLEGAL_ACCESS, prefill_tokens=768)
+    assert request(tokens(1000, 1), 8).run(server.url, TIMEOUT_S).done
+    assert faults.crashes == 2 and server.status()["batch_limits"] == []
+    faults.plant()
+
+    def prefills_whole(seed: int) -> bool:
+        request(tokens(999, seed), 1).run(server.url, TIMEOUT_S)
+        return "#new-token: 999" in server.log.read_text()
+
+    seeds = itertools.count(2)
+    eventually(lambda: prefills_whole(next(seeds)), TIMEOUT_S)
+
+
+@slow
+def test_a_trial_does_not_wait_behind_long_streams(serve, faults: BatchFaults) -> None:
+    server = serve(1, "--max-running-requests", "2")
+    suspects = Streams(server, [request(tokens(20, seed), 1000) for seed in range(2)], TIMEOUT_S)
+    suspects.wait(2)
+    with faults.slow_restarts():
+        faults.raise_strays(2)
+        eventually(lambda: faults.restarts_waiting, TIMEOUT_S)
+        # One of these takes the second place during the first trial.
+        later = Streams(server, [request(tokens(20, seed), 1000) for seed in range(2, 4)], TIMEOUT_S)
+        server.wait(lambda status: status["waiting"] == {"no_replica": 4}, "the backlog")
+    suspects.wait(max(suspects.token_counts()) + 40)
+    assert server.log.read_text().count("is suspected of failures, and is tried") == 2
+    assert max(*suspects.token_counts(), *later.token_counts()) < 1000, "a trial has waited for the end of a stream"
+    assert all(answer.done for answer in (*suspects.answers(), *later.answers()))
 
 
 @slow

@@ -21,6 +21,7 @@ from kevlar_testing.sim.slow_restarts import (
     retrying_poison_episode,
     sites_episode,
 )
+from kevlar_testing.sim.week import simulate_week
 from sglang_kevlar.core import batch_limits, batch_sizes, clock
 from sglang_kevlar.core.batch_limits import BatchLimits
 from sglang_kevlar.core.blame import Judge
@@ -49,6 +50,25 @@ def test_240_seeds(first: int) -> None:
     for seed in range(first, first + 80):
         print(f"seed {seed}")
         slow_restarts.simulate(seed)
+
+
+def check_week(seed: int, groups: int = 1) -> None:
+    outcome = simulate_week(seed, groups)
+    print(outcome)
+    assert outcome.failures >= 20
+    assert outcome.loss <= 0.05, f"rare crashes have cost {outcome.loss:.0%} of a busy hour's throughput"
+
+
+@slow
+@pytest.mark.parametrize(("seed", "groups"), [(0, 1), (1, 1), (2, 1), (3, 2)])
+def test_rare_crashes_that_do_not_depend_on_the_batch_cost_no_throughput_beyond_their_outages(seed, groups) -> None:
+    check_week(seed, groups)
+
+
+@slow
+def test_a_limit_after_any_two_crashes_is_detected_within_a_week(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batch_limits, "LOOP_CRASHES", 2)
+    assert_bug_is_detected(check_week, "rare crashes have cost")
 
 
 def nothing(*_: object) -> None:

@@ -124,3 +124,13 @@ def test_messages_between_peers_are_those_of_the_peer_version() -> None:
 def test_a_welcome_for_an_older_group_has_no_new_field() -> None:
     welcome = protocol.WelcomeMessage(session="s", frontend="f", lease=3.0)
     assert msgspec.msgpack.decode(protocol.encode(welcome)).keys() == {"type", "session", "frontend", "lease"}
+
+
+def test_the_record_of_an_older_host_gets_its_crash_and_its_diagnosis_from_the_text() -> None:
+    def facts(kind: str, cause: str, **record: object):
+        info = {"failure_facts": {"site": "rank", **record}}
+        return protocol.GroupState(epoch=1, phase="down", kind=kind, cause=cause, init_info=info).failure_facts()
+
+    assert facts("exit", "rank0 exited").signature and not facts("hang", "rank0 hangs").signature
+    assert facts("exit", "the feature kv-audit has failed: rank0 exited").diagnosis.feature == "kv-audit"
+    assert facts("exit", "a GPU has failed: a client's words", exit_status=1).diagnosis is None

@@ -1,18 +1,25 @@
-"""Limits the batches of groups that load has crashed. `core.blame` supplies the evidence. Nothing here does I/O.
+"""Limits the batches of groups that load has crashed. Nothing here does I/O.
 
-A limit is a hypothesis. It is lowered while smaller batches fail too, and ends when it cannot be lowered any more or a
-request turns out to be the cause. After `CLEAN_S` without a crash it is lifted. If the crash then returns, the limit
-returns for good.
+A limit costs throughput, so it is set or lowered only on one of these kinds of evidence. A hang is none.
+
+* Memory has run out.
+* The same crash has come twice, each time in a batch larger than any that has run well.
+* The same crash has come `LOOP_CRASHES` times in a crash loop (`Incident.follows`).
+
+Only a loop that continues takes a limit below its floor (`BatchRules.floor`). A limit ends when it cannot be lowered
+any more, or a request turns out to be the cause. After `CLEAN_S` it is lifted. If the same crash then comes in a batch
+larger than any that has run well since, the limit returns for good, and never below its floor.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
+from sglang_kevlar.core.batch_sizes import BatchRecord, BatchRules, BatchSize
 from sglang_kevlar.core.evidence import Incident, Verdict
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 
@@ -20,8 +27,11 @@ logger = logging.getLogger(__name__)
 
 #: A limit is lifted when groups have served for this long since it was set or lowered.
 CLEAN_S = 1800.0
-#: For this long after a limit was lifted, a crash in a larger batch counts as the return of the earlier one.
+#: for how long a crash, and a limit that was lifted, count as evidence when the same crash comes again
 RETURNS_WITHIN_S = 24 * 3600.0
+LOOP_CRASHES = 3
+#: how many crashes in batches of a new size are remembered for each hardware
+MAX_REMEMBERED_CRASHES = 16
 
 
 @dataclass(eq=False)
@@ -41,66 +51,134 @@ class BatchLimit:
     fallback: BatchLimit | None = None
 
 
+class _Crash(NamedTuple):
+    incident: Incident
+    batch: BatchSize
+    #: by the clock of `BatchLimits`
+    at: float
+
+
+@dataclass
+class _History:
+    """What the groups with one kind of hardware have been through."""
+
+    #: the largest batches that have run well
+    ran_well: BatchSize = field(default_factory=BatchSize)
+    #: the crashes in batches that were larger than that
+    crashes: deque[_Crash] = field(default_factory=lambda: deque(maxlen=MAX_REMEMBERED_CRASHES))
+    #: the limit that was lifted last, and the largest batches that have run well since
+    lifted: BatchLimit | None = None
+    ran_well_since: BatchSize = field(default_factory=BatchSize)
+
+
+class _Evidence(NamedTuple):
+    #: the sizes of the failed batch that are suspected
+    failed: BatchSize
+    incidents: list[Incident]
+
+
 class BatchLimits:
     def __init__(self, served_s: Callable[[], float]) -> None:
         """``served_s``: a clock that runs only while a group serves."""
         self._served_s = served_s
         self.by_group: dict[int, BatchLimit] = {}
-        #: by hardware: the largest batches that ran well, and the limit that was lifted last
-        self._ran_well: defaultdict[str, BatchSize] = defaultdict(BatchSize)
-        self._lifted: dict[str, BatchLimit] = {}
+        self._histories: defaultdict[str, _History] = defaultdict(_History)
 
     def on_record(self, lifecycle: GroupLifecycle, batch: BatchRecord) -> None:
         """An epoch has ended, for whatever reason."""
-        self._ran_well[lifecycle.hardware] = self._ran_well[lifecycle.hardware].largest(batch.ran_well)
+        history = self._histories[lifecycle.hardware]
+        history.ran_well = history.ran_well.largest(batch.ran_well)
+        history.ran_well_since = history.ran_well_since.largest(batch.ran_well)
 
-    def smaller_than(self, lifecycle: GroupLifecycle, batch: BatchRecord) -> BatchSize:
-        """The limit that would make the group's failed batch smaller; empty if there is none."""
-        if lifecycle.batch_rules is None:
-            return BatchSize()
-        return lifecycle.batch_rules.smaller_than(batch.running, self._ran_well[lifecycle.hardware])
+    def could_be_smaller(self, lifecycle: GroupLifecycle, batch: BatchRecord) -> bool:
+        """Whether any limit would have made the group's failed batch smaller."""
+        rules = lifecycle.batch_rules
+        return rules is not None and bool(rules.smaller_than(batch.running, self._ran_well(lifecycle)))
 
-    def on_crash(
-        self, lifecycle: GroupLifecycle, incident: Incident, batch: BatchRecord, alike: Sequence[Incident]
-    ) -> None:
-        """A rank has crashed or hung, and nothing explains that. ``alike``: the like crashes just before."""
-        smaller, limit = self.smaller_than(lifecycle, batch), self.by_group.get(lifecycle.group)
-        if limit is not None:
-            self._on_crash_under(limit, incident, smaller)
-        elif (lifted := self._returning(lifecycle.hardware, batch.running)) is not None:
-            limit = BatchLimit(lifted.size, lifecycle.hardware, self._served_s(), [incident], is_permanent=True)
-            self.by_group[lifecycle.group] = limit
-        elif smaller and (alike or batch.is_too_large):
-            limit = BatchLimit(smaller, lifecycle.hardware, self._served_s(), [*alike, incident])
-            for each in limit.incidents:
-                self.by_group.setdefault(each.group, limit)
+    def smallest_prefill(self, lifecycle: GroupLifecycle) -> int:
+        """The lowest limit of the group's prefills; 0 if it can keep none."""
+        rules = lifecycle.batch_rules
+        return 0 if rules is None else rules.smallest_prefill(self._ran_well(lifecycle).prefill_tokens)
+
+    def _ran_well(self, lifecycle: GroupLifecycle) -> BatchSize:
+        return self._histories[lifecycle.hardware].ran_well
+
+    def on_crash(self, lifecycle: GroupLifecycle, batch: BatchRecord, loop: Sequence[Incident]) -> None:
+        """A rank has crashed, and nothing explains that. ``loop``: the same crashes of its loop; this one is last."""
+        incident, rules = loop[-1], lifecycle.batch_rules
+        limit = self.by_group.get(lifecycle.group)
+        # Such a batch was formed before the limit arrived, or is one prompt that cannot be split.
+        has_escaped_limit = limit is not None and bool(batch.running.above(limit.size).where(limit.size))
+        if rules is None or has_escaped_limit:
+            return
+        history = self._histories[lifecycle.hardware]
+        has_no_temporary_limit = limit is None or limit.is_permanent
+        if has_no_temporary_limit and (returning := self._returning(history, rules, incident, batch)):
+            size = returning if limit is None else returning.strictest(limit.size)
+            self._set(BatchLimit(size, lifecycle.hardware, self._served_s(), [incident], is_permanent=True), limit)
+            history.lifted = None
+        elif (evidence := self._evidence(history, batch, loop)) is not None:
+            self._follow_evidence(lifecycle, rules, evidence, len(loop))
+        if batch.running.above(history.ran_well):
+            history.crashes.append(_Crash(incident, batch.running, self._served_s()))
         if batch.is_too_large and self.may_explain(incident):
             incident.verdict = Verdict.LOAD
 
-    def _on_crash_under(self, limit: BatchLimit, incident: Incident, smaller: BatchSize) -> None:
-        size = limit.size.strictest(smaller)
-        if not smaller and not limit.is_permanent:
+    def _returning(self, history: _History, rules: BatchRules, incident: Incident, batch: BatchRecord) -> BatchSize:
+        """The size with which the lifted limit returns after this crash; empty if it does not."""
+        lifted, since = history.lifted, history.ran_well_since
+        if lifted is None or self._served_s() - lifted.changed_at > RETURNS_WITHIN_S:
+            return BatchSize()
+        if all(each.facts.signature != incident.facts.signature for each in lifted.incidents):
+            return BatchSize()
+        if batch.is_too_large:
+            # Whether a full batch fits depends on its contexts, so others of this very size may have run well.
+            since = since.below(batch.running).largest(since.above(batch.running))
+        return rules.rounded_down(lifted.size.raised_to(since.largest(rules.floor)).below(batch.running))
+
+    def _evidence(self, history: _History, batch: BatchRecord, loop: Sequence[Incident]) -> _Evidence | None:
+        facts = loop[-1].facts
+        # A reset may have leaked the memory.
+        has_run_out_of_memory = batch.is_too_large or (facts.is_out_of_memory and not facts.is_worn)
+        if has_run_out_of_memory or len(loop) >= LOOP_CRASHES:
+            return _Evidence(batch.running, [*loop])
+        unproven = batch.running.above(history.ran_well)
+        for earlier in reversed(history.crashes):
+            is_same = earlier.incident.facts.signature == facts.signature and may_be_load(earlier.incident)
+            is_recent = self._served_s() - earlier.at <= RETURNS_WITHIN_S
+            both_unproven = unproven.where(earlier.batch.above(history.ran_well))
+            if is_same and is_recent and both_unproven:
+                return _Evidence(both_unproven, [*dict.fromkeys([earlier.incident, *loop])])
+        return None
+
+    def _follow_evidence(self, lifecycle: GroupLifecycle, rules: BatchRules, evidence: _Evidence, crashes: int) -> None:
+        """``crashes``: how many the loop has had."""
+        limit = self.by_group.get(lifecycle.group)
+        smaller = rules.smaller_than(evidence.failed, self._ran_well(lifecycle))
+        if not smaller and limit is not None and not limit.is_permanent:
             for each in limit.incidents:
                 if each.verdict is Verdict.LOAD:
                     each.verdict = Verdict.OPEN
-            self._end(limit, f"it has not helped: {incident} failed in a batch that cannot be smaller")
-        elif size == limit.size:
-            pass  # the batch was formed before the limit arrived, or was one prompt that cannot be split
-        elif limit.is_permanent:
-            self._replace(limit, BatchLimit(size, limit.hardware, self._served_s(), [incident], fallback=limit))
+            self._end(limit, f"it has not helped: {evidence.incidents[-1]} failed in a batch that cannot be smaller")
+            return
+        has_loop_continued = crashes > LOOP_CRASHES or (crashes == LOOP_CRASHES and limit is not None)
+        if not has_loop_continued:
+            smaller = smaller.raised_to(rules.floor).below(evidence.failed)
+        if not smaller:
+            return
+        if limit is None or limit.is_permanent:
+            size = smaller if limit is None else smaller.strictest(limit.size)
+            self._set(BatchLimit(size, lifecycle.hardware, self._served_s(), evidence.incidents, fallback=limit), limit)
         else:
-            limit.size = size
+            limit.size = limit.size.strictest(smaller)
             limit.changed_at = self._served_s()
-            limit.incidents.append(incident)
+            limit.incidents += [each for each in evidence.incidents if each not in limit.incidents]
 
-    def _returning(self, hardware: str, failed: BatchSize) -> BatchLimit | None:
-        """The lifted limit that would have prevented this batch."""
-        lifted = self._lifted.get(hardware)
-        if lifted is None or self._served_s() - lifted.changed_at > RETURNS_WITHIN_S:
-            return None
-        has_more_tokens = 0 < lifted.size.prefill_tokens < failed.prefill_tokens
-        has_more_requests = 0 < lifted.size.requests < failed.requests
-        return lifted if has_more_tokens or has_more_requests else None
+    def _set(self, limit: BatchLimit, replaced: BatchLimit | None) -> None:
+        if replaced is not None:
+            self._replace(replaced, limit)
+        for incident in limit.incidents:
+            self.by_group.setdefault(incident.group, limit)
 
     def on_dispatch(self, lifecycle: GroupLifecycle, incidents: Iterable[Incident]) -> None:
         """A request that was in these incidents goes to a group, which gets their limit if it is a like one."""
@@ -131,18 +209,24 @@ class BatchLimits:
                 if incident.verdict is Verdict.OPEN:
                     incident.verdict = Verdict.LOAD
             limit.changed_at = now
-            self._lifted[limit.hardware] = limit
-            self._end(limit, f"no crash has come for {CLEAN_S / 60:g} minutes")
+            history = self._histories[limit.hardware]
+            history.lifted = limit
+            history.ran_well_since = BatchSize()
+            self._end(limit, f"load has caused no crash for {CLEAN_S / 60:g} minutes")
 
     def adopt(self, lifecycle: GroupLifecycle, size: BatchSize, is_permanent: bool) -> None:
         """The group has a limit that an earlier frontend has set."""
-        limit = BatchLimit(size, lifecycle.hardware, self._served_s(), is_permanent=is_permanent)
+        rules = lifecycle.batch_rules
+        is_below_floor = rules is not None and size != size.raised_to(rules.floor)
+        limit = BatchLimit(size, lifecycle.hardware, self._served_s(), is_permanent=is_permanent and not is_below_floor)
         self.by_group[lifecycle.group] = limit
 
     def forget(self, group: int) -> None:
         """The group is gone, or an operator has lifted its limit."""
         if (limit := self.by_group.pop(group, None)) is not None:
-            self._lifted.pop(limit.hardware, None)
+            history = self._histories[limit.hardware]
+            history.lifted = None
+            history.crashes.clear()
 
     def _end(self, limit: BatchLimit, why: str) -> None:
         logger.warning("The batch limit of %s ends, because %s.", limit.size, why)
@@ -154,3 +238,10 @@ class BatchLimits:
                 del self.by_group[group]
             else:
                 self.by_group[group] = successor
+
+
+def may_be_load(incident: Incident) -> bool:
+    """Whether a rank has crashed by itself, and nothing but the load explains that."""
+    facts = incident.facts
+    is_own_crash = facts.site == "rank" and bool(facts.signature) and not facts.is_injected
+    return is_own_crash and incident.verdict in (Verdict.OPEN, Verdict.LOAD)

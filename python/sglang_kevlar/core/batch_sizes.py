@@ -8,8 +8,12 @@ import msgspec
 
 #: the optional feature (`upstream.contract.OPTIONAL`)
 BATCH_LIMIT = "batch-limit"
-#: A limit is at least this fraction of the largest batch that ran well.
+#: A limit is at least this fraction of the largest batch that ran well, and of the prefill that has failed.
 MIN_FRACTION = 1 / 4
+#: The *floor* of a limit: this fraction of the launch's chunk size, and this many requests. Below it a replica loses
+#: most of its throughput; a large MoE model reads nearly all experts in each pass, however small.
+FLOOR_PREFILL_FRACTION = 1 / 16
+FLOOR_REQUESTS = 8
 #: A limit allows more requests than ever ran well only up to this number. A backlog may be any multiple of what works,
 #: and each halving costs a restart.
 MAX_UNPROVEN_REQUESTS = 32
@@ -34,6 +38,23 @@ class BatchSize(msgspec.Struct, frozen=True):
     def strictest(self, other: BatchSize) -> BatchSize:
         """The limit that keeps both this limit and ``other``."""
         return BatchSize(_lower(self.prefill_tokens, other.prefill_tokens), _lower(self.requests, other.requests))
+
+    def above(self, other: BatchSize) -> BatchSize:
+        """Those of these sizes that are larger than ``other``'s; 0 for the rest."""
+        tokens = self.prefill_tokens if self.prefill_tokens > other.prefill_tokens else 0
+        return BatchSize(tokens, self.requests if self.requests > other.requests else 0)
+
+    def below(self, other: BatchSize) -> BatchSize:
+        """Those of these sizes that are smaller than ``other``'s; 0 for the rest."""
+        return self.where(other.above(self))
+
+    def where(self, other: BatchSize) -> BatchSize:
+        """Those of these sizes that ``other`` has too; 0 for the rest."""
+        return BatchSize(self.prefill_tokens if other.prefill_tokens else 0, self.requests if other.requests else 0)
+
+    def raised_to(self, floor: BatchSize) -> BatchSize:
+        """This limit, with none of its sizes below ``floor``."""
+        return self.largest(floor).where(self)
 
 
 class BatchRecord(msgspec.Struct, frozen=True):
@@ -63,6 +84,19 @@ class BatchRules(msgspec.Struct, frozen=True):
     #: SGLang divides its flags among attention DP ranks, and the requests also among pipeline stages.
     dp_ranks: int = 1
     stages: int = 1
+    #: the largest prefill that the launch's flags allow; 0 for a group of an older version
+    launch_prefill_tokens: int = 0
+
+    @property
+    def floor(self) -> BatchSize:
+        return BatchSize(self._whole_units(self.launch_prefill_tokens * FLOOR_PREFILL_FRACTION), FLOOR_REQUESTS)
+
+    def smallest_prefill(self, ran_well: int) -> int:
+        """The lowest limit of the prefill, after one of ``ran_well`` tokens has run well."""
+        return self._whole_units(max(self.min_prefill_tokens, ran_well * MIN_FRACTION))
+
+    def rounded_down(self, limit: BatchSize) -> BatchSize:
+        return BatchSize(limit.prefill_tokens - limit.prefill_tokens % self.prefill_unit, limit.requests)
 
     def smaller_than(self, failed: BatchSize, ran_well: BatchSize) -> BatchSize:
         """The limit to try after a batch has failed; empty if no limit would have made that batch smaller."""
@@ -73,12 +107,14 @@ class BatchRules(msgspec.Struct, frozen=True):
         return BatchSize(prefill_tokens, requests)
 
     def _fewer_tokens(self, failed: int, ran_well: int) -> int:
-        """Smaller chunks cost little throughput and a crash costs minutes, so this takes the safest size at once."""
-        floor = max(self.min_prefill_tokens, ran_well * MIN_FRACTION)
-        tokens = math.ceil(floor / self.prefill_unit) * self.prefill_unit
+        """A crash costs minutes, so this takes a large step."""
+        tokens = max(self.smallest_prefill(ran_well), self._whole_units(failed * MIN_FRACTION))
         if ran_well < failed:
             tokens = max(tokens, ran_well - ran_well % self.prefill_unit)
         return tokens if tokens < failed else 0
+
+    def _whole_units(self, tokens: float) -> int:
+        return math.ceil(tokens / self.prefill_unit) * self.prefill_unit
 
     def flags_for(self, limit: BatchSize) -> str:
         """SGLang's flags that set the same limit."""

@@ -7,10 +7,11 @@ is its latest strikes of one site, as long as it had no more than `CLEAN_TOKENS`
 the default --poison-deaths of 2:
 
 * After one strike a request resumes as usual.
-* After two like incidents the group runs smaller batches (`core.batch_limits`), and each request with a streak of two
-  is tried while no other suspect runs (`core.trials`).
+* Each request with a streak of two is tried while no other suspect runs (`core.trials`). With evidence of load, the
+  group runs smaller batches meanwhile (`core.batch_limits`).
 * A request is *singled out* if its group fails during that trial, or if it was the only request without a token at its
-  second strike. The cause may still be the load or a request beside it, so it is tried alone on a group.
+  second strike. The cause may still be the load or a request beside it, so it is tried alone on a group, in the
+  smallest chunks.
 * A request is to blame if its group fails while it runs alone, in a batch that is as small as it can be. The other
   requests are then cleared of its incidents, and get those failovers back.
 * A request whose failures are further apart is tried with its last failover, for as long as its longest gap.
@@ -30,12 +31,11 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.batch_limits import BatchLimits
-from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord
+from sglang_kevlar.core.batch_limits import BatchLimits, may_be_load
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
 from sglang_kevlar.core.digest_cache import DigestCache
 from sglang_kevlar.core.evidence import EpochId, Incident, Stage, Strike, Verdict
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
@@ -61,6 +61,8 @@ OVERLAP_S = 1.0
 MAX_UNSEEN_RUN_S = 10.0
 #: When so many requests in a row have failed their trials, and none has succeeded meanwhile, any request would fail.
 DOUBTFUL_CONVICTIONS = 3
+#: A crash continues a crash loop if the group has served for at most this long since the last one.
+LOOP_INTERVAL_S = 120.0
 #: how many incidents can still be found by their epoch; a strike keeps its own for longer
 MAX_INCIDENTS = 256
 
@@ -94,13 +96,6 @@ class Conviction(NamedTuple):
     failure: Failure
     #: the incidents that it has caused
     epochs: list[EpochId]
-
-
-class _LoadEvidence(NamedTuple):
-    #: whether a limit would have made the failed batch smaller
-    may_be_cause: bool = False
-    #: whether that batch was a prefill, and no limit had made its chunks smaller
-    has_untried_chunks: bool = False
 
 
 class Judge:
@@ -145,32 +140,23 @@ class Judge:
     def on_loss(self, loss: GroupLost, lifecycle: GroupLifecycle, requests: Sequence[InFlight], now: float) -> None:
         """A group is lost, and its ``requests`` are about to be fenced. `take_convictions` has what follows."""
         previous = self._last_loss_of(loss.group)
-        incident = self.incident(loss.group, loss.epoch)
-        incident.began_at = now - loss.certain_for_s
-        incident.lost_at = now
-        incident.facts = loss.facts
-        if incident.verdict is Verdict.OPEN:
-            incident.verdict = _verdict_on(loss)
+        incident = self._record(loss, now)
+        # Asked before the strikes, which change the standings.
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
-        isolated = on_trial if on_trial is not None and self.standing(on_trial) is Standing.NEEDS_ISOLATION else None
-        exit_s = _possible_exit_s(requests, incident.began_at)
-        for request in requests:
-            stage = _stage_of(request, incident.began_at, loss.is_crash, exit_s)
-            self._strike(request, incident, stage, is_counted=not loss.is_on_purpose)
+        was_isolated = on_trial is not None and self.standing(on_trial) is Standing.NEEDS_ISOLATION
+        suspects = self._strike_all(requests, incident, loss)
         if not loss.is_on_purpose:
             self._find_common_cause(incident)
-
-        load = self._weigh_load(incident, previous, lifecycle, loss.facts.batch)
-        suspects = [request for request in requests if request.entry.strikes[-1].is_evidence]
+        may_be_too_large = self._weigh_load(incident, previous, lifecycle)
         prime_suspect = None if incident.id in self._probed else self._single_out(incident, suspects, on_trial)
         _log_verdict(incident, loss, len(suspects), prime_suspect)
         if prime_suspect is None or incident.facts.is_worn:
             return
-        has_no_other_cause = self._was_alone(prime_suspect, suspects) and not load.may_be_cause
-        has_untried_chunks = load.has_untried_chunks and not self._has_failed_in_smallest_chunks(prime_suspect)
-        has_failed_in_isolation = prime_suspect is isolated and not has_untried_chunks
-        has_no_failover_left = prime_suspect is on_trial and self._journal.attempts_left(prime_suspect.entry) <= 0
-        if has_no_other_cause or has_failed_in_isolation or has_no_failover_left:
+
+        has_no_other_cause = self._was_alone(prime_suspect, suspects) and not may_be_too_large
+        has_no_failover_left = self._journal.attempts_left(prime_suspect.entry) <= 0
+        has_failed_last_trial = prime_suspect is on_trial and (was_isolated or has_no_failover_left)
+        if has_no_other_cause or has_failed_last_trial:
             self._accuse(prime_suspect, incident, requests)
 
     def on_relief(self, group: int, epoch: int, requests: Iterable[InFlight], now: float) -> None:
@@ -307,6 +293,15 @@ class Judge:
 
     # ---- incidents -----------------------------------------------------------------------------------------------
 
+    def _record(self, loss: GroupLost, now: float) -> Incident:
+        incident = self.incident(loss.group, loss.epoch)
+        incident.began_at = now - loss.certain_for_s
+        incident.lost_at = now
+        incident.facts = loss.facts
+        if incident.verdict is Verdict.OPEN:
+            incident.verdict = _verdict_on(loss)
+        return incident
+
     def _last_loss_of(self, group: int) -> Incident | None:
         losses = (each for each in reversed(self._incidents.values()) if each.lost_at is not None)
         return next((each for each in losses if each.group == group), None)
@@ -326,32 +321,47 @@ class Judge:
                 incident.is_common = True
                 other.is_common = True
 
-    def _weigh_load(
-        self, incident: Incident, previous: Incident | None, lifecycle: GroupLifecycle, batch: BatchRecord | None
-    ) -> _LoadEvidence:
-        """Tell `limits` of a failure. ``previous``: the group's loss before this one."""
+    def _weigh_load(self, incident: Incident, previous: Incident | None, lifecycle: GroupLifecycle) -> bool:
+        """Tell `limits` of a failure, and return whether a smaller batch might have passed.
+
+        ``previous``: the group's loss before this one.
+        """
+        batch = incident.facts.batch
         if batch is None or BATCH_LIMIT in lifecycle.features_off:
-            return _LoadEvidence()
+            return False
         self.limits.on_record(lifecycle, batch)
         if incident.verdict is not Verdict.OPEN or incident.facts.site != "rank":
-            return _LoadEvidence()
-        alike = []
-        for other in self._incidents.values():
+            return False
+        if may_be_load(incident):
+            incident.follows = self._crash_before(incident, previous, lifecycle)
+            self.limits.on_crash(lifecycle, batch, self._same_crashes_in_loop(incident))
+        return self.limits.could_be_smaller(lifecycle, batch)
+
+    def _crash_before(self, incident: Incident, previous: Incident | None, lifecycle: GroupLifecycle) -> EpochId | None:
+        for other in reversed(self._incidents.values()):
             is_connected = other is previous or other.id in incident.sources
-            is_alike = (
-                other is not incident and other.verdict is Verdict.OPEN and other.facts.site == incident.facts.site
-            )
-            calm_s = incident.began_at - max(lifecycle.connected_at, other.began_at)
-            if is_connected and is_alike and calm_s <= UNRELATED_AFTER_S:
-                alike.append(other)
-        smaller = self.limits.smaller_than(lifecycle, batch)
-        limit = self.limits.by_group.get(lifecycle.group)
-        had_smaller_chunks = limit is not None and limit.size.prefill_tokens > 0
-        incident.had_smallest_chunks = had_smaller_chunks and not smaller
-        self.limits.on_crash(lifecycle, incident, batch, alike)
-        return _LoadEvidence(bool(smaller), smaller.prefill_tokens > 0 and not had_smaller_chunks)
+            served_s = incident.began_at - max(lifecycle.connected_at, other.began_at)
+            if is_connected and other is not incident and may_be_load(other) and served_s <= LOOP_INTERVAL_S:
+                return other.id
+        return None
+
+    def _same_crashes_in_loop(self, incident: Incident) -> list[Incident]:
+        """The oldest first. One fault may surface in several ways, so another crash in between does not end a loop."""
+        loop = [incident]
+        while (before := loop[-1].follows) is not None and before in self._incidents:
+            loop.append(self._incidents[before])
+        signature = incident.facts.signature
+        return [each for each in reversed(loop) if each.facts.signature == signature and may_be_load(each)]
 
     # ---- strikes -------------------------------------------------------------------------------------------------
+
+    def _strike_all(self, requests: Sequence[InFlight], incident: Incident, loss: GroupLost) -> list[InFlight]:
+        """Returns the requests against which the loss is evidence."""
+        exit_s = _possible_exit_s(requests, incident.began_at)
+        for request in requests:
+            stage = _stage_of(request, incident.began_at, loss.is_crash, exit_s)
+            self._strike(request, incident, stage, is_counted=not loss.is_on_purpose)
+        return [request for request in requests if request.entry.strikes[-1].is_evidence]
 
     def _strike(self, request: InFlight, incident: Incident, stage: Stage, is_counted: bool) -> None:
         entry = request.entry
@@ -401,11 +411,6 @@ class Judge:
 
     def _was_alone(self, request: InFlight, suspects: list[InFlight]) -> bool:
         return self._sees_all_requests and all(each is request or each.is_probe for each in suspects)
-
-    def _has_failed_in_smallest_chunks(self, request: InFlight) -> bool:
-        """Such a failure ends the batch limit, so the request's next trial has whole chunks again."""
-        prefills = (strike for strike in self._streak(request) if strike.stage is Stage.PREFILL)
-        return any(strike.is_singled_out and strike.incident.had_smallest_chunks for strike in prefills)
 
     def _single_out(self, incident: Incident, suspects: list[InFlight], on_trial: InFlight | None) -> InFlight | None:
         """Mark the strike of the one request that an incident points at, if there is one."""

@@ -30,7 +30,7 @@ from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.queue_rules import DISPLACED, NEVER_QUEUED, QUEUE_FULL, WAITING_TIMEOUT
 from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.settings import FailoverSettings
-from sglang_kevlar.core.trials import SuspectTrials
+from sglang_kevlar.core.trials import MAX_QUEUED_TRIAL_S, SuspectTrials
 from sglang_kevlar.core.waiting import WaitingRequests
 from sglang_kevlar.core.weights_name import WeightsName
 
@@ -265,12 +265,42 @@ class Dispatcher(Generic[RequestT]):
         # A crash during the probation after a reset convicts nobody, so the trial would have to be repeated.
         conclusive = [load for load in candidates if not load.lifecycle.worn_s(clock.monotonic())]
         load = min(conclusive or candidates, key=lambda load: load.all_requests)
-        for other in self.requests_on(load.lifecycle.group, load.lifecycle.epoch):
-            has_output = bool(other.delivered_tokens) or other.entry.had_token
-            may_leave = self.eligibility.migrates_safely(other) if has_output else self.eligibility.may_move(other)
-            if may_leave and not other.is_probe:
-                self.relocate(other, Cause.FAILOVER)
+        for other in filter(self._may_give_way, self.requests_on(load.lifecycle.group, load.lifecycle.epoch)):
+            self.relocate(other, Cause.FAILOVER)
         return load.lifecycle.group
+
+    def _may_give_way(self, request: RequestT) -> bool:
+        has_output = bool(request.delivered_tokens) or request.entry.had_token
+        may_leave = self.eligibility.migrates_safely(request) if has_output else self.eligibility.may_move(request)
+        return may_leave and not request.is_probe
+
+    def _make_room_for_trial(self) -> None:
+        """All suspects wait for a trial, so it must not wait in a queue: the responses ahead of it may be endless.
+
+        The requests that would start before it leave first. If it still waits, running ones follow, the youngest first,
+        and more at each step. They return once it has started.
+        """
+        if (trial := self.trials.unstarted) is None:
+            return
+        suspect, channel = trial.request, self._channel_of(trial.request)
+        lifecycle = channel.lifecycle
+        is_report_new = lifecycle.reported_at - (trial.made_room_at or suspect.attempt.sent_at) >= MAX_QUEUED_TRIAL_S
+        if not channel.reports_progress or not is_report_new:
+            return
+        queued = {self.find(wire_rid, channel) for wire_rid, _ in channel.queued()}
+        if suspect not in queued:
+            return
+        trial.made_room_at = clock.monotonic()
+        others = [each for each in self.requests_on(channel.group, channel.epoch) if each is not suspect]
+        others = [*filter(self._may_give_way, others)]
+        leaving = [each for each in others if each in queued and each.precedence >= suspect.precedence]
+        if not leaving and not any(rank.is_prefilling for rank in lifecycle.ranks.values()):
+            running = [each for each in others if each not in queued]
+            running.sort(key=lambda each: (each.priority, each.delivered_tokens))
+            leaving = running[: trial.displaced + 1]
+            trial.displaced += len(leaving)
+        for other in leaving:
+            self.relocate(other, Cause.FAILOVER if other.entry.started else Cause.QUEUE_MOVE)
 
     def all_have_resumed(self) -> bool:
         """Whether every migrated request, except suspects, has had a token from its new group."""
@@ -347,6 +377,7 @@ class Dispatcher(Generic[RequestT]):
         """Act on what time has changed: end trials and batch limits, and refuse the requests that waited too long."""
         self.trials.poll(clock.monotonic())
         self.follow_verdicts()
+        self._make_room_for_trial()
         self.judge.limits.lift_due()
         if self.groups.limits_may_lapse:
             self.follow_limits()

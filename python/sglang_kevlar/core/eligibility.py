@@ -40,8 +40,8 @@ class Eligibility:
         return self.groups.router.any_serves(self.weights_for(request.entry))
 
     def candidates(self, request: InFlight) -> Loads:
-        """The groups by which the request `is_served`, except one on which a suspect is being tried alone."""
-        return self._without_isolated(self._fitting(request))
+        """The groups by which the request `is_served`, except one that is kept for a suspect's trial."""
+        return self._without_closed(self._fitting(request))
 
     def candidates_in_role(self, request: InFlight) -> Loads:
         return self.groups.router.in_role(request.entry, self.candidates(request))
@@ -68,9 +68,9 @@ class Eligibility:
         loads = _with_weights_id(request.entry, self.groups.router.with_weights(self.weights_for(request.entry)))
         return limits.candidates(self._context_need(request), loads) if limits.steps else loads
 
-    def _without_isolated(self, loads: Loads) -> Loads:
-        isolated = self.trials.isolated_group
-        return loads if isolated is None else {group: load for group, load in loads.items() if group != isolated}
+    def _without_closed(self, loads: Loads) -> Loads:
+        closed = self.trials.closed_group
+        return loads if closed is None else {group: load for group, load in loads.items() if group != closed}
 
     def _context_need(self, request: InFlight) -> ContextNeed:
         least, preferred = request.context_need(self.groups.limits.full.max_req_input_len)
@@ -97,7 +97,7 @@ class Eligibility:
         all that its group does."""
         if len(request.refused_by) >= MAX_REFUSALS:
             return {}
-        loads = self._without_isolated(_with_weights_id(request.entry, loads))
+        loads = self._without_closed(_with_weights_id(request.entry, loads))
         if request.refused_by:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
         if not self.groups.limits.steps:

@@ -130,8 +130,9 @@ class Incident:
     lost_at: float | None = None
     #: whether another group failed at the same time, and no request can have carried the failure between them
     is_common: bool = False
-    #: whether a batch limit had made the chunks of its prefills as small as they can be
-    had_smallest_chunks: bool = False
+    #: In a *crash loop*, the crash before this one: of the same group, or of one whose requests it had taken. The
+    #: group has served for at most `core.blame.LOOP_INTERVAL_S` in between.
+    follows: EpochId | None = None
     #: earlier incidents whose requests had reached this group before it failed
     sources: set[EpochId] = field(default_factory=set)
     #: whether a request was the only one without a token, and has yet to be tried alone for that

@@ -54,6 +54,12 @@ class Switch(msgspec.Struct, frozen=True):
     #: of `BATCH_LIMIT`: the limit that the group keeps, and whether only an operator lifts it
     limit: BatchSize = BatchSize()
     is_permanent: bool = False
+    #: of `BATCH_LIMIT`: the chunk size while a suspect is tried alone on the group; 0 at all other times
+    trial_prefill_tokens: int = 0
+
+    @property
+    def limit_in_force(self) -> BatchSize:
+        return self.limit.strictest(BatchSize(prefill_tokens=self.trial_prefill_tokens))
 
     @property
     def is_off(self) -> bool:

@@ -17,6 +17,8 @@ MAX_PACED_WAIT_S = 1.0
 #: A trial ends when its request has started, and has then shown no progress for this long plus twice the time after
 #: which it failed before. Its client may not be reading.
 MAX_SILENT_TRIAL_S = 10.0
+#: A trial that its group reports as queued for this long gets a place. So long also passes between two such steps.
+MAX_QUEUED_TRIAL_S = 0.5
 
 
 class TrialLock:
@@ -30,13 +32,17 @@ class TrialLock:
 
 
 @dataclass
-class _Trial:
+class Trial:
     request: InFlight
     #: whether its group takes no other request meanwhile
     is_isolated: bool
     #: how many tokens the request had at ``progressed_at``; None until it has started
     tokens: int | None = None
     progressed_at: float = math.inf
+    #: when other requests were last taken off its group so that it can start; None if it has needed no such help
+    made_room_at: float | None = None
+    #: how many running requests have left for it
+    displaced: int = 0
 
 
 class SuspectTrials:
@@ -51,7 +57,7 @@ class SuspectTrials:
         self._paced_since: float | None = None
         #: the paced request that went last
         self._paced: InFlight | None = None
-        self._trial: _Trial | None = None
+        self._trial: Trial | None = None
 
     def __len__(self) -> int:
         return len(self._held)
@@ -66,6 +72,22 @@ class SuspectTrials:
             return None
         attempt = self._trial.request.entry.attempt
         return None if attempt is None else attempt.group
+
+    @property
+    def closed_group(self) -> int | None:
+        """The group that takes no other request: the `isolated_group`, or one that is making room for a trial."""
+        trial = self._trial
+        if trial is None or trial.made_room_at is None or trial.request.entry.started:
+            return self.isolated_group
+        attempt = trial.request.entry.attempt
+        return None if attempt is None else attempt.group
+
+    @property
+    def unstarted(self) -> Trial | None:
+        """The trial whose request is on a group, and has not started there."""
+        trial = self._trial
+        is_unstarted = trial is not None and trial.request.entry.attempt is not None and not trial.request.entry.started
+        return trial if is_unstarted else None
 
     def standing(self, rid: str) -> Standing:
         """That of a held request."""
@@ -116,7 +138,7 @@ class SuspectTrials:
         if standing is Standing.PACED:
             self._paced = request
         elif standing.is_tried:
-            self._trial = _Trial(request, is_isolated=standing is Standing.NEEDS_ISOLATION)
+            self._trial = Trial(request, is_isolated=standing is Standing.NEEDS_ISOLATION)
             request.tried_until = math.inf
             how = "alone on its worker group" if self._trial.is_isolated else "while no other suspect runs"
             logger.info("Request %r is suspected of failures, and is tried %s.", request.entry.rid, how)
@@ -132,7 +154,7 @@ class SuspectTrials:
         if self._trial is None:
             self.lock.release()
 
-    def _is_over(self, trial: _Trial, now: float) -> bool:
+    def _is_over(self, trial: Trial, now: float) -> bool:
         request, entry = trial.request, trial.request.entry
         if entry.attempt is None or not self._judge.standing(request).is_tried:
             return True

@@ -37,7 +37,7 @@ class WaitReason(StrEnum):
     SUSPECT = "suspect"
     #: It is a suspect whose trial would risk the only serving group, or prove nothing on those that serve.
     LAST_REPLICA = "last_replica"
-    #: A suspect is being tried alone on the only group that could take it.
+    #: The only group that could take it is kept for a suspect's trial.
     TRIAL = "trial"
     #: The free places are kept for migrated streams, or for requests of higher priority.
     RESERVED = "reserved"
@@ -167,7 +167,7 @@ class WaitingRequests:
         rid, eligibility = request.entry.rid, self._eligibility
         if not eligibility.is_served(request):
             return self._why_not_served(request)
-        if self._trials.isolated_group is not None and not eligibility.candidates(request):
+        if self._trials.closed_group is not None and not eligibility.candidates(request):
             return WaitReason.TRIAL
         if self._trials.standing(rid).is_tried and self._awaits_restart(request):
             return WaitReason.LAST_REPLICA

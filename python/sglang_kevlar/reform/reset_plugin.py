@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from sglang_kevlar.core import clock, recovery
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import ErrorKind, is_gpu_error, is_out_of_memory, kind_of_error
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.feature_switches import DISTRUSTED
@@ -144,7 +144,7 @@ class ResetPlugin(RankPlugin):
     def add_init_info(self, info: dict[str, Any]) -> None:
         self._is_serving = True
         if self._is_reset:
-            self._worn_until = clock.monotonic() + recovery.PROBATION_S
+            self._worn_until = clock.monotonic() + self._incarnation.worn_s
         else:
             self._device_bytes = self._allocated_bytes()
 

@@ -12,7 +12,7 @@ from fastapi.responses import JSONResponse, Response
 
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.batch_limits import CLEAN_S
+from sglang_kevlar.core.batch_limits import CLEAN_S, BatchLimit
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRules
 from sglang_kevlar.core.feature_switches import KV_REUSE, SWITCHABLE, Switch, SwitchBoard
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -143,7 +143,7 @@ class _Hooks(RequestHooks):
             return
         if request.entry.delivered:
             self._mark_approximate(request.entry, self._epochs[attempt.group][0], _FOR_EXACTNESS)
-        if request.entry.strikes and attempt.group in self._limits.by_group:
+        if request.entry.strikes:
             self.send_orders(self._failover.groups.channels[attempt.group])  # ahead of the request
 
     async def poll(self) -> None:
@@ -198,20 +198,20 @@ class _Hooks(RequestHooks):
         if switch is None or switch.is_off or rules is None:
             self._limits.forget(group)
             return
-        limit = self._limits.by_group.get(group)
-        if limit is None:
-            if switch.limit:
-                self._board.order(group, BATCH_LIMIT, Switch("on"))
-            return
-        if (limit.size, limit.is_permanent) == (switch.limit, switch.is_permanent):
-            return
-        until = f"`ctl disable {BATCH_LIMIT}`" if limit.is_permanent else f"{CLEAN_S / 60:g} minutes without a crash"
-        reason = f"at most {limit.size}, until {until}; to keep that, start with {rules.flags_for(limit.size)}"
-        self._board.order(
-            group, BATCH_LIMIT, Switch("on", "", reason, limit=limit.size, is_permanent=limit.is_permanent)
-        )
-        if self._paths.frontend == 0:
-            logger.warning("Load may have caused crashes, so worker group %d runs %s.", group, reason)
+        wanted = Switch("on", trial_prefill_tokens=self._trial_prefill_tokens(group))
+        if (limit := self._limits.by_group.get(group)) is not None:
+            reason = _describe_limit(limit, rules)
+            wanted = msgspec.structs.replace(wanted, reason=reason, limit=limit.size, is_permanent=limit.is_permanent)
+        has_limit_changed = (wanted.limit, wanted.is_permanent) != (switch.limit, switch.is_permanent)
+        if has_limit_changed or wanted.trial_prefill_tokens != switch.trial_prefill_tokens:
+            self._board.order(group, BATCH_LIMIT, wanted)
+        if has_limit_changed and wanted.limit and self._paths.frontend == 0:
+            logger.warning("Load may have caused crashes, so worker group %d runs %s.", group, wanted.reason)
+
+    def _trial_prefill_tokens(self, group: int) -> int:
+        """A suspect that fails even in the smallest chunks is no victim of its size (`core.blame`)."""
+        is_in_trial = group in self._epochs and self._failover.dispatcher.trials.isolated_group == group
+        return self._limits.smallest_prefill(self._epochs[group][0]) if is_in_trial else 0
 
     def _follow(self, lifecycle: GroupLifecycle) -> bool:
         """Note and log what is off. Returns whether that has changed."""
@@ -229,3 +229,8 @@ class _Hooks(RequestHooks):
             why = f"{min(off)} is off in worker group {lifecycle.group}, and recomputed KV rounds differently"
             self._failover.events.approximate(entry.rid, why, first=True)
             self._failover.journal.mark_approximate(entry, why)
+
+
+def _describe_limit(limit: BatchLimit, rules: BatchRules) -> str:
+    until = f"until `ctl disable {BATCH_LIMIT}`" if limit.is_permanent else f"for {CLEAN_S / 60:g} minutes"
+    return f"at most {limit.size}, {until}; to keep that, start with {rules.flags_for(limit.size)}"

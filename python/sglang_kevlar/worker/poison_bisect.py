@@ -28,7 +28,7 @@ from sglang.srt.runtime_context import get_parallel
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
 from sglang_kevlar.core.causes import is_out_of_memory
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE, ResumeState
@@ -200,10 +200,10 @@ class PoisonBisect:
         if finding.poison is None:
             return finding.have_all_passed
         scheduler, record = self._scheduler, self._scheduler.batches.record
-        smaller = batch_rules(scheduler).smaller_than(record.running, record.ran_well)
-        if not smaller.prefill_tokens:
+        smallest = batch_rules(scheduler).smallest_prefill(record.ran_well.prefill_tokens)
+        if smallest >= record.running.prefill_tokens:
             return False
-        scheduler.batch_limit = smaller
+        scheduler.batch_limit = BatchSize(prefill_tokens=smallest)
         culprit, _ = finding.poison
         raised, _ = self._try([culprit])
         return raised is None  # a long prompt may not finish in time, and is then tried under the frontend's limit

@@ -48,7 +48,7 @@ class RankSwitches:
 
     @property
     def batch_limit(self) -> BatchSize:
-        return self.switches[BATCH_LIMIT].limit if contract.holds(BATCH_LIMIT) else BatchSize()
+        return self.switches[BATCH_LIMIT].limit_in_force if contract.holds(BATCH_LIMIT) else BatchSize()
 
     def is_unchecked(self, feature: str) -> bool:
         return contract.holds(feature) and (feature not in self.switches or self.switches[feature].state == "checking")

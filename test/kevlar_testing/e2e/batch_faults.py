@@ -17,6 +17,8 @@ from typing import Any
 VARIABLE = "KEVLAR_TEST_BATCH_FAULTS"
 OUT_OF_MEMORY = "CUDA out of memory. Tried to allocate 2.00 GiB."
 ILLEGAL_ACCESS = "CUDA error: an illegal memory access was encountered"
+#: in place of an error: the pass never ends
+HANG = "hang"
 
 
 class BatchFaults:
@@ -32,6 +34,11 @@ class BatchFaults:
         """``most``: the ``prefill_tokens``, ``requests`` or ``context`` above which a batch fails."""
         (self._folder / "draft").write_text(json.dumps({"error": error, "most": most}))
         (self._folder / "draft").replace(self._folder / "fault")
+
+    def raise_strays(self, count: int) -> None:
+        """A lone rank raises a `KeyError` after each of its next decode steps for a long stream, once in an epoch."""
+        for number in range(count):
+            (self._folder / f"stray {number}").touch()
 
     @property
     def crashes(self) -> int:
@@ -67,6 +74,7 @@ def install() -> None:
 
     folder = Path(os.environ[VARIABLE])
     run_batch, load_model = Scheduler.run_batch, ModelRunner.load_model
+    process_result = Scheduler.process_batch_result
     has_lost_context = False
 
     def run_or_fail(scheduler: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
@@ -79,11 +87,22 @@ def install() -> None:
         }
         if has_lost_context or any(sizes[name] > most for name, most in fault["most"].items()):
             (folder / "crashes" / str(os.getpid())).touch()
+            if fault["error"] == HANG:
+                time.sleep(10**6)
             if fault["error"] == OUT_OF_MEMORY:
                 raise torch.OutOfMemoryError(OUT_OF_MEMORY)
             has_lost_context = True  # as with CUDA, every later pass fails too
             raise RuntimeError(ILLEGAL_ACCESS)
         return run_batch(scheduler, batch, *args, **kwargs)
+
+    def process_and_maybe_raise(scheduler: Any, batch: Any, *args: Any, **kwargs: Any) -> None:
+        has_long_stream = any(req.sampling_params.max_new_tokens >= 1000 for req in batch.reqs)
+        process_result(scheduler, batch, *args, **kwargs)
+        is_bisecting = getattr(scheduler, "trial", None) is not None
+        if has_long_stream and batch.forward_mode.is_decode() and not is_bisecting:
+            for stray in folder.glob("stray *"):
+                stray.unlink()
+                raise KeyError("stray")
 
     def load_when_allowed(runner: Any, *args: Any, **kwargs: Any) -> Any:
         waiting = folder / f"waits {os.getpid()}"
@@ -94,3 +113,4 @@ def install() -> None:
         return load_model(runner, *args, **kwargs)
 
     Scheduler.run_batch, ModelRunner.load_model = run_or_fail, load_when_allowed
+    Scheduler.process_batch_result = process_and_maybe_raise

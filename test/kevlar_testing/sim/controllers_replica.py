@@ -23,7 +23,7 @@ STEP_S = 0.1
 EXPENSIVE_S = 0.5
 #: --chunked-prefill-size and --max-running-requests
 LARGEST = BatchSize(1024, 512)
-RULES = BatchRules(prefill_unit=64, min_prefill_tokens=192)
+RULES = BatchRules(prefill_unit=64, min_prefill_tokens=192, launch_prefill_tokens=LARGEST.prefill_tokens)
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ class Replica:
     @property
     def limit(self) -> BatchSize:
         switch = self.world.switches[self.group].get(BATCH_LIMIT)
-        return BatchSize() if switch is None else switch.limit
+        return BatchSize() if switch is None else switch.limit_in_force
 
     @property
     def record(self) -> BatchRecord | None:
@@ -171,7 +171,7 @@ class Replica:
         elif fault is not None and fault.strikes(self._launched):
             self._is_too_large = fault.is_out_of_memory
             self.world.load_crashes += 1
-            self.world.crash(self.group)
+            self.world.crash(self.group, is_out_of_memory=fault.is_out_of_memory)
         elif is_prefill or not self.world.feature_crashes(self):
             self._ran_well, self._launched = self._ran_well.largest(self._launched), BatchSize()
             self.world.ran_well = self.world.ran_well.largest(self._ran_well)

@@ -13,9 +13,11 @@ from kevlar_testing.fakes.suspects import advance, crash, entry_of, running, two
 from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_CONVICTIONS, OVERLAP_S
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.membership import GroupLost
+from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.recovery import PROBATION_S
-from sglang_kevlar.core.trials import MAX_PACED_WAIT_S, MAX_SILENT_TRIAL_S
+from sglang_kevlar.core.trials import MAX_PACED_WAIT_S, MAX_QUEUED_TRIAL_S, MAX_SILENT_TRIAL_S
 from sglang_kevlar.integrity.sglang_probes import MAX_CRASHES, SglangProbes
+from sglang_kevlar.worker.messages import QueueReportOutput
 
 
 def message(w: World) -> str:
@@ -215,6 +217,49 @@ def test_suspects_of_two_crashes_are_tried_one_at_a_time_and_a_conviction_frees_
         await asyncio.sleep(OVERLAP_S)
         assert w.refusals() == {second: "poison"} and len(running(w)) == 4
         assert {w.actor.journal.attempts_left(entry_of(w, rid)) for rid in running(w)} == {ARGS.max_redirects}
+
+    play(script)
+
+
+async def report_queue(w: World, *rids: str, is_prefilling: bool = False) -> None:
+    """After a while, group 0 reports that these requests wait in its queue."""
+    await asyncio.sleep(MAX_QUEUED_TRIAL_S + 0.01)
+    channel, added = w.actor.groups.channels[0], [*map(w.wire, rids)]
+    rank = RankReport(len(running(w)) - len(rids), len(rids), 0, is_prefilling=is_prefilling)
+    channel.put(QueueReportOutput(dp_rank=0, rank=rank, added=added, removed=[*dict(channel.queued()).keys() - added]))
+    await asyncio.sleep(0.3)
+
+
+def test_running_requests_give_way_to_a_trial_that_waits_in_the_queue_and_return_when_it_starts() -> None:
+    async def script(w: World) -> None:
+        await two_strikes(w, "a")
+        streams = {"old": 9, "middle": 6, "young": 3, "youngest": 1}
+        for rid, tokens in streams.items():
+            w.submit(rid, prompt=tokens + 1)
+            await advance(w, tokens, rid)
+        await report_queue(w, "a", is_prefilling=True)
+        assert running(w) == sorted(["a", *streams]), "it starts after that prefill, if it has a place"
+        await report_queue(w, "a")
+        w.submit("new", prompt=20)
+        assert running(w) == ["a", "middle", "old", "young"] and w.actor.wait_reasons() == {"trial": 2}
+        await report_queue(w, "a")
+        assert running(w) == ["a", "old"]
+        await advance(w, 1, "a")
+        await asyncio.sleep(0.3)
+        assert running(w) == sorted(["a", "new", *streams])
+        assert {w.actor.journal.attempts_left(entry_of(w, rid)) for rid in streams} == {ARGS.max_redirects}
+
+    play(script)
+
+
+def test_queued_requests_give_way_to_a_trial_before_running_ones_and_only_if_they_would_start_first() -> None:
+    async def script(w: World) -> None:
+        await two_strikes(w, "a")
+        for prompt, rid in enumerate(["running", "retracted", "unstarted"], 2):
+            w.submit(rid, prompt=prompt)
+        await advance(w, 1, "running", "retracted")
+        await report_queue(w, "retracted", "a", "unstarted")
+        assert running(w) == ["a", "running", "unstarted"]
 
     play(script)
 

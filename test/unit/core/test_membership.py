@@ -14,9 +14,10 @@ from sglang_kevlar.core.failure_detection import (
     SUSPECT_POLL_INTERVAL_S,
 )
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.group_messages import RECOVERY, WORN_S, GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTable, GroupTrusted
+from sglang_kevlar.core.recovery import PROBATION_S
 
 pytestmark = pytest.mark.gate
 
@@ -500,3 +501,15 @@ def test_errors_of_requests_with_a_common_fingerprint_count_once():
     for call in range(20):  # the same prompt again and again
         assert membership.on_internal_error(0, 1, 102 + call / 10, frozenset((f"other {call}", "prompt"))) == []
     assert lost(membership.on_internal_error(0, 1, 105, frozenset(("third", "another")))).kind == "errors"
+
+
+@pytest.mark.parametrize(
+    ("told", "worn_s"),
+    [({WORN_S: 100.0}, 40.0), ({WORN_S: 0.0}, 0.0), ({}, PROBATION_S - 60)],
+    ids=["a recent reset", "an old reset", "an older version"],
+)
+def test_a_new_frontend_continues_the_probation_that_the_supervisor_reports(told, worn_s: float) -> None:
+    membership = GroupMembership(ARGS)
+    membership.on_report(report(2, "ready", init_info={RECOVERY: {"method": "reset"}, **told}), 100.0)
+    lost, _ = membership.on_process_exit(0, 2, "rank0", 160.0)
+    assert (lost.facts.probation_s, lost.facts.is_worn) == (worn_s, bool(worn_s))
