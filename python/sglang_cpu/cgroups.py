@@ -16,6 +16,7 @@ _MEMORY = Path("/proc/meminfo")
 _NODES = Path("/sys/devices/system/node")
 _VMSTAT = Path("/proc/vmstat")
 _OOM_KILLS = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
+_COUNTER = re.compile(r"^(\w+) (\d+)$", re.MULTILINE)
 _SIZE = re.compile(r"(\S+): +(\d+) kB")
 #: more than any machine has
 _UNLIMITED = 1 << 62
@@ -109,17 +110,25 @@ def count_oom_kills() -> int | None:
 
 def _memory_limits(group: Path) -> list[int]:
     names = ("memory.max", "memory.high", "memory.limit_in_bytes")
-    return [number for name in names for number in _numbers(group / name) if number < _UNLIMITED]
+    limits = [number for name in names for number in _numbers(group / name)]
+    # cgroup v1 also reports the lowest limit of all parents, which a container cannot see. ECS sets its limit there.
+    limits.append(_memory_stat(group).get("hierarchical_memory_limit", _UNLIMITED))
+    return [limit for limit in limits if limit < _UNLIMITED]
 
 
 def _cached_files(group: Path) -> int:
     """Bytes of page cache, which count as used but which the kernel reclaims when a process needs memory."""
-    try:
-        counted = dict(line.split() for line in (group / "memory.stat").read_text(encoding="utf-8").splitlines())
-    except OSError:
-        return 0
+    counted = _memory_stat(group)
     # In cgroup v1, only the "total_" counters include child groups.
-    return sum(int(counted.get(f"total_{name}", counted.get(name, 0))) for name in ("active_file", "inactive_file"))
+    return sum(counted.get(f"total_{name}", counted.get(name, 0)) for name in ("active_file", "inactive_file"))
+
+
+def _memory_stat(group: Path) -> dict[str, int]:
+    try:
+        text = (group / "memory.stat").read_text(encoding="utf-8")
+    except OSError:
+        return {}
+    return {name: int(number) for name, number in _COUNTER.findall(text)}
 
 
 def _groups(controller: str) -> list[Path]:

@@ -86,6 +86,17 @@ def test_cgroup_v1_limits_are_read(limits: Limits) -> None:
     assert seen() == (3, 4, 64)
 
 
+def test_a_cgroup_v1_limit_on_a_parent_that_the_container_cannot_see_applies(limits: Limits) -> None:
+    limits.mounted("4:memory:/ecs/task/container", "/ecs/task/container", "cgroup cgroup rw,memory")
+    own, unlimited = limits.root / "cgroups", 9223372036854771712
+    (own / "memory.limit_in_bytes").write_text(f"{unlimited}\n")
+    (own / "memory.usage_in_bytes").write_text(f"{GIB}\n")
+    (own / "memory.stat").write_text(f"hierarchical_memory_limit {unlimited}\n")
+    assert (cgroups.memory_limit(), cgroups.available_memory()) == (None, 64 * GIB)
+    (own / "memory.stat").write_text(f"hierarchical_memory_limit {2 * GIB}\ntotal_inactive_file {GIB // 2}\n")
+    assert (cgroups.memory_limit(), cgroups.total_memory(), cgroups.available_memory()) == (2 * GIB, 2 * GIB, 1.5 * GIB)
+
+
 @pytest.mark.parametrize(("membership", "group"), [("0::/docker/1", "/docker/1"), ("0::/../other", "/")])
 def test_cpu_limit_is_read_in_a_container_that_sees_only_its_own_cgroup(
     limits: Limits, membership: str, group: str

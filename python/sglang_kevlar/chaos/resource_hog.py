@@ -12,8 +12,7 @@ import mmap
 import os
 import time
 
-import psutil
-
+from sglang_cpu import cgroups
 from sglang_kevlar.runtime.processes import linux
 
 CHUNK_BYTES = 64 << 20
@@ -31,7 +30,7 @@ def use_memory(leave: int) -> None:
     linux.raise_oom_score(linux.FIRST_OOM_VICTIM)
     allocated: list[mmap.mmap] = []
     while True:
-        available = psutil.virtual_memory().available
+        available = cgroups.available_memory()
         if available > leave + CHUNK_BYTES:
             memory = mmap.mmap(-1, CHUNK_BYTES)
             for page in range(0, CHUNK_BYTES, mmap.PAGESIZE):
