@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
+import json
 import pkgutil
 import re
 from functools import cache
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -15,16 +18,19 @@ from fastapi import FastAPI
 
 from sglang_kevlar import __main__ as cli
 from sglang_kevlar.config import support_matrix
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.devices.server_plugin import DevicesPlugin
 from sglang_kevlar.engine import to_flags
 from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.observability import dashboard
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers.discovery import routes as workers
-from sglang_kevlar.server import endpoints, probe_paths
+from sglang_kevlar.server import endpoints, error_formats, probe_paths
+from sglang_kevlar.server.error_formats import Framing
 from sglang_kevlar.server.feature_switches import SwitchesPlugin
 from sglang_kevlar.streams.resumable import endpoints as stream_endpoints
 from sglang_kevlar.weights import trainer_routes
+from sglang_kevlar.weights.policy_versions import VersionConstraint, parse_constraint
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/reference/api.md").read_text()
@@ -100,11 +106,53 @@ def test_the_page_lists_exactly_the_routes_that_are_added() -> None:
     assert set(first_column("HTTP routes")) == routes
 
 
-@pytest.mark.parametrize("name", [*first_column("Headers"), *first_column("JSON fields")])
-def test_listed_headers_and_fields_are_spelled_as_in_the_source(name: str) -> None:
-    text = source().lower()
-    found = f'"{name.lower()}"' in text or f"{name}=" in text
-    assert found, "neither a string nor a keyword argument has this name"
+@pytest.mark.parametrize("name", first_column("Headers"))
+def test_listed_headers_are_spelled_as_in_the_source(name: str) -> None:
+    found = f'"{name.lower()}"' in source().lower()
+    assert found, "no string has this name"
+
+
+def fields_in(place: str) -> set[str]:
+    """The listed JSON fields of the object that the column "where" names first."""
+    return {name for names, where, _ in table("JSON fields") if where[0] == place for name in names}
+
+
+def keys_written_by(*modules: str) -> set[str]:
+    """The constant keys of the modules' dictionary displays, assignments to items, and calls of ``update``."""
+    keys: list[Any] = []
+    for module in modules:
+        for node in ast.walk(ast.parse((ROOT / "python/sglang_kevlar" / module).read_text())):
+            match node:
+                case ast.Dict():
+                    keys += [key.value for key in node.keys if isinstance(key, ast.Constant)]
+                case ast.Subscript(slice=ast.Constant(key), ctx=ast.Store()):
+                    keys.append(key)
+                case ast.Call(func=ast.Attribute(attr="update")):
+                    keys += [keyword.arg for keyword in node.keywords]
+    return set(keys)
+
+
+def test_each_place_of_a_listed_json_field_has_a_test_below() -> None:
+    places = {where[0] for _, where, _ in table("JSON fields")}
+    assert places == {"error", "weight_version", "meta_info", "meta_info.kevlar"}
+
+
+def test_an_error_has_exactly_the_listed_fields() -> None:
+    failure = Failure(HTTPStatus.SERVICE_UNAVAILABLE, "no replica", kind="no_group")
+    responses = [error_formats.error_body(framing, failure) for framing in (Framing.OPENAI, Framing.RESPONSES)]
+    for body in (*responses, bytes(error_formats.own_refusal(failure).body)):
+        assert json.loads(body)["error"].keys() == fields_in("error")
+
+
+def test_each_listed_field_of_a_weight_version_takes_effect() -> None:
+    constraint = parse_constraint(dict.fromkeys(fields_in("weight_version"), 3))
+    assert constraint == VersionConstraint(least="3", exact="3", wait=3.0)
+
+
+def test_the_listed_fields_of_meta_info_are_written() -> None:
+    assert fields_in("meta_info.kevlar") <= keys_written_by("server/output_mixin.py")
+    written = keys_written_by("server/output_mixin.py", "weights/version_gate.py")
+    assert fields_in("meta_info") <= {*written, "weight_versions"}  # SGLang writes that one
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,12 @@ class World:
 
     async def _generate(self, request: Request) -> Any:
         self.started += 1
-        body = await request.json()
+        try:
+            body = await request.json()
+        except (ValueError, RecursionError):
+            body = None
+        if not isinstance(body, dict) or not isinstance(body.get("rid", ""), str):
+            return JSONResponse({"invalid": len(await request.body())}, 400)
         outcome = outcome_of(request)
         assert outcome is not None
         if not body.get("stream", True):

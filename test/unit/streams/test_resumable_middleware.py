@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 from typing import Any
@@ -190,10 +189,9 @@ def test_malformed_rid_is_rejected(rid: str) -> None:
 @pytest.mark.parametrize("body", [b"", b"\xff", b"[1]", b'{"rid": 1}', b"[" * 100_000])
 def test_invalid_body_is_left_to_the_endpoint_to_reject(body: bytes) -> None:
     async def test(world: World) -> None:
-        exchange = world.post(body)
         world.put("a", None)
-        await asyncio.wait([exchange.task])
-        assert world.started == 1 and exchange.status in (200, 500)
+        response = await world.post(body).end()
+        assert (response.status, response.json()) == (400, {"invalid": len(body)})
 
     play(test)
 
