@@ -353,8 +353,9 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "random_seed",
-        "Chosen once at launch, and the same for all groups and restarts.",
-        ran="test/e2e/test_failover.py",
+        "Each replica and each restart samples with its own seed, which follows from this one. So a launch is "
+        "reproducible, and samples do not repeat after a recovery. Launches that join with the same seed sample alike.",
+        ran="test/e2e/test_sample_seeds.py",
     ),
     _recomputed("enable_nvidia_megakernel", _EXPERIMENTAL),
     _recomputed("enable_amd_monokernel", _EXPERIMENTAL),

@@ -51,6 +51,7 @@ class Server:
         origin: warm.Origin | None = None,
         prefix: Sequence[str] = (),
         port: int | None = None,
+        draws_seed: bool = False,
     ) -> None:
         """``private_shm`` and ``origin``: see `warm.popen`. ``cold``: not forked from `warm`. ``prefix``: a command
         that executes the server's, which is then cold too."""
@@ -68,7 +69,8 @@ class Server:
             command = [sys.executable, "-m", "sglang_kevlar.launch_router"]
         else:
             command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", str(model)]
-            command += ["--worker-groups", str(groups), "--random-seed", "7", "--dtype", "float32"]
+            command += ["--worker-groups", str(groups), "--dtype", "float32"]
+            command += [] if draws_seed else ["--random-seed", "7"]
         command += ["--port", str(self.port), *(["--worker-urls", *behind] if behind else []), *flags]
         if not any(flag.startswith("--restart-backoff") for flag in flags):
             command += RESTART
