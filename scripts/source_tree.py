@@ -80,21 +80,23 @@ class SourceTree:
     def state(self) -> dict[str, set[str]]:
         """The names of each kind that `upstream.state` lists."""
         messages = "sglang.srt.managers.io_struct"
-        records = [(messages, "TokenizedGenerateReqInput"), ("sglang.srt.sampling.sampling_params", "SamplingParams")]
-        fields = {
-            node.target.id
-            for record in records
-            for _, cls in self._with_bases(*record)
-            for node in cls.body
-            if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name)
-        }
+        of_request = self._fields(messages, "TokenizedGenerateReqInput")
         constructor = self._member("sglang.srt.managers.schedule_batch", "Req", "__init__")
         types = [cls for cls in self._classes(messages) if not any("Enum" in ast.unparse(base) for base in cls.bases)]
         return {
-            "fields": fields,
+            "fields": of_request | self._fields("sglang.srt.sampling.sampling_params", "SamplingParams"),
+            "chunks": of_request,
             "attributes": set() if constructor is None else _assigned(constructor[1]),
             "messages": {cls.name for cls in types if not cls.name.endswith("ReqOutput")},
             "routes": set(self._routes()),
+        }
+
+    def _fields(self, module: str, name: str) -> set[str]:
+        return {
+            node.target.id
+            for _, cls in self._with_bases(module, name)
+            for node in cls.body
+            if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name)
         }
 
     def _routes(self) -> Iterator[str]:

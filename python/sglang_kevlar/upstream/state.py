@@ -1,7 +1,8 @@
 """Lists how each piece of SGLang's per-request state, each message type and each route is handled at a failover.
 
-``v1_0/state_1_0_1.txt`` lists them, and the tables of older releases add what only those have. Whatever is not listed
-fails closed: ``scripts/check_upstream.py`` names it, and a server never treats it as safe.
+``v1_0/state_1_0_1.txt`` lists them, and the tables of older releases add what only those have. They also say whether a
+batch limit may split a prompt that uses a field. Whatever is not listed fails closed: ``scripts/check_upstream.py``
+names it, and a server never treats it as safe.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from sglang_kevlar.upstream.releases import base_of, table_text, tested_version
 #: the kinds of names that a table lists, each with the ways in which its names can be handled
 HANDLINGS = {
     "fields": ("carried", "internal", "not resumed"),
+    "chunks": ("split", "whole"),
     "attributes": ("from the request", "restored", "rebuilt", "local", "not resumed"),
     "messages": ("request", "output", "control", "internal", "refused"),
     "routes": ("served", "refused"),
@@ -67,17 +69,32 @@ def unlisted_fields_in_use(request: Any) -> list[str]:
     ]
 
 
+def chunk_dependent_fields(request: Any) -> list[str]:
+    """The fields in use of a tokenized request whose results are not known to be the same in any chunks."""
+    defaults = _defaults_of_whole(request.__class__)
+    in_use = [name for name, default in defaults if getattr(request, name) not in (None, default)]
+    return sorted({*in_use, *unlisted_fields_in_use(request)})
+
+
 @cache
 def _unlisted_defaults(kind: type) -> list[tuple[str, Any]]:
+    return [(name, default) for name, default in _defaults(kind) if unlisted("fields", [name])]
+
+
+@cache
+def _defaults_of_whole(kind: type) -> list[tuple[str, Any]]:
+    safe = {name for name, listed in table(tested_version())["chunks"].items() if listed.handling == "split"}
+    return [(name, default) for name, default in _defaults(kind) if name not in safe]
+
+
+def _defaults(kind: type) -> list[tuple[str, Any]]:
     import msgspec
 
     if not issubclass(kind, msgspec.Struct):
         return []
-    new = unlisted("fields", kind.__struct_fields__)
     return [
         (field.name, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
         for field in msgspec.structs.fields(kind)
-        if field.name in new
     ]
 
 

@@ -5,14 +5,17 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any
+from contextlib import ExitStack, contextmanager
+from functools import lru_cache, partial
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
-from sglang.srt.runtime_context import get_parallel
+from sglang.srt.managers.min_free_slots_delayer import MinFreeSlotsDelayer, resolve_min_free_slots
+from sglang.srt.runtime_context import get_parallel, get_schedule
 
 from sglang_kevlar.core.batch_sizes import BatchRecord, BatchRules, BatchSize
-from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
+from sglang_kevlar.worker.whole_prompts import SplitRules
 
 #: the grid of the kernels for recurrent states
 _PREFILL_UNIT = 64
@@ -88,39 +91,103 @@ def batch_rules(scheduler: Any) -> BatchRules:
 
 @contextmanager
 def limited(scheduler: Any, limit: BatchSize) -> Iterator[None]:
-    """Lower the scheduler's settings while it chooses a prefill batch.
+    """Keep the limit while the scheduler chooses a prefill batch.
 
-    SGLang also decides by these settings which prompts it accepts, and must keep using its own values for that.
+    SGLang's settings stay as they are at all other times, because it also decides by them which prompts it accepts.
     """
-    settings: dict[str, Any] = {}
-    if limit.prefill_tokens and scheduler.chunked_prefill_size is None:
-        settings["max_prefill_tokens"] = min(scheduler.max_prefill_tokens, limit.prefill_tokens)
-    elif limit.prefill_tokens:
-        settings["chunked_prefill_size"] = min(scheduler.chunked_prefill_size, _chunk(scheduler, limit.prefill_tokens))
-        settings["dynamic_chunk_sizer"] = None
-    if limit.requests:
-        allocatable = scheduler.get_num_allocatable_reqs
+    with ExitStack() as stack:
+        if limit.prefill_tokens:
+            rules = batch_rules(scheduler)
+            budget = _Budget(
+                limit.prefill_tokens, rules.min_prefill_tokens, scheduler.is_mixed_chunk, SplitRules.of(scheduler)
+            )
+            stack.enter_context(scheduler_api.prefill_adder(scheduler, partial(_limited_adder, budget)))
+        if limit.requests:
+            stack.enter_context(_fewer_requests(scheduler, limit.requests))
+        yield
 
-        def get_num_allocatable_reqs(running_bs: int, *args: Any, **kwargs: Any) -> int:
-            return int(min(allocatable(running_bs, *args, **kwargs), limit.requests - running_bs))
 
-        settings["get_num_allocatable_reqs"] = get_num_allocatable_reqs
-    attributes = vars(scheduler)
-    before = {name: attributes[name] for name in settings if name in attributes}
-    attributes.update(settings)
+class _Budget(NamedTuple):
+    tokens: int
+    #: With fewer, some prompts would wait for ever.
+    min_tokens: int
+    #: whether each running request takes a token of the prefill (--enable-mixed-chunk)
+    is_mixed: bool
+    split_rules: SplitRules
+
+
+@lru_cache(maxsize=8)
+def _limited_adder(budget: _Budget, base: type) -> type:
+    """A subclass of SGLang's ``PrefillAdder``, which fills one prefill batch."""
+
+    class LimitedAdder(base):  # type: ignore[misc, valid-type]
+        """A prompt that may not be split gets the launch's chunk size, and then no other prompt shares that excess."""
+
+        def __init__(self, *args: Any, **options: Any) -> None:
+            super().__init__(*args, **options)
+            decoded = len(self.running_batch.reqs) if budget.is_mixed else 0
+            tokens = max(budget.tokens - decoded, budget.min_tokens)
+            #: how many tokens of the launch's chunk the limit has taken away
+            self._withheld = 0
+            if self.rem_chunk_tokens is None:  # no prompt is split, and the first one may have any length
+                self.rem_input_tokens: int = min(self.rem_input_tokens, tokens)
+            else:
+                self._withheld = max(0, self.rem_chunk_tokens - tokens)
+                self.rem_chunk_tokens -= self._withheld
+
+        def add_chunked_req(self, req: Any, *args: Any, **options: Any) -> Any:
+            if not self._needs_launch_chunk(req):
+                return super().add_chunked_req(req, *args, **options)
+            self.chunked_req_limit = None  # the scheduling policy has computed it from the limit
+            with self._launch_chunk():
+                return super().add_chunked_req(req, *args, **options)
+
+        def add_one_req(self, req: Any, *args: Any, **options: Any) -> Any:
+            if not self._needs_launch_chunk(req) or self._fits(req):
+                return super().add_one_req(req, *args, **options)
+            if self.can_run_list:
+                return scheduler_api.AddReqResult.OTHER  # ends this batch, so that the prompt begins the next
+            with self._launch_chunk():
+                result = super().add_one_req(req, *args, **options)
+            return self.budget_state() if result is scheduler_api.AddReqResult.CONTINUE else result
+
+        def _needs_launch_chunk(self, req: Any) -> bool:
+            return self._withheld > 0 and not budget.split_rules.may_split(req)
+
+        def _fits(self, req: Any) -> bool:
+            cached = kv_api.cached_prefix(req)
+            tokens = self.ceil_paged_tokens(len(req.full_untruncated_fill_ids) - cached)
+            return bool(tokens + min(cached, _REPLAYED_TOKENS) <= self.rem_chunk_tokens)
+
+        @contextmanager
+        def _launch_chunk(self) -> Iterator[None]:
+            self.rem_chunk_tokens += self._withheld
+            yield
+            self.rem_chunk_tokens -= self._withheld
+
+    return LimitedAdder
+
+
+@contextmanager
+def _fewer_requests(scheduler: Any, requests: int) -> Iterator[None]:
+    allocatable = scheduler.get_num_allocatable_reqs
+    delayer = scheduler.min_free_slots_delayer
+
+    def get_num_allocatable_reqs(running_bs: int, *args: Any, **kwargs: Any) -> int:
+        return int(min(allocatable(running_bs, *args, **kwargs), requests - running_bs))
+
+    scheduler.get_num_allocatable_reqs = get_num_allocatable_reqs
+    if delayer is not None and requests < scheduler_api.admission_cap(scheduler):
+        scheduler.min_free_slots_delayer = _delayer_for(requests, scheduler.spec_algorithm.is_dflash_family())
     try:
         yield
     finally:
-        for name in settings:
-            del attributes[name]
-        attributes.update(before)
+        del scheduler.get_num_allocatable_reqs
+        scheduler.min_free_slots_delayer = delayer
 
 
-def _chunk(scheduler: Any, limit: int) -> int:
-    """The chunk size under a limit. With a smaller one, some prompts would wait for ever."""
-    indivisible = (req for req in scheduler.waiting_queue if scheduler_api.is_indivisible(req))
-    tokens = max((len(req.origin_input_ids) for req in indivisible), default=0)
-    if scheduler.is_mixed_chunk:  # SGLang deducts a token for each running request
-        tokens += len(scheduler.running_batch.reqs) + _REPLAYED_TOKENS
-    unit = batch_rules(scheduler).prefill_unit
-    return max(limit, (math.ceil(tokens / unit) + 1) * unit)
+def _delayer_for(requests: int, is_dflash_family: bool) -> Any:
+    """SGLang admits requests only when several slots are free, and how many depends on the number of slots."""
+    slots = resolve_min_free_slots(get_schedule().min_free_slots_delay, requests, is_dflash_family=is_dflash_family)
+    is_reached_while_busy = slots is not None and slots < requests
+    return MinFreeSlotsDelayer(min_free_slots=slots) if is_reached_while_busy else None

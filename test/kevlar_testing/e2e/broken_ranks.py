@@ -26,6 +26,7 @@ from kevlar_testing.e2e import (
     batch_faults,
     garbage,
     hybrid_drafts,
+    imposed_limits,
     ordered_faults,
     planted_faults,
     planted_models,
@@ -415,6 +416,13 @@ def with_stand_ins() -> None:
     """Not broken until the test orders a fault: see `recommended_kills`."""
     stand_ins.install(os.environ["KEVLAR_TEST_STAND_INS"].split())
     ordered_faults.install()
+
+
+def with_imposed_limits() -> None:
+    """Not broken: see `imposed_limits`."""
+    if names := os.environ.get("KEVLAR_TEST_STAND_INS"):
+        stand_ins.install(names.split())
+    imposed_limits.install()
 
 
 def paced_copies() -> None:

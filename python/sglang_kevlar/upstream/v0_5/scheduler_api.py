@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from sglang.srt.managers import scheduler
+from sglang.srt.managers.schedule_policy import AddReqResult, PrefillAdder
 from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.utils import TypeBasedDispatcher
@@ -21,19 +22,21 @@ if TYPE_CHECKING:
 
 __all__ = [
     "REPLICA_COUNT",
+    "AddReqResult",
     "OutputStreamer",
     "Scheduler",
     "ToDetokenizer",
     "TypeBasedDispatcher",
+    "admission_cap",
     "before_queue_is_sorted",
     "before_tokens_are_counted",
     "find_leak",
     "forget_all_requests",
     "guard_sessions",
     "input_sockets",
-    "is_indivisible",
     "is_paused",
     "overlaps",
+    "prefill_adder",
     "set_queue",
     "when_sampled",
 ]
@@ -178,6 +181,14 @@ def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor]
     yield
 
 
-def is_indivisible(req: Any) -> bool:
-    """These releases can split every prompt."""
-    return False
+def admission_cap(running: Any) -> int:
+    return int(running.max_running_requests)
+
+
+@contextmanager
+def prefill_adder(running: Any, subclass: Callable[[type], type]) -> Iterator[None]:
+    scheduler.PrefillAdder = subclass(PrefillAdder)  # 0.5.21 has no method that returns the class
+    try:
+        yield
+    finally:
+        scheduler.PrefillAdder = PrefillAdder

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sglang.srt.managers import scheduler
 from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper as ToDetokenizer
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer as OutputStreamer
+from sglang.srt.managers.scheduler_components.prefill_admission import AddReqResult
 from sglang.srt.runtime_context import get_schedule, max_speculative_num_draft_tokens
 from sglang.srt.utils.common import TypeBasedDispatcher
 
@@ -19,19 +20,21 @@ if TYPE_CHECKING:
 
 __all__ = [
     "REPLICA_COUNT",
+    "AddReqResult",
     "OutputStreamer",
     "Scheduler",
     "ToDetokenizer",
     "TypeBasedDispatcher",
+    "admission_cap",
     "before_queue_is_sorted",
     "before_tokens_are_counted",
     "find_leak",
     "forget_all_requests",
     "guard_sessions",
     "input_sockets",
-    "is_indivisible",
     "is_paused",
     "overlaps",
+    "prefill_adder",
     "set_queue",
     "when_sampled",
 ]
@@ -176,6 +179,17 @@ def guard_sessions() -> None:
     """Work around bugs of this release line in client sessions. Call this before a scheduler is made."""
 
 
-def is_indivisible(req: Any) -> bool:
-    """Whether the scheduler must prefill a request's prompt in one chunk."""
-    return bool(req.bidir_prefix_len >= 0)
+def admission_cap(running: Any) -> int:
+    """The most requests that SGLang admits to one running batch."""
+    return int(running.get_admission_cap())
+
+
+@contextmanager
+def prefill_adder(running: Any, subclass: Callable[[type], type]) -> Iterator[None]:
+    """Let the scheduler fill prefill batches with the class that ``subclass`` makes of its ``PrefillAdder``."""
+    adder = subclass(running.get_prefill_adder_class())
+    running.get_prefill_adder_class = lambda: adder
+    try:
+        yield
+    finally:
+        del running.get_prefill_adder_class
