@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import signal
 from contextlib import ExitStack
 from pathlib import Path
@@ -113,6 +115,84 @@ def test_a_new_launch_resolves_anew_and_a_new_model_card_is_the_same_weights(hub
         with serve(hub, tmp_path / "second", **env) as server:
             assert server.status()["commits"] == {f"{NAME}@main": second}
             assert server.group(0)["weights_id"] == weights_id is not None
+
+
+@slow
+def test_a_cache_of_an_older_client_serves_a_model_and_its_adapter_without_the_hub(models, tmp_path):
+    flags = "--enable-lora", "--lora-paths", "own=publisher/adapter"
+    cases = [request(tokens(50, 1), 40, lora_path="own")]
+    with VersionedHub(tmp_path / "home") as hub:
+        hub.push(NAME, models / "llama-f32")
+        hub.push("publisher/adapter", models / "lora")
+        with serve(hub, tmp_path / "log", *flags) as server:
+            expected = run_all(server, cases)
+        assert not expected[0].error
+        for listings in hub.cache.glob("*/trees"):
+            shutil.rmtree(listings)
+        hub.failure = 401
+        for env in {"HF_HUB_OFFLINE": "1"}, {}:
+            with serve(hub, tmp_path / "log", *flags, **env) as server:
+                assert_same(expected, run_all(server, cases))
+
+
+@slow
+def test_a_revision_leaves_main_alone_and_is_the_only_commit_in_the_status(models, other_weights, tmp_path):
+    with VersionedHub(tmp_path / "home") as hub:
+        hub.push(NAME, models / "llama-f32")
+        first = hub.tags["v1"] = hub.download(NAME)
+        hub.push(NAME, other_weights)
+        with serve(hub, tmp_path / "log", "--revision", "v1") as server:
+            assert server.status()["commits"] == {f"{NAME}@v1": first}
+        for revision in "main", "v1":
+            assert (
+                Path(snapshot_download(NAME, revision=revision, cache_dir=hub.cache, local_files_only=True)).name
+                == first
+            )
+
+
+@slow
+@pytest.mark.parametrize("groups", [1, 2])
+def test_after_an_update_a_pruned_cache_needs_only_the_new_commit(models, other_weights, tmp_path, groups):
+    def download_and_prune(folder: Path) -> str:
+        old, new = hub.main[NAME], hub.push(NAME, folder)
+        hub.download(NAME)
+        shutil.rmtree(hub.cache / f"models--{NAME.replace('/', '--')}" / "snapshots" / old)
+        return new
+
+    with VersionedHub(tmp_path / "home") as hub:
+        hub.push(NAME, models / "llama-f32")
+        hub.download(NAME)
+        with serve(hub, tmp_path / "log", groups=groups, HF_HUB_OFFLINE="1") as server:
+            second = download_and_prune(other_weights)
+            update(server, NAME)
+            expected, weights_id = run_all(server, CASES), server.group(0)["weights_id"]
+            for process in "rank", "supervisor":
+                wait_linked(server)
+                streams = start_on(server, 0, CASES)
+                kill(server, process)
+                answers = streams.answers()
+                assert_unchanged(expected, answers)
+                assert all(answer.redirects == 1 and answer.recomputed < 100 for answer in answers)
+            restart_frontend(server)
+            assert_unchanged(expected, start_on(server, 0, CASES).answers())
+            assert server.group(0)["weights_id"] == weights_id
+            download_and_prune(models / "llama-f32")
+            server.kill(0)
+            named = re.compile(rf"{NAME} \(commit {second}\),? are (gone|missing)")
+            eventually(lambda: named.search(server.log.read_text()), 120)
+
+
+@slow
+def test_the_log_names_the_commit_that_a_pruned_cache_has_lost(models, tmp_path):
+    with VersionedHub(tmp_path / "home") as hub:
+        first = hub.push(NAME, models / "llama-f32")
+        hub.download(NAME)
+        with serve(hub, tmp_path / "log", HF_HUB_OFFLINE="1") as server:
+            shutil.rmtree(hub.cache)
+            hub.push(NAME, models / "llama-f32")
+            hub.download(NAME)
+            server.kill(0)
+            eventually(lambda: f"{NAME} (commit {first}), are gone" in server.log.read_text(), 120)
 
 
 @slow

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-from sglang_kevlar.upstream import hub
+from sglang_kevlar.upstream import hub, model_files
 
 #: All files together get this many samples of each kind: evenly spread, and in tensors.
 SAMPLES = 4096
@@ -113,8 +113,11 @@ class WeightFiles(NamedTuple):
 
     def _configuration(self) -> str:
         """Settings such as RoPE scaling change the KV too. A folder that was saved again differs in its origin."""
-        copy = hub.copy_of_snapshot(self.model_path, self.revision) if hub.is_name(self.model_path) else None
-        for folder in filter(None, (*self._folders(), copy)):
+        if hub.is_name(self.model_path):
+            folders = [*self._folders(), hub.copy_of_snapshot(self.model_path, self.revision)]
+        else:
+            folders = [Path(model_files.copy_of(self.model_path))]  # what the ranks read
+        for folder in filter(None, folders):
             if (folder / "config.json").is_file():
                 settings = json.loads((folder / "config.json").read_bytes())
                 return json.dumps({**settings, "_name_or_path": None, "transformers_version": None}, sort_keys=True)

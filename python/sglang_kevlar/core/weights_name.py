@@ -19,6 +19,8 @@ WeightsName = NewType("WeightsName", str)
 CHANGING = WeightsName("")
 #: of the weights from the command line
 AT_START = WeightsName("0")
+#: of a group that has started with the files of an update, and may serve only after an update from disk or a peer copy
+PRELOADED = WeightsName("preloaded")
 
 
 def may_be_same(one_id: str, other_id: str) -> bool:

@@ -30,7 +30,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream import contract, model_files
 from sglang_kevlar.upstream.hub_cache import COMMIT, CachedModel, write
 from sglang_kevlar.upstream.wrapping import replace_everywhere
 
@@ -59,7 +59,9 @@ _of_call: ContextVar[tuple[str, str] | None] = ContextVar("commit of the call", 
 def is_name(path: str | None) -> bool:
     """Whether SGLang would look for ``path`` on the Hub."""
     uses_modelscope = os.environ.get("SGLANG_USE_MODELSCOPE", "").lower() in ("1", "true")
-    return path is not None and bool(_NAME.fullmatch(path)) and not os.path.exists(path) and not uses_modelscope
+    if path is None or uses_modelscope or not _NAME.fullmatch(path):
+        return False
+    return not os.path.exists(path) and not model_files.has_copy(path)  # a deleted folder is no name either
 
 
 def commits() -> dict[str, str]:
@@ -112,7 +114,7 @@ def _launch_commit(name: str, revision: str | None) -> str | None:
 def _commit_in(cache: str | None, name: str, revision: str | None) -> str | None:
     """The commit for a lookup in this cache, or None if it is unknown or names are not pinned."""
     # A revision that the Hub client has resolved looks like the name of a branch, and carries its commit.
-    resolved = getattr(revision, "resolved", revision)
+    resolved = revision.resolved if revision is not None and hasattr(revision, "resolved") else revision
     if resolved is not None and COMMIT.fullmatch(resolved):
         return str(resolved)
     if _folder is None:

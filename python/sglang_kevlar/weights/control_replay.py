@@ -24,7 +24,7 @@ from sglang.srt.managers.io_struct import (
 )
 
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
+from sglang_kevlar.core.weights_name import AT_START, CHANGING, PRELOADED, WeightsName
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.control_requests import (
     NO_REPLY_MARKER,
@@ -274,6 +274,8 @@ class ReplayingControlRequests(ControlRequests):
             return None  # the group served an earlier frontend, and is up to date
         if (found := channel.lifecycle.weights) in (CHANGING, AT_START):
             return await self._bring_up_to_date(channel, [])
+        if found == PRELOADED:
+            return await self._bring_up_to_date(channel, [], found=found)
         # The epoch is a promoted warm standby, and reuses the weights that an update has left on the GPU.
         if found != self._changes.content or self.rolling is not None:
             return "the weights that its warm standby reuses are out of date"
@@ -318,9 +320,9 @@ class ReplayingControlRequests(ControlRequests):
                     return reason
                 applied = [change for change in applied if not changes_weights(change)]
                 continue
-            if self._copy_was_rolled_back(fetched):
-                return "the update whose weights it copied was rolled back meanwhile"
             wanted = self._changes.replay(old)
+            if (reason := self._why_weights_are_unwanted(fetched, wanted)) is not None:
+                return reason
             if outdated := _not_among(applied, wanted):
                 if not isinstance(outdated[0], ADAPTER_LOADS):
                     return "an update that it had received was rolled back or replaced meanwhile"
@@ -344,9 +346,13 @@ class ReplayingControlRequests(ControlRequests):
         """Whether the current weights cannot be replayed, and differ from those that the group has ``fetched``."""
         return self._changes.not_replayable is not None and fetched != self._changes.content
 
-    def _copy_was_rolled_back(self, fetched: str | None) -> bool:
-        """Whether the ``fetched`` weights are out of date, and no update from disk will overwrite them."""
-        return fetched not in (None, self._changes.content) and self._changes.weights is None
+    def _why_weights_are_unwanted(self, fetched: str | None, wanted: list[Any]) -> str | None:
+        """A reason if the ``fetched`` weights are out of date, and no update from disk will overwrite them."""
+        if fetched == PRELOADED and not any(map(changes_weights, wanted)):
+            return "it has started with the weights of an update, but is to serve those of the command line"
+        if fetched not in (None, self._changes.content) and self._changes.weights is None:
+            return "the update whose weights it copied was rolled back meanwhile"
+        return None
 
     async def _apply_update(self, channel: Channel, change: Any, rolling: _RollingUpdate | None) -> str | None:
         """Replay one update, and pass the result to a request that awaits it. Returns None, or why it failed."""

@@ -7,11 +7,14 @@ from sglang.srt.managers.io_struct import (
     BaseReq,
     BeginWeightUpdateReqInput,
     EndWeightUpdateReqInput,
+    UpdateWeightFromDiskReqInput,
     UpdateWeightsFromDistributedReqInput,
     UpdateWeightsFromIPCReqInput,
     UpdateWeightsFromTensorReqInput,
 )
 
+from sglang_kevlar.config.load_records import LastUpdate
+from sglang_kevlar.upstream import hub
 from sglang_kevlar.worker.messages import WEIGHT_WRITERS
 
 #: updates that only running processes can receive: they cannot be replayed later
@@ -71,3 +74,13 @@ MAY_CHANGE_WEIGHTS = (*WEIGHT_WRITERS, FetchWeightsReq)
 
 #: the types that `worker.messages.register_wire_types` registers with SGLang
 TYPES = (ServeWeightsReq, ServeWeightsReqOutput, FetchWeightsReq, FetchWeightsReqOutput)
+
+#: How the rid begins that the update log gives an update from disk. An older frontend passes on the client's.
+LOGGED_UPDATE_PREFIX = "logged update "
+
+
+def last_update_of(request: UpdateWeightFromDiskReqInput | None) -> LastUpdate | None:
+    """None unless the request has a rid that no other update has."""
+    if request is None or not str(request.rid).startswith(LOGGED_UPDATE_PREFIX):
+        return None
+    return LastUpdate(request.rid, request.model_path, request.load_format, hub.commit_of(request))

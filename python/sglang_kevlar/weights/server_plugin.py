@@ -10,6 +10,7 @@ from typing import Any
 from fastapi import FastAPI, Request
 from sglang.srt.runtime_context import get_lora
 
+from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.observability.metrics import NoMetrics
@@ -41,7 +42,7 @@ class WeightsPlugin(ServerPlugin):
     ) -> ControlRequests:
         plan = self._plan
         start_adapters = frozenset(ref.lora_name for ref in get_lora().lora_paths or ())
-        self._changes = UpdateLog(start_adapters, self._paths.changes)
+        self._changes = UpdateLog(start_adapters, self._paths.changes, LoadRecords(self._paths.loads))
         self._control = ReplayingControlRequests(
             failover,
             flush_stored_kv,

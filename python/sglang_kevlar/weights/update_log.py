@@ -1,8 +1,8 @@
 """The log of runtime updates (weights, adapters, settings), so that a restarted group gets them too.
 
-A new group starts with the weights named on the command line. Before it serves, `weights.control_replay` replays this
-log to it. That covers weights from disk, adapters, the weight version, settings of ``/set_internal_state``, a pause,
-and released memory.
+A new group starts with the weights named on the command line, or with those of the last update from disk
+(`weights.rank.preload`). Before it serves, `weights.control_replay` replays this log to it. That covers weights from
+disk, adapters, the weight version, settings of ``/set_internal_state``, a pause, and released memory.
 
 Updates from tensors, a distributed group or IPC reach only the running processes and cannot be replayed. After such an
 update, a new group copies the weights from a peer (`weights.peer_copy`). Until the copy succeeds, the new group does
@@ -17,8 +17,9 @@ import os
 import pickle
 import uuid
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from fastapi import HTTPException
@@ -41,10 +42,11 @@ from sglang.srt.managers.io_struct import (
 )
 
 from sglang_kevlar.config.files import write_atomically
+from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.upstream.adapter import messages_api
-from sglang_kevlar.weights.messages import LIVE_UPDATES
+from sglang_kevlar.weights.messages import LIVE_UPDATES, LOGGED_UPDATE_PREFIX, last_update_of
 from sglang_kevlar.worker.messages import WEIGHT_UPDATES
 
 logger = logging.getLogger(__name__)
@@ -63,9 +65,10 @@ class AddedCorpora:
     A group without them gives the same responses, only more slowly. So no failure here keeps a group out of service.
     """
 
-    def __init__(self, file: str | None) -> None:
-        """``file``: as for `UpdateLog`."""
+    def __init__(self, file: str | None, on_change: Callable[[], None] = lambda: None) -> None:
+        """``file``: as for `UpdateLog`. ``on_change`` is called before the file is written, and may raise OSError."""
         self._file = file
+        self._on_change = on_change
         self._corpora: dict[str, AddExternalCorpusReqInput] = {}
         #: the last recorded request, and the corpus that had its id before
         self._last: tuple[Any, AddExternalCorpusReqInput | None] = (None, None)
@@ -108,6 +111,7 @@ class AddedCorpora:
             self._corpora[name] = corpus
         if self._file is not None:
             try:
+                self._on_change()
                 write_atomically(self._file, pickle.dumps(self._corpora))
             except OSError as error:
                 logger.error("cannot save the corpora for the next frontend: %s", error)
@@ -200,15 +204,19 @@ def _without_files(now: _Changes) -> _Changes:
 class UpdateLog:
     """The updates since the launch, compacted to those that still matter, such as the last weights."""
 
-    def __init__(self, start_adapters: frozenset[str], file: str | None = None) -> None:
+    def __init__(
+        self, start_adapters: frozenset[str], file: str | None = None, loads: LoadRecords | None = None
+    ) -> None:
         """``start_adapters`` are the names from --lora-paths, which every new group has.
 
         ``file`` persists the log for the next frontend, in case this one crashes. It is a pickle in the private run
-        directory. Without a file, the log is lost when this process exits.
+        directory. Without a file, the log is lost when this process exits. ``loads`` tells this host's starting ranks
+        which weights they will get.
         """
-        self.corpora = AddedCorpora(None if file is None else f"{file}.corpora")
+        self.corpora = AddedCorpora(None if file is None else f"{file}.corpora", self._mark_changes)
         self._start_adapters = start_adapters
         self._file = file
+        self._loads = loads
         self._changes = _Changes()
         #: The groups that this frontend is connected to. Each lifecycle records whether its group has all updates.
         self.channels: Mapping[int, Channel] = {}
@@ -305,7 +313,19 @@ class UpdateLog:
             for group, lifecycle in known.items()
             if lifecycle.has_all_updates and not lifecycle.is_over
         }
+        self._mark_changes()
         write_atomically(self._file, pickle.dumps((changes, having, self._doubtful, self._weights_ids)))
+        if self._loads is not None:
+            # Until a rolling update has ended, a starting group may have to serve the old weights.
+            self._loads.set_last_update(last_update_of((self._old or self._changes).weights))
+
+    def _mark_changes(self) -> None:
+        """For the launcher, which cannot read the log (`Paths.has_changes`). Raises OSError."""
+        marker = Path(f"{self._file}.any")
+        if self.is_empty and self.corpora.next_missing(()) is None:
+            marker.unlink(missing_ok=True)
+        else:
+            marker.touch()
 
     def record(self, request: Any) -> None:
         """Record a request that is being sent to the groups, unless it changes nothing or is already recorded.
@@ -319,6 +339,8 @@ class UpdateLog:
         changes = self._after(self._changes, request, content)
         if changes is self._changes:
             return
+        if isinstance(request, UpdateWeightFromDiskReqInput):
+            request.rid = f"{LOGGED_UPDATE_PREFIX}{content}"
         before = self._changes, self._settled, self._recent.copy(), self._had
         self._recent.append((request, content))
         if len(self._recent) > _MAX_RECENT_UPDATES:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sglang_kevlar.config.kv_identity import kv_identity
+from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core.group_messages import (
     IS_PREFILL,
@@ -26,7 +27,7 @@ from sglang_kevlar.core.group_messages import (
     WEIGHTS_NAME,
 )
 from sglang_kevlar.runtime import bootstrap
-from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, describe, name_group, run_member
+from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, name_group, run_member
 from sglang_kevlar.worker.interfaces import KVConnector, RankPlugin, StandbyUnavailableError
 from sglang_kevlar.worker.seeds import assign_seed
 
@@ -173,7 +174,7 @@ def _create_scheduler(
             os._exit(1)
         # SGLang logs the exception too, but the supervisor kills this process as soon as it reads the report.
         logger.exception("%s failed to start", incarnation.membership.member)
-        incarnation.send({"status": "error", "error": describe(error)})
+        incarnation.send(bootstrap.error_status(error))
         raise
     replicas.record_gate_opened(incarnation.paths, incarnation.group)
     incarnation.heartbeat.idle()
@@ -204,7 +205,9 @@ def _run(membership: GroupMember, number: int, serve: Callable[[Rank], bool]) ->
     from sglang_kevlar.worker.weights_id import loaded_weights_id
 
     view = resolving_view(server_args)
-    loaded_weights_id.install(WeightFiles(view.model_path, view.load_format, view.revision, view.download_dir))
+    files = WeightFiles(view.model_path, view.load_format, view.revision, view.download_dir)
+    is_first_on_host = number == membership.plan.ranks.start
+    loaded_weights_id.install(files, LoadRecords(membership.paths.loads), membership.group, is_first_on_host)
     if membership.plan.kevlar.worker_groups > 1:
         name_group(upstream, membership.group)
     with maybe_reindex_device_id(membership.plan.gpu_ids[membership.group][number]) as gpu_id:

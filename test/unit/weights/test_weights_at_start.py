@@ -42,6 +42,7 @@ PLAN = SimpleNamespace(
     reforms=False,
     is_reduced=False,
     spare_ranks=0,
+    ranks=range(1),
 )
 
 

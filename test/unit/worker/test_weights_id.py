@@ -7,6 +7,7 @@ from sglang.srt.configs.load_config import LoadConfig
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, UpdateWeightFromDiskReqOutput
 from sglang.srt.model_executor import model_runner
 
+from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.server.control_requests import spoiled
 from sglang_kevlar.worker import weights_id
@@ -19,7 +20,7 @@ def rank(tmp_path, monkeypatch):
     (file := tmp_path / "model.bin").write_text("first")
     monkeypatch.setattr(model_runner, "load_model_with_memory_saver", lambda **_: file.write_text("second"))
     loaded = LoadedWeightsId()
-    loaded.install(WeightFiles(str(tmp_path)))
+    loaded.install(WeightFiles(str(tmp_path)), LoadRecords(str(tmp_path / "loads")), 0, is_first_on_host=True)
     loaded.value = loaded.of_files()
     return loaded
 

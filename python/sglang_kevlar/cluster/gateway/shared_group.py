@@ -33,9 +33,12 @@ from sglang_kevlar.cluster.protocol import GroupState, Identity, KillMessage, Re
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import Ended, Event, NotJoined
 from sglang_kevlar.config.keys import ClusterKey
+from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.group_messages import WEIGHTS_NAME
+from sglang_kevlar.core.weights_name import PRELOADED
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput, SwitchFeaturesReq
@@ -57,6 +60,7 @@ class SharedGroup:
     def __init__(self, plan: LaunchPlan, paths: Paths, key: ClusterKey | None, instance: str) -> None:
         assert plan.join is not None and plan.configuration is not None
         self.group = LocalGroup(plan, paths, self._on_group_message, self._on_change)
+        self._loads = LoadRecords(paths.loads)
         #: why frontends refused this group for good, by their address
         self.refused: dict[str, str] = {}
         self._log = RareLog(logger)
@@ -168,7 +172,7 @@ class SharedGroup:
     def _state_all(self, now: float) -> None:
         state = self.group.state()
         if state.epoch != self._epoch:
-            # A new epoch has the configured weights and no requests.
+            # A new epoch has no requests, and no frontend has changed it.
             self._epoch, self._changed_by = state.epoch, None
         if state.phase != "ready":
             self._owners.clear()
@@ -179,7 +183,10 @@ class SharedGroup:
 
     def _state(self, number: int, state: GroupState, now: float) -> None:
         state = msgspec.structs.replace(state, primary=number == self._primary(number))
-        if self._changed_by not in (None, self._joined.get(number)) and state.phase == "ready":
+        is_changed_by_other = self._changed_by not in (None, self._joined.get(number))
+        # The primary either replays the update with which the group has started, or restarts the group.
+        awaits_primary = self._changed_by is None and not state.primary and _is_preloaded(state)
+        if (is_changed_by_other or awaits_primary) and state.phase == "ready":
             why = "its weights or adapters were changed at run time, by a server that is not this one"
             state = msgspec.structs.replace(state, phase="down", kind="unfit", cause=why, init_info=None)
         if self._doubts:
@@ -228,6 +235,7 @@ class SharedGroup:
         elif self._away_since is None:
             self._away_since = now
         elif now - self._away_since > CHANGES_GRACE_S:
+            self._loads.doubt_last_update()
             self.group.kill(epoch, "the server that changed its weights, adapters or settings is gone", planned=True)
 
     def _forget(self, number: int) -> None:
@@ -346,6 +354,10 @@ class SharedGroup:
             self._diallers[number].outputs(epoch, payload)
         except ValueError as too_large:
             self._diallers[number].reject(f"an output is too large to be sent: {too_large}")
+
+
+def _is_preloaded(state: GroupState) -> bool:
+    return state.init_info is not None and state.init_info.get(WEIGHTS_NAME) == PRELOADED
 
 
 def _without_load(state: GroupState) -> GroupState:

@@ -2,7 +2,8 @@
 
 A rank offers its loaded weights to other ranks (`WeightSource`) until a request may have changed them. So every offer
 in a run directory holds the weights that the command line names. Runtime updates are replayed afterwards, as they are
-after a load from files (`weights.update_log`).
+after a load from files (`weights.update_log`). After an update from disk, a rank that would have to read the launch's
+files reads the update's instead (`weights.rank.preload`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -27,10 +29,11 @@ from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import write_atomically
+from sglang_kevlar.config.load_records import LastUpdate
 from sglang_kevlar.config.plan import LaunchPlan, Paths, pool_name
 from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.weights_name import AT_START, CHANGING
+from sglang_kevlar.core.weights_name import AT_START, CHANGING, PRELOADED
 from sglang_kevlar.kv.replication.sockets import Network, is_network
 from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.upstream import contract, hub
@@ -39,6 +42,7 @@ from sglang_kevlar.weights.rank import cache_daemon
 from sglang_kevlar.weights.rank.memory import LoadedWeights, NotCopyableError, WeightMemory
 from sglang_kevlar.weights.rank.persistent_gpu import PersistentGpuWeights
 from sglang_kevlar.weights.rank.persistent_host import SharedWeights, numa_nodes
+from sglang_kevlar.weights.rank.preload import UpdatePreload
 from sglang_kevlar.weights.rank.sockets import TransferError, listen
 from sglang_kevlar.weights.rank.source import WeightSource
 from sglang_kevlar.weights.rank.target import WeightTarget
@@ -96,6 +100,7 @@ class StartWeights:
         elif plan.keeps_on_device and not plan.reforms:  # a re-forming rank retains the model itself
             place = paths.shared_weights(group, rank)
             self._shared = PersistentGpuWeights(place, paths.kept_descriptors, f"weights of {pool_name(group, rank)}")
+        self.preload = UpdatePreload(paths, group, rank, is_first_on_host=rank == plan.ranks.start)
         self._load = model_runner.load_model_with_memory_saver
         self._loaded: LoadedWeights | None = None
         self._origin = MEMORY
@@ -120,6 +125,13 @@ class StartWeights:
     def gpu_weights(self) -> PersistentGpuWeights | None:
         """The GPU memory in which the weights outlive this rank, if any."""
         return self._shared if isinstance(self._shared, PersistentGpuWeights) else None
+
+    @property
+    def weights_name(self) -> str:
+        """What a starting rank reports (`core.weights_name`); empty for the launch's weights in ordinary memory."""
+        if self.preload.is_unconfirmed:
+            return PRELOADED
+        return "" if self.gpu_weights is None else self.gpu_weights.name
 
     def offer(self, group: int, epoch: int) -> list[WeightSource]:
         """Offer the weights to starting ranks. Call this when the rank has just joined an epoch."""
@@ -148,15 +160,33 @@ class StartWeights:
 
     def _take(self, **options: Any) -> Any:
         if options["is_draft_worker"]:
+            self.preload.on_draft(options)
             return self._load(**options)
         self._loaded, self._origin = None, FILES
+        update = self.preload.choose(options)
+        if update is not None and not self._can_map(options):
+            return self._take_update(update, options)
+        with self.preload.naming_the_update(options):
+            return self._take_launch_weights(options)
+
+    def _can_map(self, options: dict[str, Any]) -> bool:
+        """Whether this rank gets a model from memory, without reading any weight files."""
+        if self._shared is None or _why_not(**options) is not None:
+            return False
+        if isinstance(self._shared, PersistentGpuWeights):
+            return self._shared.is_borrowed
+        return self._shared.can_map(_owner(options))
+
+    def _take_update(self, update: LastUpdate, options: dict[str, Any]) -> Any:
+        load = partial(self.preload.load, update, partial(self._load, **options), options)
+        if self.gpu_weights is None or _why_not(**options) is not None:
+            return load()
+        return self.gpu_weights.take_preloaded(loaded_weights_id.of_launch(), load)
+
+    def _take_launch_weights(self, options: dict[str, Any]) -> Any:
         if self._shared is not None and _why_not(**options) is None:
-            # A commit never changes, but another rank may still be downloading it.
-            path = options["model_config"].model_path
-            is_pinned = hub.is_name(path) and contract.holds("hub-pins")
-            owner = "" if is_pinned else (loaded_weights_id.files or WeightFiles(path)).identify()
             loaded, was_shared = self._shared.take(
-                owner, lambda: self._take_alone(options), lambda: self._without_weights(options)
+                _owner(options), lambda: self._take_alone(options), lambda: self._without_weights(options)
             )
             if was_shared:
                 self._origin = SHARED
@@ -293,6 +323,14 @@ class StartWeights:
         if not self._far or self._find_remote_offers is None:
             return {}
         return self._find_remote_offers(self._key)
+
+
+def _owner(options: dict[str, Any]) -> str:
+    """See `SharedWeights.take`."""
+    path = options["model_config"].model_path
+    # A commit never changes, but another rank may still be downloading it.
+    is_pinned = hub.is_name(path) and contract.holds("hub-pins")
+    return "" if is_pinned else (loaded_weights_id.files or WeightFiles(path)).identify()
 
 
 def _why_not(**options: Any) -> str | None:

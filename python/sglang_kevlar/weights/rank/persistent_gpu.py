@@ -23,7 +23,7 @@ import torch
 from sglang.srt.model_loader import loader as upstream
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
+from sglang_kevlar.core.weights_name import AT_START, CHANGING, PRELOADED, WeightsName
 from sglang_kevlar.kv.persistent.allocation import TensorsBy
 from sglang_kevlar.kv.persistent.device_memory import DeviceTensors, Piece
 from sglang_kevlar.kv.persistent.standby_memory import BorrowedTensors
@@ -105,6 +105,10 @@ class PersistentGpuWeights:
         self._tensors.promote()
 
     @property
+    def is_borrowed(self) -> bool:
+        return isinstance(self._tensors, BorrowedTensors)
+
+    @property
     def mapped_id(self) -> str:
         """See `SharedWeights.mapped_id`."""
         manifest = self._read()
@@ -115,10 +119,18 @@ class PersistentGpuWeights:
         `SharedWeights.take`."""
         were_left = self._tensors.is_left()
         loaded, were_restored = self._take_model(owner, load, without_weights)
+        return self._accounted(loaded, were_left), were_restored
+
+    def take_preloaded(self, owner: str, load: Callable[[], Any]) -> Any:
+        """Like `take`, if ``load`` reads the files of an update (`weights.rank.preload`)."""
+        were_left, self._owner = self._tensors.is_left(), owner
+        return self._accounted(self._load_into_memory(load, PRELOADED), were_left)
+
+    def _accounted(self, loaded: Any, were_left: bool) -> Any:
         if were_left:
             # SGLang sizes the KV pool by the free memory before loading, which these weights had already reduced.
             loaded.loader.preloaded_weights_bytes = self._tensors.allocated_bytes
-        return loaded, were_restored
+        return loaded
 
     def _take_model(self, owner: str, load: Callable[[], Any], without_weights: Callable[[], Any]) -> tuple[Any, bool]:
         manifest, self._owner = self._read(), owner
@@ -137,6 +149,9 @@ class PersistentGpuWeights:
             self._model = None
             del loaded
             gc.collect()  # modules refer to each other
+        return self._load_into_memory(load, AT_START), False
+
+    def _load_into_memory(self, load: Callable[[], Any], name: WeightsName) -> Any:
         self._disown()
         self._tensors.forget()
         with self._persistent_allocation(), self._freeing_replaced_tensors():
@@ -144,10 +159,10 @@ class PersistentGpuWeights:
         if not self._tensors.problem:
             try:
                 self._model = _Model(loaded.model)
-                self._write(AT_START)
+                self._write(name)
             except (ValueError, OSError) as error:
                 self.give_up(str(error))
-        return loaded, False
+        return loaded
 
     def _take_borrowed(self, manifest: _Manifest | None, without_weights: Callable[[], Any]) -> Any:
         if manifest is None:

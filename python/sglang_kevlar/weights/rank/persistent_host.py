@@ -93,6 +93,14 @@ class SharedWeights:
         logger.warning("This rank loads a private copy of the weights: %s", problem)
         return load(), False
 
+    def can_map(self, owner: str) -> bool:
+        """Whether `take` would map the weights, and so would not call its ``load``."""
+        with self._locked() as file:
+            head = None if file is None else _head(file)
+            if file is None or head is None or not head.owner or owner not in ("", head.owner):
+                return False
+            return not _corrupt_storages(file, head)
+
     @contextmanager
     def _locked(self) -> Iterator[int | None]:
         """Lock the file and yield its descriptor, or None on timeout. The kernel unlocks it if the holder crashes."""

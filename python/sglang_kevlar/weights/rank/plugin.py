@@ -68,10 +68,10 @@ class WeightsPlugin(RankPlugin):
 
     def add_init_info(self, info: dict[str, Any]) -> None:
         loader = self._loader
-        name = "" if loader.gpu_weights is None else loader.gpu_weights.name
-        info |= {WEIGHTS_FROM: loader.origin(), WEIGHTS_AT: loader.endpoint, WEIGHTS_NAME: name}
+        info |= {WEIGHTS_FROM: loader.origin(), WEIGHTS_AT: loader.endpoint, WEIGHTS_NAME: loader.weights_name}
 
     def before_messages(self, messages: list[Any]) -> None:
+        self._loader.preload.before(messages)
         self._transfers.before(messages)
 
     def after_messages(self) -> None:
