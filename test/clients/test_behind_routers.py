@@ -5,32 +5,23 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
-import subprocess
-import sys
-import time
 import zlib
 from collections.abc import Iterator
-from pathlib import Path
 
 import httpx
 import pytest
 
 from kevlar_testing.clients import openai_programs, server_flags
 from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
+from kevlar_testing.e2e.pods import ROUTER_MODULES, ROUTERS, healthy_workers, other_router
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.ports import free_port
 
-VENV = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
-#: Started as modules, because both packages install a command named `smg`.
-MODULES = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
 SERVER_FLAGS = server_flags.SERVER_FLAGS
 PROGRAMS = ("chat", "chat_stream", "completions", "many_at_once")
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(not VENV.exists(), reason=f"no {VENV} (scripts/setup --full makes it)"),
+    pytest.mark.skipif(not ROUTERS.exists(), reason=f"no {ROUTERS} (scripts/setup --full makes it)"),
 ]
 
 
@@ -39,39 +30,12 @@ def server(shared_server: Server) -> Server:
     return shared_server
 
 
-@pytest.fixture(scope="module", params=list(MODULES))
+@pytest.fixture(scope="module", params=list(ROUTER_MODULES))
 def router(request: pytest.FixtureRequest, server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    port = free_port()
-    url = f"http://127.0.0.1:{port}"
-    command = [f"{VENV}/bin/python", "-m", MODULES[request.param], "launch", "--host", "127.0.0.1"]
     # Disable the router's retries, which would hide a lost request.
-    command += ["--port", str(port), "--prometheus-port", str(free_port()), "--disable-retries"]
-    command += ["--worker-urls", server.url]
-    log = tmp_path_factory.mktemp("router") / "log"
-    with log.open("wb") as output:
-        process = subprocess.Popen([*command, "--policy", "cache_aware"], stdout=output, stderr=subprocess.STDOUT)
-    try:
-        deadline = time.monotonic() + 60
-        while not _serves(url):
-            assert process.poll() is None and time.monotonic() < deadline, log.read_text(errors="replace")[-3000:]
-            time.sleep(0.2)
+    flags = "--disable-retries", "--policy", "cache_aware"
+    with other_router(request.param, [server.url], tmp_path_factory.mktemp("router") / "log", *flags) as url:
         yield url
-    finally:
-        process.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(20)
-        process.kill()
-        process.wait()
-
-
-def _serves(url: str) -> bool:
-    with contextlib.suppress(httpx.HTTPError):
-        return httpx.get(url + "/health", timeout=5).status_code == 200 and bool(_workers(url))
-    return False
-
-
-def _workers(url: str) -> list[dict]:
-    return [worker for worker in httpx.get(url + "/workers", timeout=5).json()["workers"] if worker["is_healthy"]]
 
 
 def test_a_worker_serves_the_routes_that_routers_use(server: Server) -> None:
@@ -109,6 +73,6 @@ def test_worker_stays_healthy_through_kills_and_still_hits_the_prefix_cache(serv
 
     for attempt in range(3):
         assert_same_output_after_kill(watched, tokens, attempt)
-        assert len(_workers(router)) == 1
+        assert len(healthy_workers(router)) == 1
     cached = httpx.post(router + "/generate", json=body, timeout=60).json()["meta_info"]["cached_tokens"]
     assert cached > 100

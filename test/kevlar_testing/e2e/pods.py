@@ -1,0 +1,123 @@
+"""Servers of one replica, ours or SGLang's, behind a router of another project. Their faults are `batch_faults`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import httpx
+
+from kevlar_testing.e2e.batch_faults import BatchFaults
+from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.ports import free_port
+from kevlar_testing.processes import command_line
+from kevlar_testing.waiting import eventually
+
+#: `scripts/setup --full` installs the routers into this environment.
+ROUTERS = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
+#: Started as modules, because both packages install a command named `smg`.
+ROUTER_MODULES = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
+MODEL_NAME = "tiny"
+_FLAGS = ("--served-model-name", MODEL_NAME, "--sleep-on-idle")
+
+
+class KevlarPod:
+    """As on a GPU, it has no warm standby, so a restart loads the weights."""
+
+    def __init__(self, model: Path, folder: Path, *flags: str, env: Mapping[str, str] = {}) -> None:
+        self.faults = BatchFaults(folder)
+        flags = (*_FLAGS, "--fleet", "on", "--next-epoch", "off", *flags)
+        self.server = Server(model, folder / "log", *flags, groups=1, env={**self.faults.environment, **env})
+        self.url = self.server.url
+
+    def wait_ready(self) -> None:
+        self.server.wait_ready()
+
+    def kill_rank(self) -> None:
+        self.server.kill(0)
+
+    def restart_if_exited(self) -> None:
+        assert self.server.process.poll() is None, self.server.log_end()
+
+    def stop(self) -> None:
+        self.server.stop()
+
+
+class SglangPod:
+    def __init__(self, model: Path, folder: Path, *flags: str, env: Mapping[str, str] = {}) -> None:
+        self.faults = BatchFaults(folder)
+        environment = {**self.faults.environment, **env}
+        usual = (*_FLAGS, "--random-seed", "7")
+        self._worker = SglangWorker(model, free_port(), folder / "log", *flags, env=environment, usual=usual)
+        self.url = self._worker.url
+
+    def wait_ready(self) -> None:
+        self._worker.wait_ready()
+
+    def kill_rank(self) -> None:
+        children = self._worker.process.children(recursive=True)
+        (scheduler,) = (child for child in children if "sglang::scheduler" in command_line(child.pid))
+        scheduler.kill()
+
+    def restart_if_exited(self) -> None:
+        """What kubelet does, without its backoff."""
+        if not self._worker.is_alive():
+            self._worker.start()
+
+    def stop(self) -> None:
+        self._worker.stop()
+
+
+Pod = KevlarPod | SglangPod
+
+
+@contextlib.contextmanager
+def running_pods(
+    kind: type[Pod], count: int, model: Path, folder: Path, *flags: str, env: Mapping[str, str] = {}
+) -> Iterator[list[Pod]]:
+    with contextlib.ExitStack() as stack:
+        pods = []
+        for number in range(count):
+            pods.append(kind(model, folder / f"{kind.__name__}{number}", *flags, env=env))
+            stack.callback(pods[-1].stop)
+        for pod in pods:
+            pod.wait_ready()
+        yield pods
+
+
+@contextlib.contextmanager
+def other_router(name: str, worker_urls: Sequence[str], log: Path, *flags: str) -> Iterator[str]:
+    """Yields the URL of one of `ROUTER_MODULES`, once all workers are healthy in it."""
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    command = [f"{ROUTERS}/bin/python", "-m", ROUTER_MODULES[name], "launch", "--host", "127.0.0.1"]
+    command += ["--port", str(port), "--prometheus-port", str(free_port()), "--worker-urls", *worker_urls, *flags]
+    with log.open("wb") as output:
+        process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT)
+
+    def serves() -> bool:
+        assert process.poll() is None, log.read_text(errors="replace")[-3000:]
+        with contextlib.suppress(httpx.HTTPError):
+            is_healthy = httpx.get(f"{url}/health", timeout=5).status_code == 200
+            return is_healthy and len(healthy_workers(url)) == len(worker_urls)
+        return False
+
+    try:
+        eventually(serves, 60)
+        yield url
+    finally:
+        process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(20)
+        process.kill()
+        process.wait()
+
+
+def healthy_workers(router_url: str) -> list[dict]:
+    workers = httpx.get(f"{router_url}/workers", timeout=5).json()["workers"]
+    return [worker for worker in workers if worker["is_healthy"]]
