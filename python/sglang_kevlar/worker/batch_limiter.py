@@ -85,8 +85,14 @@ class BatchRecorder:
 
 def batch_rules(scheduler: Any) -> BatchRules:
     unit = math.lcm(_PREFILL_UNIT, scheduler.page_size, scheduler.truncation_align_size or 1)
-    is_chunked = scheduler.chunked_prefill_size is not None
-    return BatchRules(unit, unit + _REPLAYED_TOKENS, is_chunked, get_parallel().attn_dp_size, get_parallel().pp_size)
+    return BatchRules(
+        prefill_unit=unit,
+        min_prefill_tokens=unit + _REPLAYED_TOKENS,
+        is_chunked=scheduler.chunked_prefill_size is not None,
+        dp_ranks=get_parallel().attn_dp_size,
+        stages=get_parallel().pp_size,
+        launch_prefill_tokens=scheduler.chunked_prefill_size or scheduler.max_prefill_tokens,
+    )
 
 
 @contextmanager
