@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -121,6 +122,27 @@ def test_after_sigterm_a_failed_start_ends_the_wait(world: World) -> None:
     eventually(lambda: "draining: 4 requests remain" in server.log.read_text(), START_TIMEOUT)
     world.fail_starts()
     assert_told_the_cause(clients)
+    assert server.process.wait(START_TIMEOUT) == 0
+
+
+@pytest.mark.slow
+def test_in_a_fleet_the_second_failed_start_ends_the_launch(world: World) -> None:
+    world.crash(server := world.server("--fleet", "on"))
+    world.fail_starts()
+    assert server.process.wait(START_TIMEOUT) == 1, server.log_end()
+    log = server.log.read_text().partition("(--fleet)")
+    assert log[1] and len(re.findall(rf"epoch \d+ ended: .*{ERROR}", log[0])) == 2
+
+
+@pytest.mark.slow
+def test_in_a_fleet_sigterm_does_not_wait_for_a_restart(world: World) -> None:
+    server = world.server("--fleet", "on")
+    server.wait_ready()
+    stream = Streams(server, [request(tokens(8, 1), 2000)])
+    stream.wait(5)
+    world.crash(server)
+    server.process.terminate()
+    assert "does not wait for a restart" in str(stream.answers()[0].error)
     assert server.process.wait(START_TIMEOUT) == 0
 
 

@@ -16,6 +16,7 @@ from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, InvalidRequestError
+from sglang_kevlar.core.fleet import GIVE_BACK_AFTER_S, ReplicaOutage
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.runtime.processes.shutdown import DrainDeadline, Stage
 from sglang_kevlar.server import connections
@@ -91,9 +92,10 @@ class GracefulShutdown:
         """Return once all requests have finished. Those that exceed the drain timeout fail with an error that says so.
 
         ``is_cut``: whether the operator or the launcher has ended the drain, which has the same effect. Without a drain
-        timeout, so has a failed start while no group is ready.
+        timeout, so has a failed start while no group is ready. In a fleet, so has an outage of a few seconds.
         """
         failed_starts = FailedStarts(self.lifecycles if self.seconds is None else tuple)
+        outage = ReplicaOutage()
         cause = ""
 
         def must_end() -> bool:
@@ -101,7 +103,7 @@ class GracefulShutdown:
             if is_cut():
                 cause = "" if self.paths is None else Stage.CUT.cause(self.paths)
                 return True
-            cause = failed_starts.poll()
+            cause = failed_starts.poll() or self._why_not_wait_for_restart(outage)
             return bool(cause)
 
         for plugin in self.plugins:
@@ -126,6 +128,15 @@ class GracefulShutdown:
         """
         for plugin in self.plugins:
             plugin.on_stopped()
+
+    def _why_not_wait_for_restart(self, outage: ReplicaOutage) -> str:
+        if not self.in_fleet:
+            return ""
+        now = clock.monotonic()
+        outage.observe(self.lifecycles(), now)
+        if (outage.lost_for_s(now) or 0.0) < GIVE_BACK_AFTER_S:
+            return ""
+        return "no worker group serves, and a server of a fleet does not wait for a restart"
 
     async def _ended_before(self, deadline: DrainDeadline, is_cut: Callable[[], bool] = lambda: False) -> bool:
         logged, last_seen = 0, -_LINGER_S

@@ -229,6 +229,32 @@ def test_a_failed_start_ends_only_a_drain_without_a_timeout(drain_timeout_s: flo
     play_actor(script)
 
 
+@pytest.mark.parametrize("drain_timeout_s", [None, 500.0])
+def test_in_a_fleet_a_drain_outlasts_a_reset_but_no_restart(drain_timeout_s: float | None) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("waiting")
+        running, current = w.actor.dispatcher.in_flight, []
+        last = GracefulShutdown(
+            w.actor, [], lambda: len(running), drain_timeout_s, lifecycles=lambda: current, in_fleet=True
+        )
+        waiting = asyncio.ensure_future(last.end())
+        for state, seconds in (
+            ("starting", 4),
+            ("serving", 1),
+            ("out_of_rotation", 20),
+            ("serving", 1),
+            ("starting", 4),
+        ):
+            current[:] = [lifecycles.lifecycle(state=state)]
+            await asyncio.sleep(seconds)
+            assert not waiting.done()
+        await asyncio.sleep(2)
+        assert waiting.done() and w.refusals() == {"waiting": "shutdown"}
+
+    play_actor(script)
+
+
 def test_a_launcher_that_gives_up_tells_clients_the_cause(tmp_path: Path) -> None:
     async def script(w: World) -> None:
         await w.ready(0)
