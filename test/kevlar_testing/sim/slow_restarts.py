@@ -15,7 +15,7 @@ from functools import partial
 from kevlar_testing.fakes.frontend_fakes import AbortReq, tokenized
 from kevlar_testing.sim.controllers_replica import STEP_S, LoadFault, Poison
 from kevlar_testing.sim.controllers_world import ControllersWorld, play_controllers
-from sglang_kevlar.core.batch_limits import CLEAN_S
+from sglang_kevlar.core.batch_limits import CLEAN_S, LOOP_CRASHES
 from sglang_kevlar.core.batch_sizes import BatchSize
 from sglang_kevlar.core.blame import Standing
 
@@ -138,15 +138,17 @@ async def load_episode(w: ControllersWorld, fault: LoadFault | None = None, retu
     """After a kill, the backlog is a batch that fails. Larger batches may have run well before the fault began."""
     fault = fault or w.random.choice(LOAD_FAULTS)
     async with traffic(w) as clients:
-        if w.random.random() < 0.5:
+        has_run_large_batches = w.random.random() < 0.5
+        if has_run_large_batches:
             for _ in range(12):
                 clients.start(20, 128)
             await asyncio.sleep(10)
         w.load_fault = fault
         await clients.streams(3)
         kill(w)
-        # Two crashes make the verdict. A limit on requests may then fail at 32, at 16, and at a size that ran well.
-        bound = 2 + (3 if fault.most.requests else 0) + len(w.known) - 1
+        # Two crashes are evidence of load, or a loop of three if such batches have run well. A limit on requests may
+        # then fail at 32, at 16, and at a size that ran well.
+        bound = (LOOP_CRASHES if has_run_large_batches else 2) + (3 if fault.most.requests else 0) + len(w.known) - 1
         await served_within(w, clients, bound)
         for limit in (switch.limit for switch in w.limits()):
             for size, ran_well in zip(_sizes(limit), _sizes(w.ran_well), strict=True):
