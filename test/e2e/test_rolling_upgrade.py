@@ -23,7 +23,7 @@ from kevlar_testing.net.balancer import Balancer, unavailable
 from sglang_kevlar import __version__
 from sglang_kevlar.client import ResumingTransport
 
-PREVIOUS_COMMIT = "2fe3d45cb73dfb0e9ba05b08ca7dcbbf482599ae"
+PREVIOUS_COMMIT = "1f5a71230db9a43574db5d71e3f287b2eaa7780f"
 FRONTENDS = ("a", "b")
 TOKENS = 200
 CHAT = {"model": "m", "messages": [{"role": "user", "content": PROMPT}], "temperature": 0, "ignore_eos": True}

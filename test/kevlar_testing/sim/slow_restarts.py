@@ -273,11 +273,17 @@ async def poison_series_episode(w: ControllersWorld) -> None:
             w.actor.abort(AbortReq(rid=rid))
         w.poisons.clear()
         w.harm.clear()
+        await w.until(w.all_serve, "the replicas return")
+        await asyncio.sleep(1)
+        # Two unexplained crashes in batches of a new size are evidence of load, which no later conviction refutes.
+        has_passed_for_load = bool(w.limits())
         for _ in range(2):
             await w.until(w.all_serve, "the replicas return")
             await asyncio.sleep(1)
             await _refuse(w, clients, *_draw_poison(w))
         await clients.are_served()
+        if has_passed_for_load and w.limits():
+            await asyncio.sleep(CLEAN_S)
         assert not w.limits(), "a poison request has left a limit"
 
 
