@@ -63,3 +63,8 @@ def test_helm_upgrades_of_the_server_lose_no_stream() -> None:
 @pytest.mark.usefixtures("cluster_host")
 def test_a_helm_upgrade_of_the_routers_loses_no_stream() -> None:
     play_without_loss("helm-router")
+
+
+@pytest.mark.usefixtures("cluster_host")
+def test_drop_in_pods_go_through_a_long_restart_with_the_probes_of_public_manifests() -> None:
+    subprocess.run([*COMMAND, "try", "--nodes=1", "probes"], check=True, timeout=SCENARIO_TIMEOUT_S)

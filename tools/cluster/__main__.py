@@ -3,6 +3,7 @@
     tools/cluster/install.sh                         install the prerequisites, once
     .venv/bin/python tools/cluster try               run all scenarios, each with 50 streams that must survive
     .venv/bin/python tools/cluster try upgrade cut   run some scenarios; uses a temporary cluster if none is up
+    .venv/bin/python tools/cluster try probes        restart drop-in pods under the probes of public manifests
     .venv/bin/python tools/cluster up                start a cluster; then apply, kubectl, helm, node, down
     .venv/bin/python tools/cluster check -f FILE     validate a manifest with an API server; needs no root or cluster
 
@@ -15,9 +16,11 @@ from __future__ import annotations
 import argparse
 import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
+import nodes
 import scenarios
 from control_plane import check
 from deployed import MANIFESTS, Deployed
@@ -25,6 +28,9 @@ from images import manifest_tag
 from whole_cluster import Cluster
 
 PASSED_ON = ("kubectl", "helm", "check")
+#: the scenario of probe_sets.py, which brings its own pods and clients
+PROBES = "probes"
+SCENARIOS = [*scenarios.ALL, PROBES]
 
 
 def _parse() -> argparse.Namespace:
@@ -35,7 +41,7 @@ def _parse() -> argparse.Namespace:
         command.add_argument("--nodes", type=int, default=3)
         command.add_argument("--image", type=Path, metavar="ARCHIVE", help="run this built image (docker-archive)")
         if name == "try":
-            command.add_argument("scenarios", nargs="*", help=f"default: all of {', '.join(scenarios.ALL)}")
+            command.add_argument("scenarios", nargs="*", help=f"default: all of {', '.join(SCENARIOS)}")
     command = commands.add_parser("apply")
     command.add_argument("manifests", choices=sorted(folder.name for folder in MANIFESTS.iterdir()))
     for name in PASSED_ON:
@@ -54,17 +60,19 @@ def _parse() -> argparse.Namespace:
 
 
 def _try(cluster: Cluster, args: argparse.Namespace) -> int:
-    if unknown := set(args.scenarios) - scenarios.ALL.keys():
-        raise SystemExit(
-            f"error: unknown scenario {', '.join(sorted(unknown))}; choose from {', '.join(scenarios.ALL)}"
-        )
+    names = args.scenarios or SCENARIOS
+    if unknown := set(names).difference(SCENARIOS):
+        raise SystemExit(f"error: unknown scenario {', '.join(sorted(unknown))}; choose from {', '.join(SCENARIOS)}")
     alone = not cluster.runs
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         if alone:
             cluster.up(args.nodes, manifest_tag(), args.image)
         Deployed(cluster).prepare()
-        return int(not scenarios.play(cluster, args.scenarios or scenarios.ALL))
+        probe_sets = [*nodes.inside("cp"), sys.executable, str(Path(__file__).with_name("probe_sets.py"))]
+        has_passed = PROBES not in names or subprocess.run(probe_sets).returncode == 0
+        has_passed &= scenarios.play(cluster, [name for name in names if name != PROBES])
+        return 0 if has_passed else 1
     finally:
         if alone and cluster.runs:
             cluster.down()

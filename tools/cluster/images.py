@@ -14,6 +14,7 @@ import sys
 import tarfile
 from collections.abc import Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 from services import run
 
@@ -23,6 +24,8 @@ SANDBOX = "localhost/sandbox:1"
 REGISTRY = "docker.io/library/"
 #: the tag and the version of this working tree to which an upgrade goes
 NEXT = "next"
+#: the tag of the image that stands for the build target of that name
+DROP_IN = "drop-in"
 
 
 def manifest_tag() -> str:
@@ -46,19 +49,40 @@ def copy_code(folder: Path) -> None:
     for version in ("now", NEXT):
         for package in packages:
             shutil.copytree(package, folder / "code" / version / package.name, dirs_exist_ok=True)
+    shutil.copytree(Path(__file__).with_name("drop_in_image"), folder / "code" / DROP_IN, dirs_exist_ok=True)
     (folder / "code" / NEXT / "sglang_kevlar/version.py").write_text(f'__version__ = "{NEXT}"\n')
 
 
 def make(folder: Path, tag: str) -> list[Path]:
-    """Write archives of the images: of this version, under ``tag``, and of the next one."""
+    """Write archives of the images: of this version, under ``tag``, of the next one, and of the drop-in."""
     folder.mkdir(parents=True, exist_ok=True)
+    code = folder / "code"
     return [
-        _write(folder / "now.tar", [SANDBOX, f"{REGISTRY}sglang-kevlar:{tag}"], folder / "code/now"),
-        _write(folder / "next.tar", [f"{REGISTRY}sglang-kevlar:{NEXT}"], folder / "code" / NEXT),
+        _write(folder / "now.tar", [SANDBOX, f"{REGISTRY}sglang-kevlar:{tag}"], _as_kevlar(code / "now")),
+        _write(folder / "next.tar", [f"{REGISTRY}sglang-kevlar:{NEXT}"], _as_kevlar(code / NEXT)),
+        _write(folder / "drop-in.tar", [f"{REGISTRY}sglang-kevlar:{DROP_IN}"], _as_drop_in(code)),
     ]
 
 
-def _write(archive: Path, tags: Iterable[str], code: Path) -> Path:
+class _Process(NamedTuple):
+    """How an image starts a container's command."""
+
+    user: str
+    home: str
+    variables: list[str]
+
+
+def _as_kevlar(code: Path) -> _Process:
+    return _Process("1000:0", "/home/kevlar", [f"PYTHONPATH={code}", "USER=kevlar"])
+
+
+def _as_drop_in(code: Path) -> _Process:
+    return _Process(
+        "0", "/root", [f"PYTHONPATH={code / DROP_IN}:{code}/now", "USER=root", "SGLANG_KEVLAR_REPLACE=auto"]
+    )
+
+
+def _write(archive: Path, tags: Iterable[str], process: _Process) -> Path:
     layer = _layer()
     config = {
         "architecture": "amd64",
@@ -66,15 +90,9 @@ def _write(archive: Path, tags: Iterable[str], code: Path) -> Path:
         "config": {
             # For the sandbox of a pod. Containers have commands of their own.
             "Entrypoint": ["/busybox", "sleep", "infinity"],
-            "User": "1000:0",
-            "WorkingDir": "/home/kevlar",
-            "Env": [
-                f"PATH={sys.prefix}/bin:/usr/bin",
-                f"PYTHONPATH={code}",
-                "HOME=/home/kevlar",
-                "USER=kevlar",
-                "OMP_NUM_THREADS=1",
-            ],
+            "User": process.user,
+            "WorkingDir": process.home,
+            "Env": [f"PATH={sys.prefix}/bin:/usr/bin", f"HOME={process.home}", "OMP_NUM_THREADS=1", *process.variables],
         },
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
     }
