@@ -27,6 +27,7 @@ from sglang_kevlar.runtime.launcher.commands import Internal
 from sglang_kevlar.upstream import command
 
 _USE_ROUTER = "run several of these servers behind `sglang-kevlar router`, which resumes their HTTP requests"
+_RESTART = "remove that cause, and restart the container"
 _NODE_FLAGS = dict.fromkeys(("--nnodes", "--node-rank", "--dist-init-addr"), 1)
 
 
@@ -69,12 +70,13 @@ def obstacle_in(flags: Sequence[str]) -> Obstacle | None:
 
 def failure_at_start(messages: Sequence[Mapping[str, Any]], status: int) -> Obstacle | None:
     """Why a launch with these status messages and this exit status never served. None if it did, or was stopped."""
-    if status == 0 or any(message["status"] == "ready" for message in messages):
+    stages = {message["status"] for message in messages}
+    if status == 0 or "ready" in stages:
         return None
     if causes := [message["cause"] for message in messages if message["status"] == "failed"]:
         lines = [line.strip() for line in causes[0].splitlines() if not line.startswith("(--stock")]
-        return Obstacle(" ".join(lines).rstrip("."))
-    return Obstacle("the error above") if status == EXIT_CONFIG else None
+        return Obstacle(" ".join(lines).rstrip("."), _RESTART if "prepared" in stages else _USE_ROUTER)
+    return Obstacle("see the error above", _RESTART) if status == EXIT_CONFIG else None
 
 
 class _Attempt:

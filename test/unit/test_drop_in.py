@@ -87,7 +87,7 @@ def test_the_config_file_counts_like_the_command_line(tmp_path: Path, capsys) ->
 
 def test_sglang_starts_after_a_launch_that_never_served(monkeypatch, capsys) -> None:
     script_launch(monkeypatch, 1, {"status": "prepared"}, {"status": "failed", "cause": "it ran out\nof memory"})
-    assert ": it ran out of memory. " in warning_before_sglang(MODULE, capsys)
+    assert ": it ran out of memory. For failover, remove that cause" in warning_before_sglang(MODULE, capsys)
 
 
 def test_the_preparations_refusal_is_the_reason(monkeypatch, capsys) -> None:

@@ -35,11 +35,13 @@ def is_required(host: str, args: KevlarArgs, is_drop_in: bool = False) -> bool:
 
 def close_own_routes(app: Any, refusal: str) -> None:
     """Let the admin routes that SGLang does not have answer 403, unless they only read."""
+    from sglang.srt.utils.auth import AuthLevel
+
     from sglang_kevlar.upstream.adapter import http_api
 
     for route in app.routes:
         is_ours = getattr(getattr(route, "endpoint", None), "__module__", "").startswith("sglang_kevlar.")
-        is_admin_route = http_api.auth_level(route) is not http_api.AuthLevel.NORMAL
+        is_admin_route = http_api.auth_level(route) is not AuthLevel.NORMAL
         if is_ours and is_admin_route and route.methods != {"GET"}:
             route.app = JSONResponse({"error": refusal}, HTTPStatus.FORBIDDEN)
 

@@ -14,7 +14,9 @@ from kevlar_testing.fakes.frontend_fakes import plan
 from kevlar_testing.fakes.shadow_world import LAYOUT
 from kevlar_testing.invariants import check_invariants
 from sglang_cpu import cgroups
+from sglang_kevlar.config import drop_in
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.kv import preparation
 from sglang_kevlar.kv.persistent import startup
 from sglang_kevlar.kv.persistent.memory import PoolMemory
 from sglang_kevlar.kv.preparation import has_own_limit, host_budget
@@ -98,6 +100,23 @@ def test_the_stores_under_a_limit_of_the_launchs_own(limit_gib, shm_gib, weights
 def test_in_place_of_sglang_the_stores_take_only_what_a_pods_limit_leaves(limit_gib, stores_gib):
     pod = budget(limit_gib, tp_size=1)._replace(has_own_limit=True)
     assert pod.drop_in_ceiling(gpus=1) == stores_gib * GIB
+
+
+@pytest.mark.parametrize(
+    ("limit_gib", "shadow_memory", "replicates"), [(8, None, False), (8, 1.0, True), (64, None, True)]
+)
+def test_in_place_of_sglang_a_tight_pod_gets_no_store_and_no_standby(monkeypatch, limit_gib, shadow_memory, replicates):
+    monkeypatch.setenv(drop_in.ENVIRONMENT, "1")
+    monkeypatch.setattr(cgroups, "memory_limit", lambda: limit_gib * GIB)
+    monkeypatch.setattr(cgroups, "available_memory", lambda: limit_gib * GIB)
+    view = SimpleNamespace(enable_hierarchical_cache=False, cpu_offload_gb=0)
+    launch = SimpleNamespace(view=view, join=None, server_args=SimpleNamespace(model_path="dummy"))
+    given = msgspec.structs.replace(plan(KevlarArgs(worker_groups=1, shadow_memory=shadow_memory)), on_device=True)
+
+    decided = preparation._with_stores(given, launch)
+
+    assert bool(decided.stores) == bool(decided.helpers) == (decided.kevlar.next_epoch != "off") == replicates
+    assert bool(decided.host_budget.get("ceiling")) == (limit_gib == 64)
 
 
 @pytest.mark.parametrize("gpus", [1, 2, 8])
