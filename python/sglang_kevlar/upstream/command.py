@@ -13,6 +13,7 @@ A ``.pth`` file in the image calls `replace` at every interpreter startup, befor
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from collections.abc import Sequence
@@ -98,6 +99,7 @@ def _start(wanted: str, module: str, given: Sequence[str]) -> None:
         warn_of_no_failover("router", f"{REPLACE}=auto replaces only servers", "set it to 1 in this container")
 
 
+@functools.cache  # in a virtual environment, Python runs each .pth file twice
 def replace() -> None:
     """Exec SGLang-Kevlar if this process was started as SGLang's server or router, and the variable asks for that."""
     wanted = os.environ.get(REPLACE, "")

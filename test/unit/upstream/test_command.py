@@ -63,8 +63,8 @@ def run(tmp_path: Path):
     for name, text in {**FAKES, "sglang_kevlar/upstream/command.py": command.read_text()}.items():
         (site / name).parent.mkdir(parents=True, exist_ok=True)
         (site / name).write_text(text)
-    # Python runs .pth files automatically only in site-packages.
-    (site / "sitecustomize.py").write_text(f"import site; site.addsitedir({str(site)!r})")
+    # Python runs .pth files automatically only in site-packages. In a virtual environment it runs them twice.
+    (site / "sitecustomize.py").write_text(f"import site; site.addsitedir({str(site)!r})\n" * 2)
     line = re.search(r"echo '(.*)' >\S*_command\.pth", (REPOSITORY / "docker/install.sh").read_text())
     assert line is not None
     (site / "image.pth").write_text(line[1])
