@@ -31,7 +31,8 @@ def serving(folder: Path, command: list[str], **variables: str) -> Iterator[tupl
     """The server's log is ``folder / "log"``."""
     (folder / "sitecustomize.py").write_text(HOOK)
     port = free_port()
-    variables |= {"PYTHONPATH": str(folder), "SGLANG_KEVLAR_REPLACE": "auto", "OMP_NUM_THREADS": "1"}
+    search_path = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
+    variables |= {"PYTHONPATH": search_path, "SGLANG_KEVLAR_REPLACE": "auto", "OMP_NUM_THREADS": "1"}
     command = [*command, "--port", str(port), "--dtype", "float32", "--max-total-tokens", "20000"]
     with (folder / "log").open("wb") as log:
         process = psutil.Popen(
