@@ -15,6 +15,7 @@ from collections.abc import Sequence
 
 from sglang_kevlar.cluster.join_config import node_args
 from sglang_kevlar.config import address_flags, cli, command_help, given_flags, keys
+from sglang_kevlar.config.flag_table import FLEET_ENVIRONMENT
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, NodeArgs, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.launcher import signals
@@ -130,6 +131,9 @@ def split(argv: Sequence[str]) -> tuple[NodeArgs | None, list[str]]:
 def run(node: NodeArgs, argv: Sequence[str]) -> int:
     """Run this host's launches until they exit. ``argv``: all flags but the node flags. Returns the exit status."""
     members = launches(node, argv)
+    # The group's launch decides when to give up, and takes no --fleet.
+    kevlar, _ = cli.split_args(argv, given_flags.in_file(argv))
+    os.environ[FLEET_ENVIRONMENT] = "on" if kevlar.in_fleet else "off"
     return LaunchesTogether(members).run()
 
 

@@ -350,7 +350,7 @@ class Launcher:
                     has_served=bool(message["has_served"]),
                     has_remedy=bool(message["has_remedy"]),
                     needs_new_launch=bool(message.get("needs_new_launch")),
-                    next_start_in_s=float(message.get("next_start_in_s", 0.0)),
+                    next_start_in_s=float(str(message.get("next_start_in_s", 0.0))),
                 )
                 self._on_group_down(role, str(message["cause"]))
             elif message["status"] == "new plan":
